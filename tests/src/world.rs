@@ -5,10 +5,12 @@ use crate::api::Api;
 use crate::servers::binaries::Profile;
 use crate::servers::database::SERVICE;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
-use crate::{Result, sql, wait};
+use crate::{Result, owners, sql, wait};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use std::sync::OnceLock;
+
+static SHARED: OnceLock<World> = OnceLock::new();
 
 /// All the servers.
 pub struct World {
@@ -33,7 +35,6 @@ impl World {
 
     /// The ones that all tests of this process share.
     pub fn shared() -> &'static Self {
-        static SHARED: OnceLock<World> = OnceLock::new();
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
 
@@ -81,6 +82,9 @@ pub struct Room<'a> {
 impl Room<'_> {
     /// Makes the schema in one of the databases anew, with these tables.
     pub async fn prepare(&self, kind: Kind, tables: &str) -> Result<()> {
+        if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.world)) {
+            owners::claim(&self.schema);
+        }
         let mut conn = self.service(kind).await?;
         let schema = sql::quoted(&self.schema);
         conn.query_drop(format!("DROP DATABASE IF EXISTS {schema}")).await?;

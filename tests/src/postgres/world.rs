@@ -8,10 +8,12 @@ use crate::servers::binaries::Profile;
 use crate::servers::database::{APP, SERVICE};
 use crate::servers::postgres::SHOP;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
-use crate::{Result, wait};
+use crate::{Result, owners, wait};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Mutex;
 use tokio_postgres::Client;
+
+static SHARED: OnceLock<PgWorld> = OnceLock::new();
 
 /// All the servers.
 pub struct PgWorld {
@@ -38,7 +40,6 @@ impl PgWorld {
 
     /// The ones that all tests of this process share.
     pub fn shared() -> &'static Self {
-        static SHARED: OnceLock<PgWorld> = OnceLock::new();
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
 
@@ -107,6 +108,9 @@ impl<'a> PgRoom<'a> {
 impl PgRoom<'_> {
     /// Makes the schema anew, with these tables.
     pub async fn prepare(&self, tables: &str) -> Result<()> {
+        if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.world)) {
+            owners::claim(&self.schema);
+        }
         let service = self.keeper().await?;
         let schema = sql::quoted(&self.schema);
         service.batch_execute(&format!("DROP SCHEMA IF EXISTS {schema} CASCADE")).await?;

@@ -30,7 +30,7 @@ async fn what_a_procedure_sets_is_known_behind_it() {
 #[tokio::test]
 async fn what_is_prepared_in_a_text_keeps_its_schema() {
     for kind in Kind::ALL {
-        let room = room("local_prepared", TABLES).await;
+        let room = room("local_prepared_in_text", TABLES).await;
         let mut holder = holding(&room, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = room.app(kind).await;
         for statement in [

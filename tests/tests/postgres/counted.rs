@@ -95,7 +95,7 @@ async fn keys_that_are_assigned() {
 #[tokio::test]
 async fn unique_values_that_changed_places() {
     check_modes(
-        "places",
+        "counted_places",
         "CREATE TABLE seats (id int PRIMARY KEY, u text UNIQUE, v int); INSERT INTO seats VALUES (1, 'a', 1), (2, 'b', 2), (3, 'c', 3);
          CREATE TABLE sits (id int PRIMARY KEY, seat int REFERENCES seats ON DELETE CASCADE); INSERT INTO sits VALUES (1, 1), (2, 3);
          CREATE FUNCTION swap(one int, two int) RETURNS int LANGUAGE plpgsql AS $$DECLARE a text; b text; BEGIN
@@ -110,7 +110,7 @@ async fn unique_values_that_changed_places() {
 #[tokio::test]
 async fn rows_that_change_partition() {
     check(
-        "moving",
+        "counted_moving",
         "CREATE TABLE part (a int, d date, v int, PRIMARY KEY (a, d)) PARTITION BY RANGE (d);
          CREATE TABLE part_1 PARTITION OF part FOR VALUES FROM ('2020-01-01') TO ('2021-01-01');
          CREATE TABLE part_2 PARTITION OF part FOR VALUES FROM ('2021-01-01') TO ('2022-01-01');
