@@ -5,6 +5,7 @@
 
 mod belonging;
 mod letters;
+mod runs;
 
 use crate::config::Config;
 use crate::dispatch::{Caller, Inbox, Leader};
@@ -180,10 +181,17 @@ impl Cluster {
             self.outside.clock.at_least(node.read(|state| state.clock()));
             let (in_office, office) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, office.clone()));
-            let leader = Leader::new(part, Arc::clone(&self.inbox), &self.outside, office);
+            let (path, alone) = (self.directory.path(), node.members().len() == 1);
+            let former = if alone { runs::load(path) } else { Vec::new() };
+            let leader = Leader::new(part, Arc::clone(&self.inbox), &self.outside, office, former);
             // What it began with would be another's otherwise.
             if !node.leads(term) {
                 continue;
+            }
+            let noted = if alone { runs::store(path, leader.reached()) } else { runs::forget(path) };
+            if let Err(error) = noted {
+                return self
+                    .end(format!("data_dir {}: {error}; mend its disk, and start again", path.display()));
             }
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "drive", &leader, async move { driven.drive().await });

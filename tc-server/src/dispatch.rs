@@ -69,6 +69,8 @@ pub struct Leader {
     run: u64,
     /// What it had applied when it began.
     since: u64,
+    /// The runs before this one, as far as they are known.
+    former: Vec<(String, u64)>,
 }
 
 impl Leader {
@@ -78,11 +80,13 @@ impl Leader {
         inbox: Arc<Inbox>,
         outside: &Outside,
         term: watch::Receiver<()>,
+        former: Vec<(String, u64)>,
     ) -> Arc<Self> {
         let memory = Mutex::new(Memory::new((outside.chance)()));
         let (reported, run, since) = (Notify::new(), (outside.chance)(), node.applied());
         let clock = Arc::clone(&outside.clock);
-        let leader = Arc::new(Self { node, proposer, term, inbox, memory, reported, clock, run, since });
+        let leader =
+            Arc::new(Self { node, proposer, term, inbox, memory, reported, clock, run, since, former });
         leader.with(|state, memory| {
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);
@@ -106,7 +110,7 @@ impl Leader {
     /// How far its log has come.
     pub fn reached(&self) -> Reached {
         let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
-        Reached { cluster, entry: self.applied(), run, since: self.since }
+        Reached { cluster, entry: self.applied(), run, since: self.since, former: self.former.clone() }
     }
 
     /// To change the state as this leader.

@@ -136,6 +136,14 @@ async fn a_coordinator_of_an_old_backup_is_refused_by_new_proxies() {
         place.start_on(&backup);
         place.refuses(&place.proxy, "restored from an old backup").await;
         place.refuses(&idle, "restored from an old backup").await;
+        // Nor does it help that its log becomes longer than the lost one, and it is started again.
+        for _ in 0..2 * applied {
+            place.coordinator.api().begin("by hand", 60_000).unwrap();
+        }
+        place.kill();
+        place.coordinator.restart().unwrap();
+        place.proxy.restart().unwrap();
+        place.refuses(&place.proxy, "restored from an old backup").await;
         place.kill();
         place.start_on(&newest);
         place.begins(&place.proxy).await;

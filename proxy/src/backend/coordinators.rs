@@ -112,11 +112,10 @@ fn objection(name: &str, now: &Reached, known: &Known) -> Option<String> {
     if now.cluster == *cluster {
         return now.lacks(*entry, run).then(|| {
             format!(
-                "its log ended at entry {} when it began to lead, and had come to entry {entry} when database '{name}' was used last: it \
+                "its log lacks entry {entry}, to which it had come when database '{name}' was used last: it \
                  was restored from an old backup, and would take transactions for undecided that are committed. Start it \
                  with its newest data. If that is lost, look at the transactions of that time yourself, then run DELETE FROM \
-                 atone.coordinators in the database, and restart all its proxies",
-                now.since
+                 atone.coordinators in the database, and restart all its proxies"
             )
         });
     }
@@ -151,6 +150,7 @@ mod tests {
             entry: since + 100,
             run: run.into(),
             since,
+            former: Vec::new(),
         };
         for (now, (alive, open), why) in [
             (log("a", "x", 5), (true, true), None),

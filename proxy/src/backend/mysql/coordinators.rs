@@ -44,7 +44,7 @@ impl MySql {
     }
 
     pub async fn note(&self, now: &Reached) -> Result<bool, BackendError> {
-        let Reached { cluster, entry, run, since } = now;
+        let Reached { cluster, entry, run, since, .. } = now;
         // Each assignment sees those before it. What a leader of before had come to is not put over what a later one has.
         let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
             seen = NOW(6) WHERE one = 1 AND cluster = ?";

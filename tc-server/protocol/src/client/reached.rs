@@ -16,6 +16,8 @@ pub struct Reached {
     pub run: String,
     /// How much it had applied when it began: no less than any leader of the cluster before has ever told of.
     pub since: u64,
+    /// The runs right before this one, each with its `since`, oldest first and without a gap. Only a node that is alone knows them.
+    pub former: Vec<(String, u64)>,
 }
 
 /// Somebody who may know of a log from before this process began. Err: why the coordinator must not be used.
@@ -24,7 +26,8 @@ pub type Witness =
 
 impl fmt::Display for Reached {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {} {}", self.cluster, self.entry, self.run, self.since)
+        write!(f, "{} {} {} {}", self.cluster, self.entry, self.run, self.since)?;
+        self.former.iter().try_for_each(|(run, since)| write!(f, " {run}:{since}"))
     }
 }
 
@@ -33,18 +36,22 @@ impl Reached {
     pub(super) fn read(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let (cluster, entry) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
-        Some(Self { cluster, entry, run: words.next()?.to_owned(), since: words.next()?.parse().ok()? })
+        let (run, since) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
+        let former = words.filter_map(|word| word.split_once(':'));
+        let former = former.map(|(run, since)| Some((run.to_owned(), since.parse().ok()?)));
+        Some(Self { cluster, entry, run, since, former: former.collect::<Option<_>>()? })
     }
 
-    /// Does it lack what another leader of its cluster had applied? However long its log gets, it lacks that as long as it leads. (Once
-    /// it is restarted nothing tells it from a good one, if its log has become longer by then.)
+    /// Does it lack what the leader of `run` had applied? It does if other runs have written its log at that place, however long it has
+    /// become since.
     pub fn lacks(&self, entry: u64, run: &str) -> bool {
-        self.run != run && self.since < entry
+        let later = self.former.iter().position(|(former, _)| former == run).map_or(0, |at| at + 1);
+        self.run != run && self.former.get(later).map_or(self.since, |(_, since)| *since) < entry
     }
 
     /// Why a coordinator whose log is this must not be believed by who has seen that one before.
     pub(super) fn denies(&self, before: &Self) -> Option<String> {
-        let Self { cluster, since, .. } = self;
+        let Self { cluster, .. } = self;
         if *cluster != before.cluster {
             return Some(format!(
                 "it is of cluster {cluster}, and the coordinators before were of cluster {}: one of the two has begun anew, most \
@@ -55,7 +62,7 @@ impl Reached {
         }
         self.lacks(before.entry, &before.run).then(|| {
             format!(
-                "its log ended at entry {since} when it began to lead, where cluster {cluster} had come to entry {} before: it was \
+                "its log lacks entry {}, to which cluster {cluster} had come before: it was \
                  restored from an old backup. Stop it, and start it with its newest data. If that is lost, restart this \
                  proxy, which says what to do",
                 before.entry
@@ -71,7 +78,7 @@ mod tests {
     #[test]
     fn a_log_that_was_restored_does_not_catch_up() {
         let log = |text: &str| Reached::read(text).unwrap();
-        let before = log("c 100 a 7");
+        let before = log("c 100 a 7 z:1");
         assert_eq!(log(&before.to_string()), before);
         for (now, denied) in [
             ("c 90 a 7", false),
@@ -79,6 +86,11 @@ mod tests {
             ("c 900 b 120", false),
             ("c 60 b 50", true),
             ("c 900 b 50", true),
+            // Restarted, with all that was; restored from within that run; from before it; and so often that it is forgotten.
+            ("c 900 e 800 z:1 a:7 b:100", false),
+            ("c 900 e 800 z:1 a:7 b:50", true),
+            ("c 900 e 800 z:1 b:5", true),
+            ("c 900 e 800 b:120", false),
             ("d 900 b 900", true),
         ] {
             assert_eq!(log(now).denies(&before).is_some(), denied, "{now}");
