@@ -66,7 +66,8 @@ impl Entrance {
 
     async fn postgres(&self, socket: TcpStream, stop: CancellationToken) {
         let name = self.resource.backend.name();
-        let door = postgres::Door { acceptor: self.acceptor.as_ref(), cancels: &self.cancels };
+        let database = self.resource.backend.database();
+        let door = postgres::Door { acceptor: self.acceptor.as_ref(), cancels: &self.cancels, database };
         match tokio::time::timeout(SIGN_IN_LIMIT, Box::pin(door.sign_in(socket))).await {
             Ok(Ok(Some(c))) => {
                 let _counted = (self.metrics.session(), self.sessions.session());

@@ -10,6 +10,7 @@ mod crowds;
 mod doctor;
 mod embedded;
 mod entrance;
+mod fence;
 mod http;
 mod ids;
 mod isolation;

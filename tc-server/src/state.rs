@@ -6,6 +6,7 @@
 
 mod apply;
 mod entry;
+mod fences;
 mod key;
 mod locks;
 mod phase_one;

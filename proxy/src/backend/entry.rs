@@ -79,6 +79,27 @@ impl Tables {
     }
 }
 
+/// What may be written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reach {
+    /// No table but these.
+    Tables(Tables),
+    /// Anything.
+    Everything,
+}
+
+impl Reach {
+    /// Nothing is written.
+    pub fn is_nothing(&self) -> bool {
+        matches!(self, Self::Tables(tables) if tables.written.is_empty())
+    }
+
+    /// As [`Tables::only`].
+    pub fn only(written: BTreeSet<String>) -> Self {
+        Self::Tables(Tables::only(written))
+    }
+}
+
 /// Foreign keys of a table, whether or not they have a rule that writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignKeys {

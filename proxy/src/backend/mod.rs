@@ -13,17 +13,18 @@ mod lineage;
 mod mysql;
 mod postgres;
 mod primary;
+mod remembered;
 mod tx;
 
 pub use claim::{Claim, keep};
-pub use entry::{Entry, ForeignKeys, Parent, Reference, Tables};
+pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
 pub use examined::{Found, examine};
 pub use hold::Hold;
-pub use mysql::{MySql, Reach};
+pub use mysql::MySql;
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
-pub use postgres::{HELD_LIMIT, Places, Postgres};
+pub use postgres::{Follow, HELD_LIMIT, Places, Postgres};
 pub use primary::Sight;
 pub use tx::{Stored, Tx};
 

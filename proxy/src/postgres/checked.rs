@@ -2,7 +2,7 @@
 //! who wrote the tables is undecided, and read again if somebody has been undone meanwhile.
 //!
 //! Which tables those are the server tells by the locks that the session holds on them behind the read, whatever stood between:
-//! views, functions, partitions, cursors. A session that has never named the setting pays nothing; from then on the server is
+//! views, functions, partitions, cursors. A session that began without the setting and has never named it pays nothing; from then on the server is
 //! asked for its value before each read, since it may be set locally, taken back by a rollback, or reset.
 //!
 //! Reads outside global transactions that lock rows and do not tell which (in a subquery, of a view, through a cursor, EXECUTE or
@@ -61,14 +61,14 @@ pub(super) struct Reads {
     /// Known before the local transaction began; None where that is not known.
     since: Option<UndoMark>,
     /// The message before this one ended what it stood in.
-    ended: bool,
+    pub ended: bool,
 }
 
 impl Reads {
-    /// A session that begins like this.
-    pub fn new(startup: &Startup) -> Self {
+    /// A session that begins like this, and perhaps was `given` the setting by its server.
+    pub fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(SETTING);
-        let watched = startup.parameters.iter().any(|(name, value)| names(name) || names(value));
+        let watched = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
         Self { watched, since: None, ended: true }
     }
 }

@@ -4,6 +4,7 @@
 use super::{
     cancel::Cancels,
     failure::{self, Failure},
+    given::{self, Given},
 };
 use crate::{
     net::{Packets, Stream},
@@ -18,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 /// No message of signing in is longer.
-const MESSAGE_LIMIT: usize = 1 << 20;
+pub(super) const MESSAGE_LIMIT: usize = 1 << 20;
 /// A TLS handshake begins with this byte; a startup packet with the high byte of its length.
 const HANDSHAKE: u8 = 0x16;
 
@@ -36,6 +37,8 @@ pub struct Connected {
     pub key: Vec<u8>,
     /// The server's transaction status.
     pub status: u8,
+    /// What the server has made of our settings, by its own configuration, ALTER ROLE or ALTER DATABASE.
+    pub given: Given,
 }
 
 /// What signing in needs.
@@ -44,6 +47,8 @@ pub struct Door<'a> {
     pub acceptor: Option<&'a TlsAcceptor>,
     /// Running sessions, for requests to cancel; and where the database is.
     pub cancels: &'a Cancels,
+    /// The database that is protected.
+    pub database: &'a str,
 }
 
 impl Door<'_> {
@@ -113,8 +118,12 @@ impl Door<'_> {
                 }
                 b'Z' => {
                     let status = message.body().first().copied().unwrap_or(b'I');
+                    let given = match super::fit(self.database, &startup).is_ok() {
+                        true => given::ask(&mut database, &mut client).await?,
+                        false => Given::default(),
+                    };
                     client.write(&message.frame).await?;
-                    return Ok(Some(Connected { client, database, startup, parameters, key, status }));
+                    return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));
                 }
                 _ => client.write(&message.frame).await?,
             }
@@ -196,7 +205,7 @@ impl Door<'_> {
     }
 }
 
-fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
+pub(super) fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = vec![tag];
     frame.extend((body.len() as u32 + 4).to_be_bytes());
     frame.extend(body);

@@ -3,10 +3,11 @@
 //! asked whether a global transaction holds a row of these tables; nobody can come to write one meanwhile.
 
 use super::{
-    Session,
+    IDLE, Session,
     first_words::{counts, first_word},
     local::Ending,
     pipeline::Ask,
+    statements::may_define,
 };
 use crate::{
     backend::Tables,
@@ -16,12 +17,20 @@ use atone_undo_log::postgres::tokens;
 
 /// Tables that nobody else can use until this local transaction ends, whatever has locked them so: cascades, partitions; those that it has
 /// named to give them triggers, unique indexes or foreign keys; and those that new foreign keys refer to, to which nobody can write.
-/// They are told by their names alone, of whatever schema: the session may not look into that any more.
+/// They are told by their names alone, of whatever schema: the session may not look into that any more. What a routine has
+/// made is told by being no older than the local transaction.
 const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'alone' \
     WHEN n.named THEN 'named' ELSE 'referred' END \
     FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
-    CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) AS named) n WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
+    CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = l.relation AND NOT g.tgisinternal AND pg_catalog.age(g.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = l.relation AND i.indisunique AND pg_catalog.age(i.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_constraint k WHERE k.conrelid = l.relation AND pg_catalog.age(k.xmin) <= 0) AS named) n \
+    WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
     AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
+
+/// The numbers of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
+const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 
 /// Does this statement make something new that refers to other tables?
 pub(super) fn links(text: &str) -> bool {
@@ -39,7 +48,9 @@ pub(super) fn takes_tables(text: &str) -> bool {
     };
     let takes = is(0, &["TRUNCATE"])
         || is(0, &["ALTER", "DROP"]) && is(1, &["TABLE"])
-        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN"])
+        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
+        || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
+        || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
         || is(0, &["CREATE"]) && named(text).is_some();
     takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
 }
@@ -84,8 +95,26 @@ impl Session {
             branch.named.extend(named(text));
             branch.links |= links;
         }
+        self.defines |= may_define(text.as_bytes());
         self.targets.forget(text.as_bytes());
         self.pipeline.pass(frame, Ask::Execute);
+    }
+
+    /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.
+    pub(super) fn catalogue_written(&mut self, oid: u32) {
+        if DEFINITIONS.contains(&oid) {
+            self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch())).takes_tables = true;
+        }
+    }
+
+    /// The server is ready. Once a definition is committed, other sessions are not to wait for the catalogue to be asked again by itself.
+    pub(super) fn defined(&mut self) {
+        if self.status == IDLE
+            && std::mem::take(&mut self.defines)
+            && let Some(backend) = self.resource.backend.postgres()
+        {
+            backend.forget_tables();
+        }
     }
 }
 

@@ -1,7 +1,10 @@
 //! What a text outside global transactions may do, from its first words and a cheap look at the rest: those that surely only
 //! read are relayed without another look.
 
-use atone_undo_log::postgres::{Class, Counted, classify};
+use atone_undo_log::{
+    postgres::{Class, Counted, classify, tokens},
+    sql::Token,
+};
 
 /// First words of texts that write no rows, alone.
 const READS: [&[u8]; 24] = [
@@ -105,7 +108,14 @@ pub(super) fn counts(text: &str) -> bool {
         rest = behind_comments(inside);
     }
     let word = String::from_utf8_lossy(first_word(rest)).to_ascii_uppercase();
-    WRITES.contains(&word.as_str())
+    WRITES.contains(&word.as_str()) || word == "CREATE" && fills_table(rest)
+}
+
+/// CREATE TABLE … AS, whose query may write.
+fn fills_table(sql: &[u8]) -> bool {
+    let all = tokens(sql, true).unwrap_or_default();
+    let runs = |token: &Token| ["SELECT", "RETURNING", "EXECUTE"].iter().any(|word| token.is_word(sql, word));
+    all.iter().take(4).any(|token| token.is_word(sql, "TABLE")) && all.iter().any(runs)
 }
 
 /// May it change how text is encoded?

@@ -247,6 +247,7 @@ impl Session {
     /// The counts tell of rows that no statement told of.
     pub(super) async fn guard_unseen(&mut self, unseen: &Unseen) -> Result<(), Failure> {
         if unseen.oid < FIRST_OF_USERS {
+            self.catalogue_written(unseen.oid);
             return Ok(());
         }
         if let Some(entry) = self.guarded_table(unseen.oid).await? {

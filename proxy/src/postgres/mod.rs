@@ -15,7 +15,9 @@ mod crowd;
 mod defining;
 mod failure;
 mod fate;
+mod fenced;
 mod first_words;
+mod given;
 mod guard;
 mod held;
 mod local;
@@ -162,6 +164,7 @@ pub struct Session {
     /// How long it queues for global locks, if it says so.
     lock_wait: Option<Duration>,
     skip_locked: skip_locked::SkipLocked,
+    fences: fenced::Fences,
     /// How it wants to read.
     reads: checked::Reads,
     /// The local transaction was ended behind the client's back: what its next statement is told.
@@ -173,19 +176,21 @@ pub struct Session {
 impl Session {
     /// A session that has been signed in.
     pub fn new(resource: Arc<Resource>, cancels: &Arc<Cancels>, connected: Connected) -> Self {
-        let Connected { client, database, startup, parameters, key, status } = connected;
+        let Connected { client, database, startup, parameters, key, status, given } = connected;
         let number = key.first_chunk::<4>().map_or(0, |number| u32::from_be_bytes(*number).into());
         let statements = (resource.running.clone(), number);
         let membership = Membership::new(resource.coordinator.clone(), resource.bindings.clone(), statements);
-        let (fit, reads) = (fit(&resource, &startup), checked::Reads::new(&startup));
+        let fit = fit(resource.backend.database(), &startup);
+        let reads = checked::Reads::new(&startup, given.isolated);
         let mut session = Self {
             guards: resource.guards && fit.is_ok(),
             targets: Targets::new(&startup),
             fit,
             membership,
-            lock_wait: None,
+            lock_wait: given.lock_wait,
             number,
             skip_locked: skip_locked::SkipLocked::default(),
+            fences: fenced::Fences::default(),
             cancellable: cancels.enter(key),
             resource,
             client,
@@ -392,13 +397,8 @@ impl Session {
                 };
                 let body = &message[HEADER..];
                 if tag == b'Z' {
-                    if std::mem::take(&mut self.defines)
-                        && let Some(backend) = self.resource.backend.postgres()
-                    {
-                        // Other sessions are not to wait for the catalogue to be asked again by itself.
-                        backend.forget_tables();
-                    }
                     self.status = body.first().copied().unwrap_or(IDLE);
+                    self.defined();
                     if self.status == IDLE {
                         self.targets.ended();
                         self.statements.end_of_transaction();
@@ -452,11 +452,10 @@ fn invalid(what: &'static str) -> End {
 }
 
 /// Which sessions may enter a global transaction.
-fn fit(resource: &Resource, startup: &Startup) -> Result<(), String> {
+fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
     if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
         return Err("a replication connection".into());
     }
-    let ours = resource.backend.database();
     if startup.database() != ours {
         return Err(format!(
             "a session in database '{}'; this listener protects '{ours}' (add a [[database]] whose url names the other)",

@@ -219,6 +219,7 @@ impl Session {
     pub(super) fn after_sync(&mut self, ready: Option<u8>) {
         self.status = ready.unwrap_or(self.status);
         self.block = self.status != IDLE;
+        self.defined();
         (self.skipping, self.unsynced, self.refused, self.text_block) = (false, false, false, false);
         (self.executed, self.queried) = (false, false);
         self.statements.behind.clear();

@@ -40,6 +40,9 @@ impl Session {
                 Some(xid) => self.on_message_inside(xid, message).await?,
                 None => self.on_message(message).await?,
             }
+            if ends {
+                self.lift_fences().await;
+            }
             // What is relayed runs portals as the server knows them.
             let portals = self.block
                 && self.captures()
@@ -48,6 +51,7 @@ impl Session {
                 && !self.guard_is_up()
                 && !self.skipping
                 && self.due.is_none()
+                && self.fences.standing.is_empty()
                 && !portals;
             if ends && between && self.membership.binding.is_none() {
                 return Ok(());
@@ -133,7 +137,7 @@ impl Session {
             self.counters.forget_statement();
             self.statements.forget_own();
         }
-        if self.attend_to_settings(&message).await? {
+        if self.attend_to_fences(&message).await? || self.attend_to_settings(&message).await? {
             return Ok(());
         }
         self.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');

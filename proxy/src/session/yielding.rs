@@ -30,7 +30,7 @@ impl Session {
         Ok(())
     }
 
-    fn interrupt(&self) -> Interrupt {
+    pub(super) fn interrupt(&self) -> Interrupt {
         // It is known since the session has entered.
         let server = self.server.clone().unwrap_or_default();
         let (mysql, number) = (self.mysql.clone(), self.number);

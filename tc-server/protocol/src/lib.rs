@@ -19,7 +19,7 @@ pub mod tls;
 
 pub use client::{CallError, Client, ClientOptions, Errands, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, Xid};
-pub use lock_key::{EXISTENCE, LockKey};
+pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
 pub use looked::{Looked, LookedColumn, LookedRow};
 pub use messages::{
     Bound, Check, CheckRead, Errand, Register, Resource, Stuck, Task, TaskId, TaskKind, TaskOutcome,
@@ -40,7 +40,7 @@ pub const LEADER: &str = "atone-leader";
 pub const LOG: &str = "atone-log";
 
 /// The version of this contract, which a proxy names first.
-pub const VERSION: u32 = 8;
+pub const VERSION: u32 = 9;
 
 /// The oldest version that coordinators still speak: that of the release before, so that they can be upgraded first, one by one, and
 /// then the proxies. There was none before the first.

@@ -196,10 +196,12 @@ impl Leader {
             (None, (resource, keys, shared)) => Entry::RegisterShared { xid, branch, resource, keys, shared },
         };
         let queued = self.memory().waiters.len() > 0;
-        let behind = queued.then(wants).filter(|wants: &Vec<Want>| {
+        // A fence that is renewed must not stand behind those whom it keeps waiting.
+        let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
+        let behind = (queued && !renews).then(wants).filter(|wants: &Vec<Want>| {
             self.with(|state, memory| memory.waiters.must_queue(xid, wants, state))
         });
-        let wants = match behind {
+        let mut wants = match behind {
             Some(wants) => wants,
             None => match self.propose(entry.clone()).await {
                 Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. })
@@ -215,15 +217,20 @@ impl Leader {
                 }
             },
         };
-        self.wait_for_locks(xid, wants, connection, entry, deadline).await
+        loop {
+            let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;
+            let Some(key) = new_fence(&answer, &wants) else { return answer };
+            // It queues as if it wanted the fence's key alone, and so later fences queue behind it.
+            wants.push(Want { lock: Lock { resource: resource.clone(), key: key.clone() }, shared: false });
+        }
     }
 
     async fn wait_for_locks(
         self: &Arc<Self>,
         xid: Xid,
-        wants: Vec<Want>,
+        wants: &[Want],
         connection: Option<Connection>,
-        entry: Entry,
+        entry: &Entry,
         deadline: Instant,
     ) -> Answer {
         let joined = self.with(|state, memory| {
@@ -237,7 +244,7 @@ impl Leader {
             }
             let holds = |tx: &Transaction| tx.branches.values().any(|b| b.every_key().next().is_some());
             let holds_locks = state.transaction(xid).is_some_and(holds);
-            memory.waiters.join(xid, holds_locks, wants.clone(), connection, state)
+            memory.waiters.join(xid, holds_locks, wants.to_vec(), connection, state)
         });
         let ticket = match joined {
             Ok(place) => Ticket { leader: Arc::clone(self), place, since: Instant::now() },
@@ -249,14 +256,15 @@ impl Leader {
                 Ok(None) => {}
                 Err(_) => {
                     let obstacle = self
-                        .with(|state, memory| memory.waiters.obstacle(xid, &wants, ticket.place.id, state));
+                        .with(|state, memory| memory.waiters.obstacle(xid, wants, ticket.place.id, state));
                     return match obstacle {
                         Some(refusal) => Answer::Refused(refusal),
-                        None => self.propose(entry).await,
+                        None => self.propose(entry.clone()).await,
                     };
                 }
             }
             match self.propose(entry.clone()).await {
+                answer if new_fence(&answer, wants).is_some() => return answer,
                 Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }) => {}
                 answer => return answer,
             }
@@ -369,6 +377,12 @@ impl Leader {
             }
         }
     }
+}
+
+/// The fence that a request has met, if it does not wait for that yet.
+fn new_fence<'a>(answer: &'a Answer, wants: &[Want]) -> Option<&'a LockKey> {
+    let Answer::Refused(Refusal::Conflict { key, .. }) = answer else { return None };
+    (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
 }
 
 fn wants(resource: &str, keys: &[LockKey], shared: &[LockKey]) -> impl Iterator<Item = Want> {

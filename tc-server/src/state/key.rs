@@ -45,6 +45,11 @@ impl Key {
         &self.space.index
     }
 
+    /// It locks no row, but keeps others out of a table.
+    pub(super) fn is_fence(&self) -> bool {
+        atone_protocol::is_fence(self.index(), self.halves().0)
+    }
+
     fn halves(&self) -> (&[u8], &[u8]) {
         let Some((length, rest)) = self.body.split_first_chunk::<4>() else { return (&[], &[]) };
         rest.split_at_checked(u32::from_le_bytes(*length) as usize).unwrap_or((rest, &[]))
@@ -90,6 +95,12 @@ impl Identity for Key {
 impl Identity for LockKey {
     fn identity(&self) -> (&str, &str, &[u8]) {
         (&self.table, &self.index, &self.key)
+    }
+}
+
+impl Identity for (&str, &str, &[u8]) {
+    fn identity(&self) -> (&str, &str, &[u8]) {
+        *self
     }
 }
 

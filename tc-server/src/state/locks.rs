@@ -103,12 +103,17 @@ impl Locks {
         self.resources.get(resource)?.get(key)
     }
 
-    /// The first key of a table that another transaction holds.
+    pub(super) fn find(&self, resource: &str, key: &dyn Identity) -> Option<(&Key, &Hold)> {
+        self.resources.get(resource)?.get_key_value(key)
+    }
+
+    /// The first key of a table that another transaction holds; fences are none.
     pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
         let keys = self.resources.get(resource)?.range::<dyn Identity, _>(from);
         keys.take_while(|(key, _)| key.table() == table)
+            .filter(|(key, _)| !key.is_fence())
             .find_map(|(key, hold)| Some((key, hold.against(but, false).next()?)))
     }
 
@@ -123,7 +128,7 @@ impl Locks {
 
     /// The first key of a resource that another transaction holds.
     pub fn held_at(&self, resource: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
-        let mut all = self.resources.get(resource)?.iter();
+        let mut all = self.resources.get(resource)?.iter().filter(|(key, _)| !key.is_fence());
         all.find_map(|(key, hold)| Some((key, hold.against(but, false).next()?)))
     }
 

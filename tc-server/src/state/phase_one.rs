@@ -46,6 +46,7 @@ impl State {
         let mut shared = Keys::new(shared.collect());
         let conflict = self.locks.conflict(&resource, &keys, false, xid);
         let conflict = conflict.or_else(|| self.locks.conflict(&resource, &shared, true, xid));
+        let conflict = conflict.or_else(|| self.locks.fence_against(tx, &resource, &keys, &shared));
         if let Some((key, holder)) = conflict {
             let holder_status = self.transactions.get(&holder).map_or(TxStatus::Active, |tx| tx.status());
             let key = key.to_lock_key();

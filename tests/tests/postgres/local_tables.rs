@@ -66,6 +66,20 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             ("UPDATE part1 SET v = 1", "TRUNCATE part", "part"),
             ("UPDATE part1 SET v = 1", "DROP TABLE part1", "part"),
             ("UPDATE m SET v = 1", "DROP TYPE mood CASCADE", "m"),
+            (HELD, "DO $$BEGIN ALTER TABLE t ADD extra int; END$$", "t"),
+            (HELD, "DO $$BEGIN TRUNCATE t CASCADE; END$$", "t"),
+            (HELD, "BEGIN; DO $$BEGIN CREATE UNIQUE INDEX ON t (v); END$$; COMMIT", "t"),
+            (HELD, "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", "t"),
+            (HELD, "CREATE RULE a AS ON UPDATE TO t DO INSTEAD NOTHING", "t"),
+            (HELD, "ALTER INDEX t_pkey RENAME TO t_key", "t"),
+            (HELD, "CREATE TABLE old AS WITH a AS (UPDATE t SET v = 0 RETURNING id) SELECT * FROM a", "t"),
+            (
+                HELD,
+                "ALTER SCHEMA shop_local_tables RENAME TO moved; ALTER SCHEMA moved RENAME TO shop_local_tables",
+                "t",
+            ),
+            ("UPDATE m SET v = 1", "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'", "m"),
+            ("UPDATE part1 SET v = 1", "ALTER TABLE part DETACH PARTITION part1 CONCURRENTLY", "part"),
             (HELD, "DROP SCHEMA shop_local_tables CASCADE", "t"),
         ] {
             let room = room(kind, "local_tables", &tables()).await;

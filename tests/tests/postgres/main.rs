@@ -13,6 +13,7 @@ mod conflict;
 mod counted;
 mod deadlock;
 mod dirty;
+mod given;
 mod honest;
 mod isolation;
 mod keys;

@@ -5,6 +5,7 @@
 //! reader's rendering: conditions and values travel as the original bytes.
 
 mod classify;
+mod commits;
 mod computed;
 mod control;
 mod defining;
@@ -17,6 +18,7 @@ mod write;
 mod wrong;
 
 pub use classify::{Class, Completion, classify, split};
+pub use commits::may_commit;
 pub use computed::{assigns_itself, keeps_collation, refuse_unaskable, refuse_uncomputable};
 pub use control::{Argument, Control};
 pub use defining::{Taken, taken};

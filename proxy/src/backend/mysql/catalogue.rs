@@ -1,7 +1,7 @@
 //! Tables as the database's catalogue describes them, remembered for a second.
 
-use super::{footprint::Footprint, foreign_keys::of_table, remembered::Remembered, writers::Writers};
-use crate::backend::{Entry, ForeignKeys, Reference};
+use super::{footprint::Footprint, foreign_keys::of_table, writers::Writers};
+use crate::backend::{Entry, ForeignKeys, Reference, remembered::Remembered};
 use atone_undo_log::{
     capture::{
         Column, ColumnKind, Derived, DerivedPart, Key, KeyPart, Moment, Parent, Storage, Table,

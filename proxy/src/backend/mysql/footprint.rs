@@ -2,9 +2,9 @@
 //! foreign keys behind these names reach. Rather too many than one too few.
 
 use super::foreign_keys::{self, Link};
-use crate::backend::Tables;
+use crate::backend::{Reach, Tables};
 use atone_undo_log::{
-    analyze::{Names, names_in},
+    analyze::{Names, may_commit, names_in},
     sql::SqlMode,
 };
 use mysql_async::{Conn, prelude::Queryable};
@@ -26,27 +26,8 @@ pub struct Footprint {
     children: BTreeMap<Named, Vec<Named>>,
     /// What the foreign keys of each table point at.
     parents: BTreeMap<Named, Vec<Named>>,
-}
-
-/// What may be written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reach {
-    /// No table but these.
-    Tables(Tables),
-    /// Anything.
-    Everything,
-}
-
-impl Reach {
-    /// Nothing is written.
-    pub fn is_nothing(&self) -> bool {
-        matches!(self, Self::Tables(tables) if tables.written.is_empty())
-    }
-
-    /// As [`Tables::only`].
-    pub fn only(written: BTreeSet<String>) -> Self {
-        Self::Tables(Tables::only(written))
-    }
+    /// Procedures, of whatever schema, that may end the local transaction, or call one that may.
+    committing: BTreeSet<String>,
 }
 
 /// Words by which a text runs another that is not in it.
@@ -81,6 +62,12 @@ impl Footprint {
             }
         }
         Reach::Tables(found)
+    }
+
+    /// May a statement with these names call what commits?
+    pub fn commits(&self, names: &Names) -> bool {
+        // The one procedure of the schema sys that runs whatever it is given.
+        names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
     }
 
     /// The tables of a name.
@@ -141,18 +128,29 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
         let full = format!("{schema}.{table}");
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
-    let bodies: Vec<(String, String, Option<String>)> = conn
+    let bodies: Vec<(String, String, Option<String>, bool)> = conn
         .query(format!(
-            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
-             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION FROM information_schema.ROUTINES \
+            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION, FALSE FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
+             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION, ROUTINE_TYPE <> 'FUNCTION' FROM information_schema.ROUTINES \
              WHERE ROUTINE_SCHEMA {OURS} \
-             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT FROM information_schema.TRIGGERS \
+             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT, FALSE FROM information_schema.TRIGGERS \
              WHERE TRIGGER_SCHEMA {OURS}"
         ))
         .await?;
-    for (schema, name, text) in bodies {
-        let text = text.filter(|text| !text.is_empty());
-        all.bodies.entry(lower(&schema, &name)).or_default().push(text.and_then(|text| names_of(&text)));
+    let mut procedures = Vec::new();
+    for (schema, name, text, procedure) in bodies {
+        let (named, text) = (lower(&schema, &name), text.unwrap_or_default());
+        let body = names_of(&text).filter(|_| !text.is_empty());
+        let commits = || modes().any(|mode| may_commit(text.as_bytes(), mode) == Some(true));
+        match &body {
+            _ if !procedure => {}
+            Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
+            Some(_) | None => drop(all.committing.insert(named.1.clone())),
+        }
+        all.bodies.entry(named).or_default().push(body);
+    }
+    while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
+        all.committing.insert(procedures.swap_remove(at).0);
     }
     for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
         let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));
@@ -164,12 +162,15 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
     Ok(all)
 }
 
-/// The names in a definition, however the session read it that made it.
-fn names_of(text: &str) -> Option<Names> {
+/// All the ways in which the session that made a definition may have read it.
+fn modes() -> impl Iterator<Item = SqlMode> {
     let modes = [(false, false), (true, false), (false, true), (true, true)];
-    let modes =
-        modes.map(|(ansi_quotes, no_backslash_escapes)| SqlMode { ansi_quotes, no_backslash_escapes });
-    modes.into_iter().filter_map(|mode| names_in(text.as_bytes(), mode)).reduce(|mut all, more| {
+    modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode { ansi_quotes, no_backslash_escapes })
+}
+
+/// The names in a definition.
+fn names_of(text: &str) -> Option<Names> {
+    modes().filter_map(|mode| names_in(text.as_bytes(), mode)).reduce(|mut all, more| {
         all.called.extend(more.called);
         all.qualifiers.extend(more.qualifiers);
         all.all.extend(more.all);

@@ -8,7 +8,6 @@ mod foreign_keys;
 mod grants;
 mod look;
 mod privileges;
-mod remembered;
 mod schema;
 mod server;
 mod tx;
@@ -16,7 +15,7 @@ mod undo_log;
 mod writers;
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, Entry,
+    BackendError, CONNECT_TIMEOUT, Cause, Entry, Reach,
     claim::FORGOTTEN,
     primary::{Primary, Server},
 };
@@ -24,7 +23,6 @@ use crate::config::Account;
 use atone_protocol::Lineage;
 use atone_undo_log::analyze::Names;
 use catalogue::Catalogue;
-pub use footprint::Reach;
 use mysql_async::{Conn, OptsBuilder, Pool, prelude::Queryable};
 pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
 
@@ -175,6 +173,25 @@ impl MySql {
     /// What a statement with these names may reach, as of a moment ago if the names were known then; `schema` is the
     /// session's default, in lower case. Does it only delete?
     pub async fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
+        match self.footprint(names, schema).await {
+            Ok(known) => known.reach(names, schema, deletes),
+            Err(error) => {
+                tracing::warn!(resource = %self.name, %error, "cannot read what statements may reach: they wait for all locks");
+                Reach::Everything
+            }
+        }
+    }
+
+    /// May a statement with these names call what commits? Yes, where that cannot be read.
+    pub async fn calls_commit(&self, names: &Names, schema: Option<&str>) -> bool {
+        self.footprint(names, schema).await.map_or(true, |known| known.commits(names))
+    }
+
+    async fn footprint(
+        &self,
+        names: &Names,
+        schema: Option<&str>,
+    ) -> Result<Arc<footprint::Footprint>, BackendError> {
         let read = async || {
             self.in_time(async {
                 let (mut conn, _) = self.question().await?;
@@ -182,13 +199,7 @@ impl MySql {
             })
             .await
         };
-        match self.catalogue.footprint.get(false, |known| known.missing(names, schema), read).await {
-            Ok(known) => known.reach(names, schema, deletes),
-            Err(error) => {
-                tracing::warn!(resource = %self.name, %error, "cannot read what statements may reach: they wait for all locks");
-                Reach::Everything
-            }
-        }
+        self.catalogue.footprint.get(false, |known| known.missing(names, schema), read).await
     }
 
     /// Are these tables still free of triggers and foreign keys that were not known when they were first touched?

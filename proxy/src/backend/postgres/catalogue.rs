@@ -1,6 +1,7 @@
 //! Tables as the database described them, remembered for a second.
 
-use crate::backend::Entry;
+use super::footprint::Thing;
+use crate::backend::{Entry, remembered::Remembered};
 use atone_undo_log::postgres::IndexValues;
 use dashmap::DashMap;
 use std::{
@@ -15,15 +16,20 @@ const FRESH: Duration = Duration::from_secs(1);
 const CAPACITY: usize = 10_000;
 
 /// The cache.
-#[derive(Default)]
 pub(super) struct Catalogue {
     tables: DashMap<u32, (Instant, Option<Arc<Entry>>)>,
     expressions: DashMap<u32, IndexValues>,
     /// Are there triggers that may be deferred?
     deferrable: Mutex<Option<(Instant, bool)>>,
+    pub procedures: Remembered<Vec<Thing>>,
 }
 
 impl Catalogue {
+    pub fn new() -> Self {
+        let (tables, expressions, deferrable) = Default::default();
+        Self { tables, expressions, deferrable, procedures: Remembered::new(FRESH) }
+    }
+
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         let known = self.tables.get(&oid)?;
         (known.0.elapsed() < FRESH).then(|| known.1.clone())
@@ -50,6 +56,7 @@ impl Catalogue {
 
     pub fn forget(&self) {
         self.tables.clear();
+        self.procedures.forget();
         *self.deferrable() = None;
     }
 

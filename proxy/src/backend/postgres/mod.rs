@@ -6,6 +6,7 @@ mod describe;
 mod examine;
 mod fitness;
 mod folding;
+mod footprint;
 mod foreign_keys;
 mod forms;
 mod index_values;
@@ -20,6 +21,7 @@ pub(crate) mod tests;
 mod tx;
 mod undo_log;
 
+pub use footprint::Follow;
 pub use search::{HELD_LIMIT, Places};
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 
@@ -61,7 +63,7 @@ impl Postgres {
             server::identify(&client).await.map_err(|error| BackendError::database(name, error))?;
         let pools = Pools::new(name, &config, &identity);
         let primary = Primary::new(identity, pools);
-        Ok(Self { name: name.to_owned(), config, catalogue: Catalogue::default(), primary, lineage })
+        Ok(Self { name: name.to_owned(), config, catalogue: Catalogue::new(), primary, lineage })
     }
 
     /// Which database it and all that take its place are.

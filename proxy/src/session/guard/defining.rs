@@ -1,11 +1,12 @@
 //! Statements outside global transactions that empty tables, take them away or give them another shape: an undo would not find its
 //! rows there. They commit by themselves, so that nothing can be asked at their end. Instead the tables are locked before, by LOCK
 //! TABLES on the client's connection: all who have written to them have committed then, and nobody can come to write. The
-//! coordinator is asked whether a global transaction holds a row of theirs, the statement is run, and they are unlocked.
+//! coordinator is asked whether a global transaction holds a row of theirs, the statement is run, and they are unlocked. Where they
+//! cannot be locked it runs behind a fence.
 
 use super::{LOCKED, end::Wanted};
 use crate::{
-    backend::Tables,
+    backend::{Reach, Tables},
     session::{Answer, Command, Echo, End, ServerError, Session, echo::NO_ROWS},
     wire::capability::DEPRECATE_EOF,
 };
@@ -45,8 +46,11 @@ impl Session {
             },
             false => false,
         };
-        let tables = known.iter().map(|(_, locked_as)| locked_as.clone()).collect();
-        let wanted = Wanted { tables: Tables::only(tables), ..Wanted::default() };
+        let tables = Tables::only(known.iter().map(|(_, locked_as)| locked_as.clone()).collect());
+        if !lock && !self.tables_locked {
+            return self.fenced_definition(tables, command).await;
+        }
+        let wanted = Wanted { tables: tables.clone(), ..Wanted::default() };
         let wait = self.lock_wait();
         if let Err(failure) = self.await_free(wanted, wait).await {
             self.unlock_tables(lock).await?;
@@ -58,7 +62,7 @@ impl Session {
         let answer = self.backside.run_raw(&command.frames).await?;
         if matches!(&answer, Answer::Error(error) if LOCKED_OUT.contains(&error.code)) {
             self.unlock_tables(lock).await?;
-            return self.relay_free(command).await.map(drop);
+            return self.fenced_definition(tables, command).await;
         }
         let (payload, rows, warned) = match answer {
             Answer::Ok(ok, payload) => {
@@ -73,6 +77,13 @@ impl Session {
         self.mysql.catalogue.forget();
         self.echo = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
         self.tell(&payload).await
+    }
+
+    async fn fenced_definition(&mut self, tables: Tables, command: Command) -> Result<(), End> {
+        match self.fence(Reach::Tables(tables)).await {
+            Ok(fence) => self.relay_behind(fence, command).await,
+            Err(failure) => self.fail(&failure).await,
+        }
     }
 
     /// The base tables among what it takes, each as SQL names it and as its rows are locked; and are these all of it?
@@ -105,7 +116,7 @@ impl Session {
         Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
     }
 
-    /// Without the right to do so the statement is only asked about before it runs. Err: it would have waited in vain as well.
+    /// False without the right to do so. Err: it would have waited in vain as well.
     async fn lock_tables(
         &mut self,
         known: &BTreeSet<(String, String)>,

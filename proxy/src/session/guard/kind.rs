@@ -147,6 +147,14 @@ pub(in crate::session) fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     begins && ROUTINES.iter().any(|word| all.iter().any(|t| t.is_word(text, word)))
 }
 
+/// Do other statements stand behind the routine that a text defines?
+pub(super) fn goes_on(text: &[u8], mode: SqlMode) -> bool {
+    let parts = split(text, mode).unwrap_or_default();
+    let [_, later @ ..] = parts.as_slice() else { return false };
+    let ends = |part: &Range<usize>| first_word(&text[part.clone()]).eq_ignore_ascii_case(b"END");
+    !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
+}
+
 /// Is it one statement with nothing behind it but a semicolon?
 pub(in crate::session) fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();

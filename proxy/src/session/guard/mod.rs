@@ -8,6 +8,7 @@ pub(super) mod begun;
 mod behind;
 mod defining;
 mod end;
+mod fenced;
 mod foreseen;
 pub(super) mod kind;
 mod large;
@@ -106,6 +107,9 @@ impl Session {
                 return self.several(text, parts, command).await.map(|()| None);
             }
             if kind::defines_routine(text, mode) {
+                if self.backside.multi_statements && !self.tables_locked && kind::goes_on(text, mode) {
+                    return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
+                }
                 let kind = match kind::kind(text, mode) {
                     // A trigger.
                     defines @ Kind::Defines(_) => defines,

@@ -27,6 +27,9 @@ use bytes::Bytes;
 
 impl Session {
     pub(in crate::session) async fn run_unread(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
+        if !self.tables_locked && self.commits_by_itself(text).await {
+            return Box::pin(self.run_fenced(text, command)).await;
+        }
         let presumed = self.presumed();
         let mut reach = match &presumed {
             Some(presumed) => self.reach_by(presumed, text, &command).await,
@@ -37,14 +40,6 @@ impl Session {
             reach = self.reach_of(text, &command).await?;
         }
         self.run_reaching(reach, presumed.as_deref(), text, command).await
-    }
-
-    /// Does EXECUTE run what may end the local transaction?
-    fn may_commit(&self, text: &[u8]) -> bool {
-        let stays = [&b"SELECT"[..], b"WITH", b"INSERT", b"UPDATE", b"DELETE", b"REPLACE", b"DO", b"CALL"];
-        let known = self.executed(text).map(|text| first_word(text));
-        first_word(text).eq_ignore_ascii_case(b"EXECUTE")
-            && !known.is_some_and(|word| stays.iter().any(|stays| word.eq_ignore_ascii_case(stays)))
     }
 
     /// The text that EXECUTE runs, if it was seen to be prepared as it would be now.
@@ -84,16 +79,6 @@ impl Session {
             self.tables_locked =
                 !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
-        }
-        if !self.autocommits() && (may_be_several(text) || self.may_commit(text)) && !self.touched.is_clear()
-        {
-            // It may commit what was written before.
-            let touched = std::mem::take(&mut self.touched);
-            if let Err(failure) = self.check(&touched).await? {
-                self.roll_back_locally().await?;
-                return self.fail(&failure.of_all()).await;
-            }
-            self.touched = touched;
         }
         if reach.is_nothing() {
             return self.relay_free(command).await.map(drop);

@@ -1,0 +1,196 @@
+//! What commits by itself outside global transactions writes no row that one of them holds, or comes to hold while it runs.
+//!
+//! On servers of its own: some of these keep global transactions out of a whole database.
+
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::SERVICE;
+use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy};
+use atone_tests::session::{Session, Told};
+use atone_tests::wait;
+
+/// Name and body. `slow` stands still while somebody has locked the row of `gate`.
+const PROCEDURES: [(&str, &str); 6] = [
+    ("commits", "UPDATE t SET v = v + 1 WHERE id = 1; COMMIT;"),
+    ("calls", "CALL commits();"),
+    ("rolls_back", "ROLLBACK; UPDATE tv SET v = v + 1 WHERE id = 1;"),
+    ("cascades", "DELETE FROM parent; COMMIT;"),
+    ("elsewhere", "UPDATE other SET v = v + 1; COMMIT;"),
+    ("slow", "COMMIT; UPDATE gate SET v = v + 1; UPDATE t SET v = v + 1 WHERE id = 1; COMMIT;"),
+];
+
+const TABLES: &str = "CREATE TABLE parent (id INT PRIMARY KEY)
+    INSERT INTO parent VALUES (1)
+    CREATE TABLE t (id INT PRIMARY KEY, v INT, p INT, FOREIGN KEY (p) REFERENCES parent (id) ON DELETE CASCADE)
+    INSERT INTO t VALUES (1, 10, 1)
+    CREATE VIEW tv AS SELECT id, v FROM t
+    CREATE TABLE other (id INT PRIMARY KEY, v INT)
+    INSERT INTO other VALUES (1, 0)
+    CREATE TABLE gate (id INT PRIMARY KEY, v INT)
+    INSERT INTO gate VALUES (1, 0)";
+
+struct Place {
+    kind: Kind,
+    postgres: bool,
+    database: Database,
+    coordinator: Coordinator,
+    proxy: Proxy,
+}
+
+impl Place {
+    /// With the same in two schemas.
+    async fn new(kind: Kind) -> Self {
+        let database = Database::start_with(kind, Durability::Lazy).unwrap();
+        let postgres = Kind::POSTGRES.contains(&kind);
+        let (home, owner) = if postgres { ("public", "AUTHORIZATION app") } else { ("mysql", "") };
+        let mut dba = Session::open_as(SERVICE, kind, database.port(), home).await.unwrap();
+        for schema in ["shop", "shop_two"] {
+            dba.ask(&format!("CREATE SCHEMA {schema} {owner}")).await.unwrap();
+            let mut app = Session::open(kind, database.port(), schema).await.unwrap();
+            run(&mut app, &TABLES.replace('\n', " | ")).await.unwrap();
+            let (open, close) = if postgres { ("LANGUAGE plpgsql AS $$", "$$") } else { ("", "") };
+            for (name, body) in PROCEDURES {
+                app.ask(&format!("CREATE PROCEDURE {name}() {open}BEGIN {body} END{close}")).await.unwrap();
+            }
+        }
+        let coordinator = Coordinator::start(Profile::Debug).unwrap();
+        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        Self { kind, postgres, database, coordinator, proxy }
+    }
+
+    async fn app(&self, script: &str) -> Session {
+        let mut app = Session::open(self.kind, self.proxy.port(self.kind), "shop").await.unwrap();
+        run(&mut app, script).await.unwrap();
+        app
+    }
+
+    async fn direct(&self) -> Session {
+        Session::open(self.kind, self.database.port(), "shop").await.unwrap()
+    }
+
+    async fn value(&self) -> String {
+        self.direct().await.ask("SELECT v FROM t").await.unwrap().concat().concat()
+    }
+
+    /// The holder of the fence around `t`, once it is another than this; empty: none.
+    async fn fence_but(&self, before: &str) -> String {
+        wait::until("the fence is another's", async || {
+            let locks = self.coordinator.api().locks("table=shop.t").map_err(|error| error.to_string())?;
+            let fence = locks.iter().find(|lock| lock["index"] == "*");
+            let holder = fence.and_then(|lock| lock["xid"].as_str()).unwrap_or_default().to_owned();
+            if holder == before { Err(holder) } else { Ok(holder) }
+        })
+        .await
+    }
+
+    async fn rows_that_are_held_are_not_written(&self) {
+        let mut holder = self.app("SELECT atone_begin('holder', 600000) | UPDATE t SET v = 5").await;
+        let own: &[&str] = match self.postgres {
+            true => &[
+                "DO $$BEGIN UPDATE t SET v = 0; COMMIT; END$$",
+                "DO $$BEGIN EXECUTE 'UPDATE ' || chr(116) || ' SET v = 0'; COMMIT; END$$",
+                "SET search_path = shop_two | DO $$BEGIN UPDATE shop.t SET v = 0; COMMIT; END$$",
+            ],
+            false => &[
+                "BEGIN | UPDATE t SET v = 0 | CALL elsewhere()",
+                "SET autocommit = 0 | CALL commits()",
+                "PREPARE a FROM 'TRUNCATE t' | EXECUTE a",
+                "SET @a = 'TRUNCATE t' | PREPARE a FROM @a | EXECUTE a",
+                "/*!50000 UPDATE t SET v = 0 */; COMMIT",
+                "CREATE PROCEDURE more() BEGIN SELECT 1; END; UPDATE t SET v = 0",
+            ],
+        };
+        for script in
+            ["CALL commits()", "CALL calls()", "CALL rolls_back()", "CALL cascades()"].iter().chain(own)
+        {
+            let told = run(&mut self.app("SELECT 1").await, script).await;
+            assert_eq!(self.value().await, "5", "{script}");
+            says(told, "is locked by global transaction");
+        }
+        let mut app = self.app("CALL elsewhere()").await;
+        says(app.execute("CALL commits()").await, "is locked by global transaction");
+        let mut two =
+            self.app(if self.postgres { "SET search_path = shop_two" } else { "USE shop_two" }).await;
+        two.ask("CALL calls()").await.unwrap();
+        two.execute("CALL calls()").await.unwrap();
+        assert_eq!(holder.ask("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]]);
+        app.execute("CALL commits()").await.unwrap();
+        run(&mut app, "CALL calls() | SELECT 1").await.unwrap();
+        assert_eq!(self.value().await, "12");
+    }
+
+    /// Also when the coordinator dies meanwhile, and the fence is renewed.
+    async fn nobody_comes_to_hold_a_row_meanwhile(&mut self) {
+        let (mut gate, mut app) = (self.direct().await, self.app("UPDATE t SET v = 20").await);
+        run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
+        let call = tokio::spawn(async move { run(&mut app, "CALL slow() | SELECT 1").await });
+        let first = self.fence_but("").await;
+        self.fence_but(&first).await;
+        self.coordinator.kill9();
+        self.coordinator.restart().unwrap();
+        let mut global = self.app("SELECT atone_begin() | UPDATE other SET v = 7").await;
+        says(run(&mut global, "UPDATE t SET v = 5").await, "while a procedure or DDL runs");
+        self.app("UPDATE t SET v = 30").await;
+        // It waits at the fence with a row that the procedure wants.
+        let patient =
+            if self.postgres { "SET atone.lock_wait = 3000" } else { "SET @atone_lock_wait_ms = 3000" };
+        run(&mut global, &format!("{patient} | BEGIN | UPDATE t SET v = 5")).await.unwrap();
+        gate.ask("COMMIT").await.unwrap();
+        says(run(&mut global, "COMMIT").await, "deadlock");
+        call.await.unwrap().unwrap();
+        run(&mut global, "ROLLBACK | UPDATE t SET v = 5").await.unwrap();
+        assert_eq!(global.ask("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]]);
+        assert_eq!(self.value().await, "31");
+    }
+
+    async fn a_fence_of_a_dead_proxy_can_be_ended(&mut self) {
+        let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
+        run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
+        let call = tokio::spawn(async move { app.ask("CALL slow()").await });
+        let holder = self.fence_but("").await;
+        self.proxy.kill9();
+        call.await.unwrap().unwrap_err();
+        self.proxy.restart().unwrap();
+        assert_eq!(self.coordinator.api().rollback(&holder).unwrap().0, 200);
+        assert_eq!(self.fence_but(&holder).await, "");
+    }
+}
+
+/// Statements between bars, up to the first that fails.
+async fn run(session: &mut Session, script: &str) -> Result<(), Told> {
+    for statement in script.split(" | ") {
+        session.ask(statement).await?;
+    }
+    Ok(())
+}
+
+#[track_caller]
+fn says(told: Result<(), Told>, words: &str) {
+    assert!(told.as_ref().is_err_and(|(_, sentence)| sentence.contains(words)), "{words}: {told:?}");
+}
+
+async fn on(kind: Kind) {
+    let mut place = Place::new(kind).await;
+    place.rows_that_are_held_are_not_written().await;
+    place.nobody_comes_to_hold_a_row_meanwhile().await;
+    place.a_fence_of_a_dead_proxy_can_be_ended().await;
+}
+
+#[tokio::test]
+async fn mysql() {
+    on(Kind::MySql).await;
+}
+
+#[tokio::test]
+async fn mariadb() {
+    on(Kind::Maria).await;
+}
+
+#[tokio::test]
+async fn postgres_15() {
+    on(Kind::Pg15).await;
+}
+
+#[tokio::test]
+async fn postgres_18() {
+    on(Kind::Pg18).await;
+}
