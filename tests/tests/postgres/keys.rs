@@ -1,6 +1,7 @@
 //! Keys of every type that a key may have, and tables that have none.
 
 use crate::case::{Mode, check, check_modes, error_of, room};
+use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 
 #[tokio::test]
@@ -148,4 +149,46 @@ async fn rows_that_get_another_key_and_more() {
         CREATE FUNCTION anew() RETURNS void LANGUAGE sql AS 'DELETE FROM g; INSERT INTO g (id, v) VALUES (2, 7), (3, 7)'";
     check("key_and_more", tables, &["UPDATE p SET id = id + 10, v = v + 5", "UPDATE p SET v = 0"]).await;
     check("key_and_more_unseen", tables, &["SELECT moves()", "SELECT anew()"]).await;
+}
+
+/// What an undo needs back is kept for it also where only the server can tell which values meet.
+#[tokio::test]
+async fn values_that_only_the_server_compares_are_held() {
+    let tables = "CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+        CREATE TABLE mail (id int PRIMARY KEY, k text COLLATE loose UNIQUE); INSERT INTO mail VALUES (1, 'Ada'), (9, NULL);
+        CREATE TABLE nick (id int PRIMARY KEY, k text); CREATE UNIQUE INDEX ON nick (k COLLATE loose); INSERT INTO nick VALUES (1, 'Ada');
+        CREATE TABLE stay (id int PRIMARY KEY, room int, days int4range, EXCLUDE USING gist (room WITH =, days WITH &&));
+        INSERT INTO stay VALUES (1, 7, '[1,5)');
+        CREATE TABLE shift (id int PRIMARY KEY, hours int4range, EXCLUDE USING gist (hours WITH &&) WHERE (id < 3));
+        INSERT INTO shift VALUES (1, '[1,5)')";
+    for kind in Kind::POSTGRES {
+        let room = room(kind, "keys_of_the_server", "").await;
+        room.service()
+            .await
+            .unwrap()
+            .batch_execute("CREATE EXTENSION IF NOT EXISTS btree_gist")
+            .await
+            .unwrap();
+        room.prepare(tables).await.unwrap();
+        for (table, taken, free) in [
+            ("mail", "(2, 'ADA')", "(3, 'Bob'), (4, NULL)"),
+            ("nick", "(2, 'ada')", "(3, 'Bob')"),
+            ("stay", "(2, 7, '[4,6)')", "(3, 8, '[4,6)')"),
+            ("shift", "(2, '[4,6)')", "(3, '[4,6)')"),
+        ] {
+            let mut holder = holding(&room, &format!("DELETE FROM {table}")).await;
+            let mut others = [room.raw(true).await.unwrap(), holding(&room, "SELECT 1").await];
+            for other in &mut others {
+                let told = error_of(other, &format!("INSERT INTO {table} VALUES {taken}")).await;
+                assert_eq!(told.0, "55P03", "{kind:?}: {table}: {told:?}");
+            }
+            let told = error_of(&mut others[0], &format!("INSERT INTO {table} VALUES {free}")).await;
+            assert_eq!(told, Default::default(), "{kind:?}: {table}");
+            assert_eq!(
+                holder.one("SELECT atone_rollback()").await.unwrap(),
+                "rolled_back",
+                "{kind:?}: {table}"
+            );
+        }
+    }
 }

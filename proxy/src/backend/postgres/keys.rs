@@ -1,8 +1,8 @@
 //! Which unique index of a table names its rows, and which others are locked as well.
 //!
-//! Limits: an index whose equality can be told neither from bytes nor by the server (text with a collation that calls different texts
-//! equal, arrays of citext, expressions that give citext or composite types), and exclusion constraints are not locked. An undo that meets a value taken under
-//! one of these is blocked, and names it.
+//! Where equality cannot be told from bytes, more is locked than need be, never less: of text (under a collation that calls different
+//! texts equal, in arrays and domains of citext) the server's hash; any other such column is left out of the lock, and so are those that
+//! an exclusion constraint does not compare by `=`.
 
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
@@ -11,11 +11,12 @@ use atone_undo_log::{
 };
 use tokio_postgres::{Error, Row};
 
-/// Every column of every unique index, of the table itself and of single partitions. An index of a partition that belongs
+/// Every column of every unique index and exclusion constraint, of the table itself and of single partitions. An index of a partition that belongs
 /// to one of the partitioned table has that one's name, so that both ways to a row lock the same.
 pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.relname), \
     i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL, a.attname, \
-    coalesce(p.amproc = 'btequalimage'::regproc OR (p.amproc = 'btvarstrequalimage'::regproc \
+    coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
+        OR i.indisexclusion AND a.atttypid = ANY ('{bool,int2,int4,int8,text,varchar,date,uuid}'::regtype[])) \
         AND coalesce(l.collisdeterministic, true)), false), \
     coalesce(l.collisdeterministic, true), \
     coalesce(o.oprnamespace = 'pg_catalog'::regnamespace AND o.oprname = '=' AND NOT EXISTS (SELECT FROM pg_type y \
@@ -23,8 +24,8 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     coalesce(o.oprname = '=' AND o.oprleft = a.atttypid AND o.oprright = a.atttypid \
         AND o.oprnamespace = (SELECT y.typnamespace FROM pg_type y WHERE y.oid = a.atttypid), false), \
     coalesce(to_jsonb(i) ->> 'indnullsnotdistinct' = 'true', false), i.indpred IS NOT NULL, \
-    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname \
-    FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND i.indisunique AND i.indislive \
+    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname, i.indisexclusion, l.oid IS NOT NULL \
+    FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) AND i.indislive \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
     CROSS JOIN LATERAL generate_series(0, i.indnkeyatts - 1) AS k(at) \
     LEFT JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[k.at] AND a.attnum > 0 \
@@ -35,7 +36,8 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
         AND p.amprocrighttype = c.opcintype AND p.amprocnum = 4 \
     LEFT JOIN pg_amop e ON e.amopfamily = c.opcfamily AND e.amoplefttype = c.opcintype \
         AND e.amoprighttype = c.opcintype AND e.amopstrategy = 3 \
-    LEFT JOIN pg_operator o ON o.oid = e.amopopr \
+    LEFT JOIN pg_constraint z ON z.conrelid = i.indrelid AND z.conindid = i.indexrelid AND z.contype <> 'f' \
+    LEFT JOIN pg_operator o ON o.oid = coalesce(z.conexclop[k.at + 1], e.amopopr) \
     LEFT JOIN pg_collation l ON l.oid = i.indcollation[k.at] \
     WHERE i.indrelid = $1 OR NOT x.relispartition \
     ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, 2, i.indexrelid, k.at";
@@ -46,16 +48,22 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
 /// inherit from this one, which have no part in its indexes.
 pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
     CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
-        THEN pg_get_expr(i.indpred, i.indrelid) ELSE pg_get_indexdef(i.indexrelid, k.at + 1, false) END END \
+        THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
+        ELSE format('CASE WHEN (%1$s) IS NOT NULL THEN pg_catalog.hash_array_extended(ARRAY[(%1$s) COLLATE %2$s], 0) END', \
+            pg_get_indexdef(i.indexrelid, k.at - 99, false), i.indcollation[k.at - 100]::regcollation) END END \
     FROM pg_index i JOIN pg_class t ON t.oid = i.indrelid AND (t.relkind = 'p' OR NOT t.relhassubclass) \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
     CROSS JOIN LATERAL (SELECT NULL::int4 WHERE i.indpred IS NOT NULL UNION ALL \
-        SELECT at FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indkey[at] = 0) k(at) \
-    WHERE i.indrelid = $1 AND i.indisunique AND i.indislive AND i.indisvalid \
+        SELECT at FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indkey[at] = 0 UNION ALL \
+        SELECT at + 100 FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indcollation[at] <> 0) k(at) \
+    WHERE i.indrelid = $1 AND (i.indisunique OR i.indisexclusion) AND i.indislive AND i.indisvalid \
     UNION ALL SELECT a.attname, -1, quote_ident(n.nspname) || '.' || quote_ident(l.collname) \
     FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid JOIN pg_collation l ON l.oid = a.attcollation \
     JOIN pg_namespace n ON n.oid = l.collnamespace \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped AND a.attcollation <> y.typcollation";
+
+/// In [`EXPRESSIONS`] the hash of what is at a place stands so many places further on; no index has as many.
+const HASH: usize = 100;
 
 /// A unique index.
 pub(super) struct Index {
@@ -67,6 +75,8 @@ pub(super) struct Index {
     nulls_equal: bool,
     /// It holds the rows of a condition only.
     partial: bool,
+    /// It is of an exclusion constraint.
+    excludes: bool,
     parts: Vec<Part>,
 }
 
@@ -76,6 +86,8 @@ struct Part {
     /// Equality is that of bytes.
     image: bool,
     deterministic: bool,
+    /// It is text, or made of it.
+    collated: bool,
     /// Its `=` is the server's own, which is found without any search path.
     native: bool,
     /// Its `=` is in the schema of the column's type.
@@ -90,13 +102,14 @@ pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
         let oid = row.try_get(0)?;
         if indexes.last().is_none_or(|last| last.oid != oid) {
             let (name, whole, nulls_equal) = (row.try_get(1)?, row.try_get(2)?, row.try_get(8)?);
-            let partial = row.try_get(9)?;
-            indexes.push(Index { oid, name, whole, nulls_equal, partial, parts: Vec::new() });
+            let (partial, excludes) = (row.try_get(9)?, row.try_get(13)?);
+            indexes.push(Index { oid, name, whole, nulls_equal, partial, excludes, parts: Vec::new() });
         }
         let part = Part {
             column: row.try_get(3)?,
             image: row.try_get(4)?,
             deterministic: row.try_get(5)?,
+            collated: row.try_get(14)?,
             native: row.try_get(6)?,
             own: row.try_get(7)?,
             kind: (row.try_get(10)?, type_in_full(row.try_get(11)?, row.try_get(12)?)),
@@ -113,10 +126,10 @@ pub(super) fn nulls_equal(indexes: &[Index]) -> Vec<String> {
     indexes.iter().filter(|index| index.nulls_equal).map(|index| index.name.clone()).collect()
 }
 
-/// Those that hold more than stored columns, or not all rows, if it can be told which of their values are equal.
+/// Those that hold more than stored columns, or not all rows, or that are not locked by just their values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
-        let mut stored = !index.partial;
+        let mut stored = !index.partial && !index.excludes;
         let part = |(at, part): (usize, &Part)| {
             let found = match &part.column {
                 Some(name) => Some(described.iter().find(|d| d.name == *name)?),
@@ -126,8 +139,12 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             stored &= column.is_some();
             let other = || Form::of_base(part.kind.0, part.image && part.kind.0 != 0);
             let form = column.map_or_else(other, |column| forms[column].clone());
-            if !compares(part, form.as_ref()) || column.is_none() && form.is_none() {
-                return None;
+            if !compares(part, form.as_ref()) || column.is_none() && (form.is_none() || index.excludes) {
+                stored = false;
+                let kind = Some(ColumnKind::Postgres("pg_catalog.int8".into()));
+                let hash =
+                    DerivedPart { value: index_value(&index.name, Some(HASH + at)), kind, prefix: None };
+                return (part.collated && !index.excludes).then_some(hash);
             }
             let (value, kind) = match found {
                 Some(found) => (found.name.clone(), found.kind.clone()),
@@ -135,7 +152,7 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
             };
             Some(DerivedPart { value, kind: Some(ColumnKind::Postgres(kind)), prefix: None })
         };
-        let parts = index.parts.iter().enumerate().map(part).collect::<Option<_>>()?;
+        let parts = index.parts.iter().enumerate().filter_map(part).collect();
         let condition = index.partial.then(|| index_value(&index.name, None));
         let index = Derived { name: index.name.clone(), parts, condition, from: Vec::new(), timed: true };
         (!stored).then_some(index)
@@ -161,7 +178,7 @@ pub(super) fn choose(
     let mut reasons = Vec::new();
     let mut chosen = None;
     let mut uniques = Vec::new();
-    for index in indexes {
+    for index in indexes.iter().filter(|index| !index.excludes) {
         match key(index, forms, described) {
             // It is among those above.
             Ok(_) if index.partial => {}
@@ -217,12 +234,21 @@ mod tests {
             column: column.map(str::to_owned),
             image: *image,
             deterministic: true,
+            collated: true,
             native: true,
             own: false,
             kind: (25, "pg_catalog.text".into()),
         };
         let parts = parts.iter().map(part).collect();
-        Index { oid: 1, name: name.into(), whole, nulls_equal: false, partial: name == "partial", parts }
+        Index {
+            oid: 1,
+            name: name.into(),
+            whole,
+            nulls_equal: false,
+            partial: name == "partial",
+            excludes: false,
+            parts,
+        }
     }
 
     fn check(indexes: &[Index]) -> Result<(String, Vec<String>), String> {
