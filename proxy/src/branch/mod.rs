@@ -12,6 +12,7 @@ mod numbers;
 mod plan;
 mod recording;
 mod settle;
+mod upsert;
 
 pub use captured::{BRANCH_BYTES, Branch, Change, size};
 pub use encounters::Encounters;

@@ -42,6 +42,10 @@ pub const GUARDED: &[(&str, &str)] = &[
         "Q SET autocommit = 0\nQ UPDATE t SET v = 1 WHERE id = 1\nQ SELECT ROW_COUNT()\nQ INSERT INTO t VALUES (1, 1, 'x')\nQ SHOW WARNINGS\nQ ROLLBACK\nQ DELETE FROM c\nQ SET autocommit = 1\nQ SELECT COUNT(*) FROM c\nQ SET TRANSACTION READ ONLY\nQ UPDATE t SET v = 2 WHERE id = 1",
     ),
     (
+        "a procedure that fails within a local transaction of its own",
+        "Q CREATE PROCEDURE half() BEGIN START TRANSACTION; UPDATE t SET v = 1 WHERE id = 1; SIGNAL SQLSTATE '45000'; COMMIT; END\nQ CALL half()\nQ SHOW WARNINGS\nQ UPDATE t SET v = 2 WHERE id = 2\nQ ROLLBACK\nQ SELECT id, v FROM t",
+    ),
+    (
         "a procedure that turns autocommit off",
         "Q CREATE PROCEDURE off() BEGIN UPDATE t SET v = 1 WHERE id = 1; SET autocommit = 0; END\nQ CALL off()\nQ UPDATE t SET v = 2 WHERE id = 2\nQ ROLLBACK\nQ SELECT id, v FROM t\nQ SET autocommit = 1\nQ UPDATE t SET v = 3 WHERE id = 2\nQ SELECT id, v FROM t",
     ),

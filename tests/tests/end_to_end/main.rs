@@ -47,3 +47,4 @@ mod tls;
 mod transparent;
 mod types;
 mod unusual_writes;
+mod upserts;

@@ -14,6 +14,7 @@ mod locking;
 mod names;
 mod pinned;
 mod second_reader;
+mod upsert;
 mod write;
 mod wrong;
 
@@ -25,6 +26,7 @@ pub use defining::{Taken, taken};
 pub use functions::{Names, names_in};
 pub use locking::{Locked, Locking, Locks, locks};
 pub use names::TableName;
+pub use upsert::{Upsert, upsert};
 pub use write::{Row, Rows, Value, ValueKind, Verb, Write, analyze_write};
 pub use wrong::may_be_wrong;
 

@@ -1,6 +1,6 @@
 //! The queries that read images, and what comes back from them.
 
-use super::{Captured, ColumnKind, Row, Storage, Table, key};
+use super::{Captured, ColumnKind, Key, Row, Storage, Table, key};
 use crate::{
     analyze::{Locking, Verb, Write},
     sql::identifier,
@@ -184,14 +184,19 @@ pub fn look_at_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>>
 
 /// Locks and reads rows by key literals.
 pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
+    image_by(table, &table.key, keys)
+}
+
+/// Locks and reads rows by literals for any of the table's unique keys.
+pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
     let query = |keys: &[Vec<String>]| {
         format!(
             "SELECT {} FROM {}.{} FORCE INDEX ({}) WHERE {} FOR UPDATE",
             select_list(table),
             identifier(&table.schema),
             identifier(&table.name),
-            identifier(&table.key.name),
-            condition(table, keys)
+            identifier(&by.name),
+            condition_by(table, by, keys)
         )
     };
     keys.chunks(ROWS_PER_QUERY).map(query).collect()
@@ -229,9 +234,12 @@ pub(crate) fn where_key(table: &Table, key: &[Vec<u8>]) -> Option<String> {
 }
 
 pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
-    let names: Vec<String> =
-        table.key.parts.iter().map(|p| identifier(&table.columns[p.column].name)).collect();
-    let storage: Vec<Storage> = table.key.parts.iter().map(|p| table.storage(p.column)).collect();
+    condition_by(table, &table.key, keys)
+}
+
+fn condition_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> String {
+    let names: Vec<String> = by.parts.iter().map(|p| identifier(&table.columns[p.column].name)).collect();
+    let storage: Vec<Storage> = by.parts.iter().map(|p| table.storage(p.column)).collect();
     if keys.is_empty() {
         return "FALSE".into();
     }

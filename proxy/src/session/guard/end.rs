@@ -69,7 +69,16 @@ impl Session {
         touched: &Touched,
         left: &mut Leavings,
     ) -> Result<Result<(), Failure>, End> {
-        let wanted = match self.wanted(touched, left).await? {
+        if touched.marks().iter().any(|mark| matches!(mark, Mark::Upserted { .. })) {
+            let asked = match self.wanted(touched, left, false).await? {
+                Ok(wanted) => self.ask_free(wanted, Duration::ZERO).await,
+                Err(failure) => Err(failure),
+            };
+            if !matches!(asked, Ok(Err(CallError::Refused(_)))) {
+                return Ok(asked.and_then(|free| free.map_err(|error| self.not_free(&error))));
+            }
+        }
+        let wanted = match self.wanted(touched, left, true).await? {
             Ok(wanted) => wanted,
             Err(failure) => return Ok(Err(failure)),
         };
@@ -153,11 +162,13 @@ impl Session {
         }
     }
 
-    /// The keys; those that statements gave to rows are read now, of rows that they hold locked.
+    /// The keys; those that statements gave to rows are read now, of rows that they hold locked. Unless those of
+    /// `upserted` rows are read too, their tables stand for them.
     async fn wanted(
         &mut self,
         touched: &Touched,
         left: &mut Leavings,
+        upserted: bool,
     ) -> Result<Result<Wanted, Failure>, End> {
         let mut wanted = Wanted::default();
         let mut queries: Vec<String> = Vec::new();
@@ -180,6 +191,9 @@ impl Session {
                     let keys = capture::keys_of(table, rows);
                     let before: &[Captured] = if *linked { rows } else { &[] };
                     (entry, capture::image_of_rows(table, &keys), (0, *linked, before))
+                }
+                Mark::Upserted { entry, queries, expected } => {
+                    (entry, upserted.then(|| queries.clone()), (*expected, true, &[][..]))
                 }
                 Mark::Inserted { entry, keys } => {
                     let Some(table) = described(entry) else { continue };
@@ -245,7 +259,7 @@ impl Session {
     /// alone: then all of it is rolled back, and why.
     pub(super) async fn resolve_keys(&mut self) -> Result<Result<(), Failure>, End> {
         let touched = std::mem::take(&mut self.touched);
-        let wanted = match self.wanted(&touched, &mut Leavings::none()).await? {
+        let wanted = match self.wanted(&touched, &mut Leavings::none(), true).await? {
             Ok(wanted) => wanted,
             Err(failure) => {
                 self.roll_back_locally().await?;

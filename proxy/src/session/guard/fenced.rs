@@ -52,7 +52,12 @@ impl Session {
             self.prepared_in_text.clear();
         }
         // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
-        self.relay_behind(fence, command).await
+        self.relay_behind(fence, command).await?;
+        if !self.last_relayed {
+            // An error does not tell whether it has left a local transaction open, which our next BEGIN would commit.
+            self.ask_status(0).await?;
+        }
+        Ok(())
     }
 
     /// None: there is nothing to put it around.

@@ -18,6 +18,7 @@ mod prepared;
 mod returning;
 mod touched;
 mod unread;
+mod upsert;
 mod write;
 
 use super::{
@@ -141,7 +142,7 @@ impl Session {
             }
             Kind::Write if !self.tables_locked => self.guarded_write(text, command, execution).await?,
             Kind::Unread if self.gives_locked(text) => self.read_untold(text, command).await?,
-            Kind::Write | Kind::Read | Kind::Unread => self.run_unread(text, command).await?,
+            Kind::Write | Kind::Read | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
             Kind::Defines(taken) => self.guarded_definition(taken, command).await?,
             Kind::Commits { chain } => self.commits(command, chain, None).await?,
             Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,

@@ -25,6 +25,8 @@ pub(in crate::session) enum Mark {
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, foreseen: Vec<TextRow> },
     /// Rows that were inserted, found by these key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
+    /// Rows that may have been written, if these queries find so many; otherwise any of the table.
+    Upserted { entry: Arc<Entry>, queries: Vec<String>, expected: usize },
     /// No key of these tables may be locked.
     Reach(Reach),
     /// None of these.

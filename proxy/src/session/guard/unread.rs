@@ -64,7 +64,7 @@ impl Session {
     /// What it may reach was found out by settings that are perhaps only `presumed`.
     pub(super) async fn run_reaching(
         &mut self,
-        mut reach: Reach,
+        reach: Reach,
         presumed: Option<&Settings>,
         text: &Bytes,
         command: Command,
@@ -83,10 +83,21 @@ impl Session {
         if reach.is_nothing() {
             return self.relay_free(command).await.map(drop);
         }
+        self.run_marked(Mark::Reach(reach), presumed, text, command).await
+    }
+
+    /// Runs a statement that writes no more than this says, if the settings are as `presumed`.
+    pub(super) async fn run_marked(
+        &mut self,
+        mut mark: Mark,
+        presumed: Option<&Settings>,
+        text: &Bytes,
+        command: Command,
+    ) -> Result<(), End> {
         let presumed = presumed.filter(|_| self.settings.is_none());
         if !self.autocommits() {
             // Also where it fails: a procedure may have written before.
-            self.touched.add(vec![Mark::Reach(reach)]);
+            self.touched.add(vec![mark]);
             self.relay_free_asking(command.clone(), presumed.is_some()).await?;
             if let Some(presumed) = presumed
                 && let Some(other) = self.reach_unless(presumed, text, &command).await
@@ -109,11 +120,11 @@ impl Session {
         let held = if several { self.client.release() } else { Vec::new() };
         let (relayed, end, passed) = run?;
         if let Some(presumed) = presumed {
-            reach = self.reach_unless(presumed, text, &command).await.unwrap_or(reach);
+            mark = self.reach_unless(presumed, text, &command).await.map_or(mark, Mark::Reach);
         }
         self.note_counts(&command, relayed.outcome.error.is_some());
         let mut touched = Touched::default();
-        touched.add(vec![Mark::Reach(reach)]);
+        touched.add(vec![mark]);
         let failed = relayed.outcome.error.is_some();
         if passed || failed && one && !more {
             touched.clear();

@@ -91,7 +91,7 @@ impl Session {
             Err(NoPlan::Table(table, why)) if why.starts_with("its engine") => {
                 return self.run_without_transactions(text, &table, command).await;
             }
-            Err(_) => return self.run_unread(text, command).await,
+            Err(_) => return self.run_uncaptured(text, command, execution).await,
         };
         if plan.write.returning {
             return self.guarded_returning(&plan, &settings, text, command).await;
@@ -164,7 +164,7 @@ impl Session {
         }
     }
 
-    async fn plan_keys(
+    pub(super) async fn plan_keys(
         &self,
         text: &Bytes,
         params: &[Param],
