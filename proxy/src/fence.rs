@@ -10,7 +10,7 @@ use crate::{
     ids, tasks,
     yielding::{Gate, Interrupt},
 };
-use atone_protocol::{BranchId, CallError, Check, FENCE, LockKey, Register, Xid};
+use atone_protocol::{BranchId, CallError, Check, FENCE, LockKey, Register, TxStatus, Xid};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
@@ -102,7 +102,17 @@ impl Site {
             }
             // It does not queue: those in front of it would wait for this very fence.
             match self.take(Duration::ZERO).await {
-                Ok(next) => self.release(std::mem::replace(&mut holder, next)).await,
+                Ok(next) => {
+                    let former = std::mem::replace(&mut holder, next);
+                    let stood = self.resource.coordinator.status(former.0).await;
+                    self.release(former).await;
+                    if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
+                        // By a person, or by its timeout: anybody may have come in.
+                        let statement = timeout(RENEW, gate.yields(Vec::new(), async || true)).await;
+                        tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement ran");
+                        break;
+                    }
+                }
                 Err(error) => {
                     let (xid, resource) = (holder.0, self.resource.backend.name());
                     tracing::warn!(%xid, resource, %error, "a fence was not renewed; it ends {LEASE:?} after it last was");

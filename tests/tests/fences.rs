@@ -2,8 +2,10 @@
 //!
 //! On servers of its own: some of these keep global transactions out of a whole database.
 
+use atone_tests::postgres::{Raw, script::play};
 use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::database::SERVICE;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy};
 use atone_tests::session::{Session, Told};
 use atone_tests::wait;
@@ -95,6 +97,7 @@ impl Place {
                 "SET autocommit = 0 | CALL commits()",
                 "PREPARE a FROM 'TRUNCATE t' | EXECUTE a",
                 "SET @a = 'TRUNCATE t' | PREPARE a FROM @a | EXECUTE a",
+                "PREPARE a FROM 'SELECT 1' | EXECUTE a; /*!50000 DELETE FROM t */",
                 "/*!50000 UPDATE t SET v = 0 */; COMMIT",
                 "CREATE PROCEDURE more() BEGIN SELECT 1; END; UPDATE t SET v = 0",
             ],
@@ -108,6 +111,19 @@ impl Place {
         }
         let mut app = self.app("CALL elsewhere()").await;
         says(app.execute("CALL commits()").await, "is locked by global transaction");
+        if self.postgres {
+            // What stands before it in a pipeline would be committed with it.
+            let options = [("options", "-c search_path=shop")];
+            let connect = async || Raw::connect(self.proxy.port(self.kind), APP, SHOP, &options).await;
+            let script = "P - UPDATE t SET v = 0\nB - -\nE -\nP - CALL elsewhere()\nB - -\nE -\nS";
+            play(script, connect).await.unwrap();
+        } else {
+            let mut xa = self.app("XA START 'a' | UPDATE t SET v = 0").await;
+            for script in ["CALL elsewhere()", "COMMIT", "XA END 'a' | XA COMMIT 'a' ONE PHASE"] {
+                says(run(&mut xa, script).await, "is locked by global transaction");
+            }
+        }
+        assert_eq!(self.value().await, "5");
         let mut two =
             self.app(if self.postgres { "SET search_path = shop_two" } else { "USE shop_two" }).await;
         two.ask("CALL calls()").await.unwrap();
@@ -142,6 +158,21 @@ impl Place {
         assert_eq!(self.value().await, "31");
     }
 
+    async fn a_statement_ends_with_its_fence(&self) {
+        let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
+        run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
+        let call = tokio::spawn(async move { run(&mut app, "CALL slow()").await });
+        let holder = self.fence_but("").await;
+        self.coordinator.api().rollback(&holder).unwrap();
+        says(call.await.unwrap(), if self.postgres { "canceling statement" } else { "interrupted" });
+        if self.postgres {
+            // And a fence with its statement.
+            let mut failed = self.app("BEGIN").await;
+            failed.ask("ALTER SCHEMA shop RENAME TO shop_two").await.unwrap_err();
+            self.app("SELECT atone_begin() | UPDATE t SET v = 5 | SELECT atone_rollback()").await;
+        }
+    }
+
     async fn a_fence_of_a_dead_proxy_can_be_ended(&mut self) {
         let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
@@ -172,6 +203,7 @@ async fn on(kind: Kind) {
     let mut place = Place::new(kind).await;
     place.rows_that_are_held_are_not_written().await;
     place.nobody_comes_to_hold_a_row_meanwhile().await;
+    place.a_statement_ends_with_its_fence().await;
     place.a_fence_of_a_dead_proxy_can_be_ended().await;
 }
 

@@ -46,7 +46,10 @@ impl Planner<'_> {
             let rows = rows.into_iter().map(|row| row.into_iter().map(literal).collect());
             let rows: Vec<Vec<String>> = rows.collect::<Option<_>>()?;
             expected += rows.len();
-            queries.extend(capture::image_by(table, key, &rows));
+            // INSERT IGNORE shares the rows that it meets: two that wanted them alone now would be a deadlock.
+            let shared =
+                |query: &String| format!("{}LOCK IN SHARE MODE", query.trim_end_matches("FOR UPDATE"));
+            queries.extend(capture::image_by(table, key, &rows).iter().map(shared));
         }
         (expected > 0).then_some((queries, expected))
     }

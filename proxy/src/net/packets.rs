@@ -227,6 +227,14 @@ impl Packets {
         // The peer may be gone already, which is what is wanted.
         let _ = self.stream.shutdown().await;
     }
+
+    /// Closes, and waits until the peer has too: a server does when its statement is over.
+    pub async fn outlast(&mut self) {
+        self.close().await;
+        while self.fill().await.unwrap_or(false) {
+            self.buffer.clear();
+        }
+    }
 }
 
 /// The same for PostgreSQL's messages.

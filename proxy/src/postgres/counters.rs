@@ -52,6 +52,8 @@ pub(super) enum Question {
     Locking,
     /// What a read has touched, behind it.
     Touched,
+    /// Where names are looked for.
+    Path,
 }
 
 impl Question {
@@ -80,6 +82,7 @@ impl Question {
             Self::Reading => super::checked::READING,
             Self::Locking => super::checked::LOCKING,
             Self::Touched => super::checked::TOUCHED,
+            Self::Path => super::fenced::PATH,
         }
     }
 }

@@ -3,18 +3,30 @@
 //!
 //! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
 
-use super::{End, Failure, IDLE, Session, first_words::first_word};
+use super::{
+    End, FAILED, Failure, IDLE, Session,
+    counters::Question,
+    first_words::first_word,
+    pipeline::{Fate, Ran},
+};
 use crate::{
     backend::{Follow, Reach},
     fence::{Fence, Site},
     wire::postgres::message::Message,
 };
-use atone_undo_log::postgres::{split, tokens};
+use atone_undo_log::{
+    postgres::{split, tokens},
+    sql::Kind,
+};
+
+pub(super) const PATH: &str = "SHOW search_path";
 
 /// A session's fences.
 #[derive(Default)]
 pub(super) struct Fences {
     pub standing: Vec<(Reach, Fence)>,
+    /// So many of them are of statements that have succeeded.
+    earned: usize,
     /// Its search path, if nothing was run since it was asked for.
     path: Option<String>,
 }
@@ -57,8 +69,25 @@ fn need(sql: &[u8]) -> Option<Need> {
     })
 }
 
+/// The answer to [`PATH`].
+fn told(ran: &mut Ran) -> Option<String> {
+    let path = std::mem::take(&mut ran.kept).into_iter().flatten().flatten().flatten().next()?;
+    String::from_utf8(path).ok()
+}
+
+/// What may be names in a statement: the strings that a procedure is given are none.
+fn naming(text: &[u8]) -> String {
+    let calls = first_word(text).eq_ignore_ascii_case(b"CALL") && !text.contains(&b'\\');
+    let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
+        return String::from_utf8_lossy(text).into_owned();
+    };
+    let names: Vec<&[u8]> =
+        all.iter().filter(|token| token.kind != Kind::String).map(|token| token.text(text)).collect();
+    String::from_utf8_lossy(&names.join(&b' ')).into_owned()
+}
+
 impl Session {
-    /// Puts up what the statements of a Query or Bind need. True: they were refused.
+    /// Puts up what the statements of a Query or Bind need. True: they are not to run.
     pub(super) async fn attend_to_fences(&mut self, message: &Message) -> Result<bool, End> {
         let tag = message.tag;
         if matches!(tag, b'E' | b'S' | b'Q') {
@@ -71,9 +100,7 @@ impl Session {
         let bound = if tag == b'B' { self.statements.statement(field) } else { None };
         let text = bound.as_ref().map_or(field, |prepared| prepared.text.as_bytes());
         for need in needs(text) {
-            if let Err(failure) =
-                Box::pin(self.fence(need, &String::from_utf8_lossy(text), tag != b'P')).await?
-            {
+            if let Err(failure) = Box::pin(self.fence(need, &naming(text), tag != b'P')).await? {
                 self.refuse(&failure).await?;
                 if tag == b'Q' {
                     self.on_sync().await?;
@@ -81,7 +108,8 @@ impl Session {
                 return Ok(true);
             }
         }
-        Ok(false)
+        // What was gathered before it may have failed meanwhile.
+        Ok(self.skipping)
     }
 
     /// Of a statement that is only prepared, and not about to `run`, the search path is asked for while it can be.
@@ -96,12 +124,27 @@ impl Session {
         if !run {
             return Ok(Ok(()));
         }
-        let path = self.fences.path.take();
-        let reach = match backend.reach(text, path.as_deref(), how).await {
+        let path = match self.fences.path.take() {
+            None if need != Need::Wait => self.path_within().await?,
+            path => path,
+        };
+        let mut reach = match backend.reach(text, path.as_deref(), how).await {
             Ok(reach) => reach,
             Err(error) => return Ok(Err(Failure::backend(&error))),
         };
-        if reach.is_nothing() || self.fences.standing.iter().any(|(around, _)| *around == reach) {
+        if how == Follow::Writes && self.guard_is_up() {
+            // It commits what was written before it in its pipeline.
+            self.check_counters().await?;
+            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.branch) {
+                branch.tables.iter().for_each(|entry| tables.whole(entry));
+                tables.written.extend(branch.unseen.iter().cloned());
+                tables.referred.extend(branch.referred.iter().cloned());
+            }
+        }
+        if self.skipping
+            || reach.is_nothing()
+            || self.fences.standing.iter().any(|(around, _)| *around == reach)
+        {
             return Ok(Ok(()));
         }
         let site = Site { resource: resource.clone(), reach: reach.clone(), session: self.number };
@@ -119,19 +162,47 @@ impl Session {
     async fn ask_path(&mut self) -> Result<(), End> {
         let begun = self.unsynced || self.pipelined() || self.skip_locked.bound_unseen;
         if self.reads.ended && !begun && self.pipeline.is_empty() {
-            let rows = self.ask_alone("SHOW search_path").await?.kept;
-            let path = rows.into_iter().flatten().flatten().flatten().next();
-            self.fences.path = path.map(|path| String::from_utf8_lossy(&path).into_owned());
+            self.fences.path = told(&mut self.ask_alone(PATH).await?);
         }
         Ok(())
     }
 
-    /// The client has been told that the server is ready: if its local transaction is over, so are its fences.
+    /// The same within a pipeline. From 18 on nothing could commit behind the question, but the server tells it at each Sync.
+    async fn path_within(&mut self) -> Result<Option<String>, End> {
+        if self.major() >= 18 {
+            return Ok(self.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
+        }
+        self.send().await?;
+        if self.skipping {
+            return Ok(None);
+        }
+        self.ask_around(Question::Path, Fate::Keep);
+        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let path = told(&mut ran);
+        self.absorb(ran).await?;
+        Ok(path)
+    }
+
+    /// The client has been told that the server is ready: if its local transaction is over, so are its fences; if it has failed,
+    /// those of its last statements.
     pub(super) async fn lift_fences(&mut self) {
-        if self.status == IDLE && !self.skipping {
-            for (_, fence) in std::mem::take(&mut self.fences.standing) {
-                fence.lift().await;
-            }
+        let Fences { standing, earned, .. } = &mut self.fences;
+        *earned = match self.status {
+            _ if self.skipping => return,
+            IDLE => 0,
+            FAILED => *earned,
+            _ => standing.len(),
+        };
+        for (_, fence) in standing.split_off(*earned) {
+            fence.lift().await;
+        }
+    }
+
+    /// The session ends. A statement goes on without its client, and keeps its fence.
+    pub(super) async fn leave_database(&mut self) {
+        match self.fences.standing.is_empty() {
+            true => self.database.close().await,
+            false => self.database.outlast().await,
         }
     }
 }
@@ -139,6 +210,12 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arguments_name_nothing() {
+        assert_eq!(naming(b"CALL note('rollback') -- commit"), "CALL note ( )");
+        assert_eq!(naming(b"DO 'BEGIN COMMIT; END'"), "DO 'BEGIN COMMIT; END'");
+    }
 
     #[test]
     fn what_cannot_be_asked_about_at_its_end() {

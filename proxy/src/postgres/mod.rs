@@ -250,7 +250,7 @@ impl Session {
         // A branch that was not settled is rolled back by the server when its connection ends.
         let _ = self.client.write(&self.answer).await;
         self.client.close().await;
-        self.database.close().await;
+        self.leave_database().await;
     }
 
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {

@@ -28,7 +28,7 @@ pub(super) struct Targets {
     /// The session says how long it waits for locks, or did so once.
     pub says_wait: bool,
     /// What they mean was changed, and may be so only until the local transaction ends.
-    moved: bool,
+    pub moved: bool,
     /// How that came to be.
     pub way: Way,
     /// The write that is run by what its table presumably is.

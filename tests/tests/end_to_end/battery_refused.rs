@@ -184,6 +184,10 @@ pub const GUARDED: Refused = &[
         "several that write",
         &["Q CALL two(); UPDATE t SET v = 6 WHERE id = 1", "Q UPDATE t SET v = 8 WHERE id = 1;;SELECT 1"],
     ),
+    (
+        "a procedure that fails within a local transaction of its own",
+        &["Q CREATE PROCEDURE half()", "Q CALL half()"],
+    ),
     ("a procedure that turns autocommit off", &["Q CREATE PROCEDURE off()", "Q CALL off()"]),
     ("reads that lock", &["O a 1", "Q SELECT * FROM w FOR UPDATE"]),
     ("writes of several warnings", &["Q REPLACE INTO k (id, i8, ch) VALUES (9,"]),

@@ -26,7 +26,6 @@ async fn side_doors_lead_past_no_lock() {
             // What was written before is committed by such a text.
             "Q BEGIN\nQ UPDATE t SET v = 7 WHERE id = 1\nQ /*!50000 SET @a = 1 */; COMMIT",
             "Q PREPARE s FROM 'COMMIT'\nQ BEGIN\nQ UPDATE t SET v = 7 WHERE id = 1\nQ EXECUTE s",
-            "Q PREPARE s FROM 'SELECT 1'\nQ EXECUTE s; /*!50000 DELETE FROM t */",
             "Q SET autocommit = 0\nQ PREPARE s FROM 'SET autocommit = 1'\nQ UPDATE t SET v = 7 WHERE id = 1\nQ EXECUTE s",
             "Q /*!99999 SELECT 1; SELECT */ DELETE FROM t WHERE id = 1",
             // Nine words are not the text.

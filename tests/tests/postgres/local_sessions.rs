@@ -85,7 +85,6 @@ async fn no_procedure_hides_a_write() {
     );
     for kind in Kind::POSTGRES {
         let room = room(kind, "local_procedures", &tables).await;
-        let mut holder = holding(&room, HELD).await;
         let mut raw = room.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         // What has committed by itself is not told to be undone.
@@ -93,6 +92,7 @@ async fn no_procedure_hides_a_write() {
         raw.query("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
         assert_eq!(error_of(&mut raw, committed).await, Default::default(), "{kind:?}");
         raw.query("RESET default_transaction_isolation").await.unwrap();
+        let mut holder = holding(&room, HELD).await;
         for call in ["CALL bump(#)", "DO $$BEGIN UPDATE t SET v = v + 1 WHERE id = #; END$$", "CALL twice(#)"]
         {
             for wire in ["simple", "extended"] {
@@ -105,7 +105,9 @@ async fn no_procedure_hides_a_write() {
                     });
                 }
                 assert_eq!(ran[0].0, "55P03", "{kind:?}: {wire}: {call}: {}", ran[0].1);
-                assert_eq!(ran[1], Default::default(), "{kind:?}: {wire}: {call}");
+                // What commits by itself waits for all of the table: its rows are known too late.
+                let other = if call.contains("twice") { "55P03" } else { "" };
+                assert_eq!(ran[1].0, other, "{kind:?}: {wire}: {call}");
             }
         }
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");

@@ -11,10 +11,13 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
     let text = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(sql))).unwrap_or_default();
     let is = |at: usize, words: &str| listed(words, &text(at));
     let commits = |at: usize| match text(at).to_ascii_uppercase().as_str() {
-        "COMMIT" | "AUTOCOMMIT" | "@@AUTOCOMMIT" | "EXECUTE" | "XA" | "ALTER" | "RENAME" | "GRANT"
-        | "REVOKE" | "OPTIMIZE" | "FLUSH" | "INSTALL" | "UNINSTALL" => true,
+        "COMMIT" | "AUTOCOMMIT" | "@@AUTOCOMMIT" | "EXECUTE" | "`AUTOCOMMIT`" | "XA" | "ALTER" | "RENAME"
+        | "GRANT" | "REVOKE" | "OPTIMIZE" | "FLUSH" | "INSTALL" | "UNINSTALL" => true,
         // What comes behind it commits statement by statement.
         "ROLLBACK" => !is(at + 1 + usize::from(is(at + 1, "WORK")), "TO"),
+        "SET" => is(at + 1, "PASSWORD") && is(at + 2, "FOR"),
+        "CACHE" | "LOAD" => is(at + 1, "INDEX"),
+        "RESET" => is(at + 1, "MASTER SLAVE REPLICA BINARY QUERY"),
         "START" => is(at + 1, "TRANSACTION"),
         "BEGIN" => is(at + 1, "; WORK") || at + 1 == all.len(),
         "TRUNCATE" => !is(at + 1, "("),
@@ -27,7 +30,10 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
         }
         _ => false,
     };
-    Some((0..all.len()).any(|at| matches!(all[at].kind, Kind::Word | Kind::Variable) && commits(at)))
+    Some(
+        (0..all.len())
+            .any(|at| matches!(all[at].kind, Kind::Word | Kind::Quoted | Kind::Variable) && commits(at)),
+    )
 }
 
 #[cfg(test)]

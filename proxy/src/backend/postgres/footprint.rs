@@ -120,6 +120,8 @@ impl Postgres {
 /// All words that a text leads to, and the tables on the way.
 fn follow(things: &[Thing], text: &str, path: Option<&str>) -> (Words, Tables) {
     let (mut said, mut tables, path) = (words(text), Tables::default(), path.map(words));
+    // It came in another encoding.
+    let garbled = text.contains(char::REPLACEMENT_CHARACTER);
     let mut left: Vec<&Thing> = things.iter().collect();
     loop {
         let on_path = |thing: &Thing| {
@@ -129,8 +131,9 @@ fn follow(things: &[Thing], text: &str, path: Option<&str>) -> (Words, Tables) {
         // A routine may set another one.
         let found =
             |thing: &Thing| on_path(thing) || thing.schema.is_subset(&said) || said.contains("set_config");
+        let says = |word: &String| said.contains(word) || garbled && !word.is_ascii();
         let named: Vec<&Thing> =
-            left.extract_if(.., |thing| thing.name.is_subset(&said) && found(thing)).collect();
+            left.extract_if(.., |thing| thing.name.iter().all(says) && found(thing)).collect();
         if named.is_empty() {
             return (said, tables);
         }
@@ -143,7 +146,7 @@ fn follow(things: &[Thing], text: &str, path: Option<&str>) -> (Words, Tables) {
 }
 
 fn each_word(text: &str) -> impl Iterator<Item = String> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let words = text.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }
 

@@ -30,13 +30,9 @@ fn waits(text: &[u8]) -> bool {
 impl Session {
     /// Runs such a statement.
     pub(super) async fn guarded_definition(&mut self, taken: Taken, command: Command) -> Result<(), End> {
-        if self.tables_locked || !self.touched.is_clear() {
-            // What is open is committed by it; somebody else's locks are in force.
-            let touched = std::mem::take(&mut self.touched);
-            if let Err(failure) = self.check(&touched).await? {
-                self.roll_back_locally().await?;
-                return self.fail(&failure.of_all()).await;
-            }
+        // What is open is committed by it.
+        if let Err(failure) = self.check_so_far().await? {
+            return self.fail(&failure).await;
         }
         let (known, lockable) = self.known_tables(taken).await?;
         let lock = match lockable && !self.tables_locked && !self.tracked && waits(&command.payload) {

@@ -23,8 +23,8 @@ use std::{collections::BTreeMap, time::Duration};
 /// What commits a statement that stood alone.
 pub(super) const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
-/// Errors of an account that may write rows, and neither read nor lock them.
-const NOT_ALLOWED: [u16; 2] = [1142, 1143];
+/// Errors of an account that may write rows, and neither read nor lock them; and of values that INSERT IGNORE takes, and no comparison.
+const UNASKABLE: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 
 /// What must be free.
 #[derive(Debug, Clone, Default)]
@@ -62,6 +62,23 @@ impl Session {
     /// Waits until nobody holds a global lock on what was written. Err: the local transaction must end.
     pub(in crate::session) async fn check(&mut self, touched: &Touched) -> Result<Result<(), Failure>, End> {
         self.check_leaving(touched, &mut Leavings::none()).await
+    }
+
+    /// The same before a statement that may commit. Err: the local transaction was rolled back.
+    pub(super) async fn check_so_far(&mut self) -> Result<Result<(), Failure>, End> {
+        let touched = std::mem::take(&mut self.touched);
+        let Err(failure) = self.check(&touched).await? else { return Ok(Ok(())) };
+        self.give_up(touched).await?;
+        Ok(Err(failure.of_all()))
+    }
+
+    /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
+    async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
+        self.roll_back_locally().await?;
+        if self.status & IN_TRANS != 0 {
+            self.touched = touched;
+        }
+        Ok(())
     }
 
     async fn check_leaving(
@@ -222,7 +239,7 @@ impl Session {
             for answer in answers.by_ref().take(count) {
                 let rows = match answer {
                     Answer::Rows(rows) => rows,
-                    Answer::Error(error) if NOT_ALLOWED.contains(&error.code) => {
+                    Answer::Error(error) if UNASKABLE.contains(&error.code) => {
                         wanted.tables.whole(entry);
                         continue;
                     }
@@ -262,7 +279,7 @@ impl Session {
         let wanted = match self.wanted(&touched, &mut Leavings::none(), true).await? {
             Ok(wanted) => wanted,
             Err(failure) => {
-                self.roll_back_locally().await?;
+                self.give_up(touched).await?;
                 return Ok(Err(failure));
             }
         };
@@ -287,7 +304,7 @@ impl Session {
         let touched = std::mem::take(&mut self.touched);
         if let Err(failure) = self.check(&touched).await? {
             match &xa {
-                None => self.roll_back_locally().await?,
+                None => self.give_up(touched).await?,
                 Some(name) => {
                     if let Answer::Ok(ok, _) = self.backside.ask_one(&format!("XA ROLLBACK {name}")).await? {
                         self.status = ok.status;

@@ -15,31 +15,39 @@ use atone_undo_log::{
 use bytes::Bytes;
 
 impl Session {
-    /// May it end the local transaction that it runs in? Functions and triggers are not allowed to.
+    /// May it end the local transaction that it runs in?
     pub(super) async fn commits_by_itself(&self, text: &Bytes) -> bool {
-        let text = self.executed(text).unwrap_or(text);
-        let begins = |word: &&str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
-        let plain =
-            kind::writes(text) || kind::is_read(text) || ["WITH", "LOAD", "EXPLAIN"].iter().any(begins);
-        if plain && !may_be_several(text) {
-            return false;
-        }
         let settings = self.settings.clone().or_else(|| self.presumed());
         let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        if may_be_several(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
+            return self.backside.multi_statements;
+        }
+        let several = may_be_several(text) && !kind::ends_plainly(text, mode);
+        if !several && self.stays_within(text) {
+            return false;
+        }
+        let text = self.executed(text).unwrap_or(text);
         let schema = settings.and_then(|settings| Some(settings.schema.as_ref()?.to_lowercase()));
-        let Some(names) = names_in(text, mode) else { return begins(&"CALL") || may_be_several(text) };
+        let Some(names) = names_in(text, mode) else {
+            return several || first_word(text).eq_ignore_ascii_case(b"CALL");
+        };
         may_commit(text, mode) == Some(true) || self.mysql.calls_commit(&names, schema.as_deref()).await
+    }
+
+    /// Is one statement a read or a write, or the EXECUTE of one? Its functions and triggers may neither commit nor prepare.
+    pub(super) fn stays_within(&self, text: &Bytes) -> bool {
+        let word = first_word(self.named_by(text).map_or(text, |(_, prepared)| prepared));
+        let verbs = "SELECT WITH INSERT UPDATE DELETE REPLACE LOAD DO SHOW EXPLAIN";
+        verbs.split(' ').any(|verb| word.eq_ignore_ascii_case(verb.as_bytes()))
     }
 
     /// Runs such a statement.
     pub(super) async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         let reach = self.reach_of(text, &command).await?;
-        let touched = std::mem::take(&mut self.touched);
-        let fenced = match self.check(&touched).await? {
-            Ok(()) => self.fence(reach.clone()).await,
-            Err(failure) => Err(failure),
-        };
-        let fence = match fenced {
+        if let Err(failure) = self.check_so_far().await? {
+            return self.fail(&failure).await;
+        }
+        let fence = match self.fence(reach).await {
             Ok(fence) => fence,
             Err(failure) if self.autocommits() => return self.fail(&failure).await,
             Err(failure) => {
@@ -74,6 +82,10 @@ impl Session {
     pub(super) async fn relay_behind(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
         let relayed = self.relay_free(command).await;
         if let Some(fence) = fence {
+            if relayed.is_err() {
+                // It goes on without its client.
+                self.backside.packets.outlast().await;
+            }
             fence.lift().await;
         }
         relayed.map(drop)

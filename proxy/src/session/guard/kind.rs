@@ -271,7 +271,7 @@ pub(super) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     ends && one || !all.iter().any(|t| t.is_word(text, "PREPARE"))
 }
 
-/// Which name PREPARE gives, and to what, if that is a plain string; None: it is not known what is prepared.
+/// Which name PREPARE gives, and to what, if that is a string; None: it is not known what is prepared.
 pub(super) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Range<usize>>)> {
     let mut all = tokens(text, mode).ok()?;
     while all.last().is_some_and(|t| t.is_punct(text, b';')) {
@@ -283,8 +283,7 @@ pub(super) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Ran
     }
     let name = prepared_name(text, all.get(1)?)?;
     let what = all.get(3).filter(|t| t.kind == TokenKind::String && all[2].is_word(text, "FROM"));
-    let inside = what.map(|t| t.start + 1..t.end - 1);
-    Some((name, inside.filter(|span| !text[span.clone()].iter().any(|b| matches!(b, b'\\' | b'\'' | b'"')))))
+    Some((name, what.map(|t| t.start + 1..t.end - 1)))
 }
 
 /// Which name EXECUTE runs.

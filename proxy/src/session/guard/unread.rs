@@ -44,14 +44,20 @@ impl Session {
 
     /// The text that EXECUTE runs, if it was seen to be prepared as it would be now.
     pub(in crate::session) fn executed(&self, text: &[u8]) -> Option<&Bytes> {
+        let (then, text) = self.named_by(text)?;
+        // In another schema or sql_mode it means what it meant then.
+        let same = self.readings.get(then).is_some_and(|then| self.readings.get(&self.reading) == Some(then));
+        let plain = !text.iter().any(|b| matches!(b, b'\\' | b'\'' | b'"'));
+        (plain && (*then == self.reading || same)).then_some(text)
+    }
+
+    /// When that was prepared, and what stood between its quotes.
+    pub(super) fn named_by(&self, text: &[u8]) -> Option<&(u64, Bytes)> {
         if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_several(text.trim_ascii_end()) {
             return None;
         }
         let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-        let (then, text) = self.prepared_in_text.get(&kind::executes(text, mode)?)?;
-        // In another schema or sql_mode it means what it meant then.
-        let same = self.readings.get(then).is_some_and(|then| self.readings.get(&self.reading) == Some(then));
-        (*then == self.reading || same).then_some(text)
+        self.prepared_in_text.get(&kind::executes(text, mode)?)
     }
 
     /// Does it give rows that it locks?
@@ -69,7 +75,9 @@ impl Session {
         text: &Bytes,
         command: Command,
     ) -> Result<(), End> {
-        if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
+        let executes = first_word(text).eq_ignore_ascii_case(b"EXECUTE");
+        let unclear = may_be_several(text) || !self.stays_within(text);
+        if unclear && !executes {
             // A procedure may have prepared others.
             self.prepared_in_text.clear();
         }
@@ -79,6 +87,12 @@ impl Session {
             self.tables_locked =
                 !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
+        }
+        // It may commit what was written before, by words that are not known here.
+        if (may_be_several(text) || executes && unclear)
+            && let Err(failure) = self.check_so_far().await?
+        {
+            return self.fail(&failure).await;
         }
         if reach.is_nothing() {
             return self.relay_free(command).await.map(drop);
