@@ -13,7 +13,7 @@ pub mod failure;
 pub mod history;
 pub mod install;
 pub mod mysql;
-mod owners;
+pub mod owners;
 pub mod postgres;
 pub mod references;
 pub mod servers;

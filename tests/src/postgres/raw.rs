@@ -19,6 +19,8 @@ pub struct Raw {
     writer: OwnedWriteHalf,
     /// The process number and the secret for a cancel request.
     key: Vec<u8>,
+    /// What is sent when the next answer is awaited; None: everything is sent at once.
+    gathered: Option<Vec<u8>>,
     /// What came from AuthenticationOk to the first ReadyForQuery.
     pub greeting: Vec<Message>,
 }
@@ -46,7 +48,7 @@ impl Raw {
         stream.set_nodelay(true).or_fail("a socket")?;
         let (reader, writer) = stream.into_split();
         let reader = BufReader::new(reader);
-        let mut raw = Self { port, reader, writer, key: Vec::new(), greeting: Vec::new() };
+        let mut raw = Self { port, reader, writer, key: Vec::new(), gathered: None, greeting: Vec::new() };
         let mut startup = protocol.to_be_bytes().to_vec();
         startup.extend(message::texts(&["user", user.0, "database", database]));
         parameters.iter().for_each(|(name, value)| startup.extend(message::texts(&[name, value])));
@@ -92,8 +94,17 @@ impl Raw {
         }
     }
 
+    /// As drivers do: it sends nothing before it awaits an answer, and then all in one piece.
+    pub fn gathering(self) -> Self {
+        Self { gathered: Some(Vec::new()), ..self }
+    }
+
     /// Sends bytes.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        if let Some(gathered) = &mut self.gathered {
+            gathered.extend(bytes);
+            return Ok(());
+        }
         self.writer.write_all(bytes).await.or_fail("sending")
     }
 
@@ -103,6 +114,9 @@ impl Raw {
     }
 
     async fn read(&mut self) -> Result<Message> {
+        if let Some(gathered) = self.gathered.as_mut().map(std::mem::take) {
+            self.writer.write_all(&gathered).await.or_fail("sending")?;
+        }
         let mut header = [0; 5];
         self.reader.read_exact(&mut header).await.or_fail("receiving")?;
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);

@@ -40,6 +40,7 @@ async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
 static TURNS: [tokio::sync::Mutex<()>; 2] = [const { tokio::sync::Mutex::const_new(()) }; 2];
 
 async fn turn(kind: Kind) -> tokio::sync::MutexGuard<'static, ()> {
+    atone_tests::owners::share("shop_battery");
     TURNS[usize::from(kind == Kind::Pg18)].lock().await
 }
 

@@ -148,7 +148,7 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
          CREATE VIEW sly_view AS SELECT sly() AS x"
     );
     let statements = ["SELECT * FROM sly_view", "SELECT ### 1", "SELECT count('x'::text)"];
-    refused("functions", &tables, &statements).await;
+    refused("refused_functions", &tables, &statements).await;
     for kind in Kind::POSTGRES {
         let room = room(kind, "functions_named", &tables).await;
         let before = room.dump().await;

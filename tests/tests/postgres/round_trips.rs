@@ -100,7 +100,7 @@ const SHAPES: &[(&str, usize)] = &[
 
 async fn connect(room: &PgRoom<'_>, port: u16) -> atone_tests::Result<Raw> {
     let options = format!("-c search_path={}", room.schema);
-    Raw::connect(port, APP, SHOP, &[("options", &options)]).await
+    Raw::connect(port, APP, SHOP, &[("options", &options)]).await.map(Raw::gathering)
 }
 
 /// The round trips of so many rounds, in a session of their own.
