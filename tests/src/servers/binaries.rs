@@ -62,6 +62,12 @@ fn build(profile: Profile) -> Result<Binaries> {
     if let Profile::Planted(_) = profile {
         command.args(["--features", "atone-proxy/planted-bugs,atone-tc-server/planted-bugs"]);
     }
+    // Cargo has set these for this test. Build scripts watch them: what the cargo outside has built would be built again, each time.
+    let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in inherited.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
+    {
+        command.env_remove(name);
+    }
     command.current_dir(workspace());
     let messages = install::run(&mut command).or_fail("building atone-proxy, atone-tc and atone")?;
     let find = |name: &str| executable(&messages, name).or_fail(format!("cargo built no binary {name}"));
