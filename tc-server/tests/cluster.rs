@@ -2,9 +2,12 @@
 
 mod common;
 
+use atone_protocol::wire::{self, peers_client::PeersClient};
+use atone_tc_server::raft::{Ask, Directory, Letter, encode};
 use common::load::Load;
 use common::process::{Coordinator, atone, printed, refused};
 use common::*;
+use openraft::{Vote, raft::AppendEntriesRequest};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -314,4 +317,24 @@ async fn who_comes_late_gets_a_snapshot_and_makes_its_own_from_then_on() {
     until("the second node has everything", follows).await;
     one.stop().await;
     two.stop().await;
+}
+
+#[tokio::test]
+async fn a_cluster_begins_though_its_founder_is_elected_anew() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [founder, other] = directories.each_ref().map(|at| Coordinator::joining(at.path(), "127.0.0.1:0"));
+    let mut peer = PeersClient::connect(format!("http://{}", founder.grpc)).await.unwrap();
+    other.signal("STOP");
+    let (server, address) = (founder.http.clone(), other.grpc.clone());
+    let init = tokio::task::spawn_blocking(move || atone(&server, &["cluster", "init", &address]));
+    let health = || http("GET", format!("http://{}/v1/health", founder.http), None);
+    until("it leads", || async { (health().await.0 == 200).then_some(()) }).await;
+    let me = Directory::whose(&directories[0].path().join("data")).unwrap().unwrap();
+    // It hears of a later term, and wins the next.
+    let (vote, entries) = (Vote::new_committed(5, 9), Vec::new());
+    let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
+    peer.ask(wire::Letter { body }).await.unwrap();
+    other.signal("CONT");
+    assert!(printed(&init.await.unwrap()).ends_with("has begun, of 2 nodes\n"));
 }

@@ -20,6 +20,10 @@ use std::time::Duration;
 
 /// How long a node that begins a cluster may take to lead it.
 const LEAD: Duration = Duration::from_secs(10);
+/// How often it may be elected anew while it takes the others in,
+const OFFICES: usize = 3;
+/// and how soon behind a failure it is known that this was why.
+const DEPOSED: Duration = Duration::from_millis(500);
 /// Entries that a node which keeps pace may lack: all are asked at the same time, and answer one after the other.
 const UNDER_WAY: u64 = 1_000;
 
@@ -189,12 +193,23 @@ pub(super) async fn init(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: B
     let beginning = Arc::clone(&desk.cluster);
     let act = desk.whole(async move {
         beginning.found().map_err(|why| Problem::new(StatusCode::CONFLICT, why))?;
-        let leader = tokio::time::timeout(LEAD, beginning.seated()).await.ok().flatten();
-        let leader = leader.ok_or_else(Problem::starting)?;
-        for address in &nodes {
-            take_in(&leader, address).await?;
+        let (mut left, mut again) = (nodes.as_slice(), 0);
+        loop {
+            let leader = tokio::time::timeout(LEAD, beginning.seated()).await.ok().flatten();
+            let leader = leader.ok_or_else(Problem::starting)?;
+            let members = leader.node().members();
+            let [address, rest @ ..] = left else { return Ok(members.len()) };
+            let taken = again > 0 && members.iter().any(|m| m.address == *address && m.role == Role::Voter);
+            if !taken && let Err(problem) = take_in(&leader, address).await {
+                // A slow disk may end its office meanwhile, and give it the next.
+                again += 1;
+                if again > OFFICES || tokio::time::timeout(DEPOSED, leader.over()).await.is_err() {
+                    return Err(problem);
+                }
+                continue;
+            }
+            left = rest;
         }
-        Ok(leader.node().members().len())
     });
     let count = audited(&desk.audit, deed, act, |count| format!("{count} nodes")).await?;
     let cluster = desk.cluster.identity().map(|me| me.cluster.to_string());
