@@ -52,16 +52,10 @@ pub fn binaries(profile: Profile) -> Result<Binaries> {
     Ok(known.get_or_init(|| binaries).clone())
 }
 
-fn build(profile: Profile) -> Result<Binaries> {
+/// Cargo, as if a person ran it in the workspace.
+pub fn cargo() -> Command {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["build", "--bins", "-p", "atone-proxy", "-p", "atone-tc-server", "--message-format=json"]);
-    if profile == Profile::Release {
-        command.arg("--release");
-    }
-    if let Profile::Planted(_) = profile {
-        command.args(["--features", "atone-proxy/planted-bugs,atone-tc-server/planted-bugs"]);
-    }
     // Cargo has set these for this test. Build scripts watch them: what the cargo outside has built would be built again, each time.
     let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in inherited.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
@@ -69,6 +63,18 @@ fn build(profile: Profile) -> Result<Binaries> {
         command.env_remove(name);
     }
     command.current_dir(workspace());
+    command
+}
+
+fn build(profile: Profile) -> Result<Binaries> {
+    let mut command = cargo();
+    command.args(["build", "--bins", "-p", "atone-proxy", "-p", "atone-tc-server", "--message-format=json"]);
+    if profile == Profile::Release {
+        command.arg("--release");
+    }
+    if let Profile::Planted(_) = profile {
+        command.args(["--features", "atone-proxy/planted-bugs,atone-tc-server/planted-bugs"]);
+    }
     let messages = install::run(&mut command).or_fail("building atone-proxy, atone-tc and atone")?;
     let find = |name: &str| executable(&messages, name).or_fail(format!("cargo built no binary {name}"));
     Ok(Binaries { proxy: find("atone-proxy")?, coordinator: find("atone-tc")?, atone: find("atone")? })
