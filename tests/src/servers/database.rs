@@ -212,6 +212,8 @@ pub(super) fn common_flags(port: u16, dir: &Path, durability: Durability) -> Vec
         "--user=root",
         "--bind-address=127.0.0.1",
         "--skip-name-resolve",
+        // A test may be busy with another of its connections while one signs in.
+        "--connect-timeout=120",
         "--skip-log-bin",
         "--character-set-server=utf8mb4",
         "--innodb-buffer-pool-size=64M",

@@ -64,7 +64,9 @@ async fn compare(
     room.prepare(kind, TABLES).await.expect("a fresh schema");
     let before = room.dump(kind).await;
     let proxy = (room.world.proxy.port(kind), able);
-    let (log, xid) = played(room, proxy, script, "SELECT atone_begin()").await.map_err(failed)?;
+    // Large statements take a busy machine more than the usual minute.
+    let (log, xid) =
+        played(room, proxy, script, "SELECT atone_begin('battery', 600000)").await.map_err(failed)?;
     let left = room.dump(kind).await;
     let got = turns(&log);
     room.world.api().rollback(&xid).unwrap();

@@ -148,10 +148,14 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
             let mut readers = Vec::new();
             for sql in READS {
                 for how in [How::Text, How::Prepared, How::Block] {
-                    let mut conn = strict(&room, kind).await;
-                    readers.push((sql, how, tokio::spawn(async move { read(&mut conn, sql, how).await })));
+                    readers.push((sql, how, strict(&room, kind).await));
                 }
             }
+            // Only now, since none waits for more than three seconds.
+            let start = |(sql, how, mut conn)| {
+                (sql, how, tokio::spawn(async move { read(&mut conn, sql, how).await }))
+            };
+            let readers: Vec<_> = readers.into_iter().map(start).collect();
             tokio::time::sleep(Duration::from_millis(300)).await;
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
