@@ -178,10 +178,10 @@ pub(super) fn choose(
     let mut reasons = Vec::new();
     let mut chosen = None;
     let mut uniques = Vec::new();
-    for index in indexes.iter().filter(|index| !index.excludes) {
+    for index in indexes {
         match key(index, forms, described) {
             // It is among those above.
-            Ok(_) if index.partial => {}
+            Ok(_) if index.partial || index.excludes => {}
             Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
             Ok((key, _)) => uniques.push(key),
             Err(why) => reasons.push(format!("{}: {why}", index.name)),
