@@ -28,7 +28,7 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
         "LOCK" | "UNLOCK" | "ANALYZE" | "CHECK" | "REPAIR" => {
             is(at + 1, "TABLE TABLES LOCAL NO_WRITE_TO_BINLOG")
         }
-        _ => false,
+        other => other.starts_with("@@") && other.ends_with(".AUTOCOMMIT"),
     };
     Some(
         (0..all.len())

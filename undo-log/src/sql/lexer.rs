@@ -29,7 +29,7 @@ pub enum Kind {
     Number,
     /// `?`
     Param,
-    /// `@x`, `@'x'`, `@@x`; the scope and further parts of `@@session.x` are tokens of their own.
+    /// `@x`, `@'x'`, `@@x`, `@@session.x`.
     Variable,
     /// Any other single byte.
     Punct,
