@@ -161,7 +161,12 @@ impl Place {
     async fn a_statement_ends_with_its_fence(&self) {
         let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
-        let call = tokio::spawn(async move { run(&mut app, "CALL slow()").await });
+        let call = tokio::spawn(async move {
+            let told = run(&mut app, "CALL slow()").await;
+            // Answered when the fence is gone, which is not to be taken for the next one.
+            app.ask("SELECT 1").await.unwrap();
+            told
+        });
         let holder = self.fence_but("").await;
         self.coordinator.api().rollback(&holder).unwrap();
         says(call.await.unwrap(), if self.postgres { "canceling statement" } else { "interrupted" });

@@ -87,12 +87,13 @@ async fn no_procedure_hides_a_write() {
         let room = room(kind, "local_procedures", &tables).await;
         let mut raw = room.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
-        // What has committed by itself is not told to be undone.
-        let committed = "DO $$BEGIN UPDATE t SET v = v + 1 WHERE id = 3; COMMIT; END$$";
-        raw.query("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
-        assert_eq!(error_of(&mut raw, committed).await, Default::default(), "{kind:?}");
-        raw.query("RESET default_transaction_isolation").await.unwrap();
         let mut holder = holding(&room, HELD).await;
+        // What was committed before, and is still in the counts, is not told to be undone.
+        raw.query("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
+        for text in ["UPDATE t SET v = v + 1 WHERE id = 3", "DO $$BEGIN COMMIT; END$$"].repeat(3) {
+            assert_eq!(error_of(&mut raw, text).await, Default::default(), "{kind:?}: {text}");
+        }
+        raw.query("RESET default_transaction_isolation").await.unwrap();
         for call in ["CALL bump(#)", "DO $$BEGIN UPDATE t SET v = v + 1 WHERE id = #; END$$", "CALL twice(#)"]
         {
             for wire in ["simple", "extended"] {

@@ -1,8 +1,8 @@
 //! Which unique index of a table names its rows, and which others are locked as well.
 //!
-//! Where equality cannot be told from bytes, more is locked than need be, never less: of text (under a collation that calls different
+//! Where equality cannot be told from bytes, more is locked than need be: of text (under a collation that calls different
 //! texts equal, in arrays and domains of citext) the server's hash; any other such column is left out of the lock, and so are those that
-//! an exclusion constraint does not compare by `=`.
+//! an exclusion constraint does not compare by `=`. Hashes, as expressions, are not had of single partitions and tables with heirs.
 
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
