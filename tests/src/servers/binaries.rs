@@ -68,10 +68,12 @@ pub fn cargo() -> Command {
 
 fn build(profile: Profile) -> Result<Binaries> {
     let mut command = cargo();
-    command.args(["build", "--bins", "-p", "atone-proxy", "-p", "atone-tc-server", "--message-format=json"]);
-    if profile == Profile::Release {
-        command.arg("--release");
-    }
+    command.args(["build", "--bin=atone-proxy", "--bin=atone-tc", "--bin=atone", "--message-format=json"]);
+    match profile {
+        Profile::Release => command.args(["--release", "-p", "atone-proxy", "-p", "atone-tc-server"]),
+        // Asking for examples gives all packages the features that they have in `cargo test`: so they are built already.
+        _ => command.args(["--workspace", "--examples"]),
+    };
     if let Profile::Planted(_) = profile {
         command.args(["--features", "atone-proxy/planted-bugs,atone-tc-server/planted-bugs"]);
     }
