@@ -19,7 +19,7 @@ use crate::{
     session::Outcomes,
     stuck::Statements,
     tasks,
-    watch::watch,
+    watch::{watch, watch_definitions},
 };
 use atone_protocol::tls::Tls;
 use std::{
@@ -255,6 +255,7 @@ impl Served {
         backend.announce_to(line.client.clone());
         let primary = watch(backend.clone(), line.client.clone());
         tasks::spawn("watch of a primary", until(stop.clone(), primary));
+        tasks::spawn("watch of definitions", until(stop.clone(), watch_definitions(backend.clone())));
         if common.alone {
             let claim = keep(backend.clone(), ready.claim.take());
             tasks::spawn("claim on a database", until(stop.clone(), claim));

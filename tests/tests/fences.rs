@@ -2,7 +2,8 @@
 //!
 //! On servers of its own: some of these keep global transactions out of a whole database.
 
-use atone_tests::postgres::{Raw, script::play};
+use atone_tests::mysql::{self, raw::Abilities};
+use atone_tests::postgres::{Raw, message, script::play};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
@@ -96,6 +97,7 @@ impl Place {
                 "BEGIN | UPDATE t SET v = 0 | CALL elsewhere()",
                 "SET autocommit = 0 | CALL commits()",
                 "PREPARE a FROM 'TRUNCATE t' | EXECUTE a",
+                "PREPARE a FROM 'DROP DATABASE shop' | EXECUTE a",
                 "SET @a = 'TRUNCATE t' | PREPARE a FROM @a | EXECUTE a",
                 "PREPARE a FROM 'SELECT 1' | EXECUTE a; /*!50000 DELETE FROM t */",
                 "/*!50000 UPDATE t SET v = 0 */; COMMIT",
@@ -132,6 +134,55 @@ impl Place {
         app.execute("CALL commits()").await.unwrap();
         run(&mut app, "CALL calls() | SELECT 1").await.unwrap();
         assert_eq!(self.value().await, "12");
+    }
+
+    /// What is too large to be looked at in passing, or is no text at all. Each adds one.
+    async fn unusual_commands(&self) -> Vec<String> {
+        let (port, mut told) = (self.proxy.port(self.kind), Vec::new());
+        if self.postgres {
+            let mut raw = Raw::connect(port, APP, SHOP, &[("options", "-c search_path=shop")]).await.unwrap();
+            let oid: u32 = raw.one("SELECT 'adds'::regproc::oid").await.unwrap().parse().unwrap();
+            let call = message::message(b'F', &[&oid.to_be_bytes()[..], &[0; 6]].concat());
+            let large = format!("UPDATE t SET v = v + 1 -- {}\0", "x".repeat(64 << 20));
+            // The large one takes long, and is the same to all versions.
+            let large = (self.kind == Kind::Pg15).then(|| message::message(b'Q', large.as_bytes()));
+            for command in [call].into_iter().chain(large) {
+                raw.send(&command).await.unwrap();
+                told.push(message::line(&raw.until(b'Z').await.unwrap()));
+            }
+            raw.query("SELECT 'the fence is gone'").await.unwrap();
+            return told;
+        }
+        let mut raw = mysql::raw::Raw::connect(port, APP, "shop", Abilities::Old).await.unwrap();
+        for (text, size) in [("UPDATE t SET v = v + 1; COMMIT", 64 << 20), ("CALL commits()", 16 << 20)] {
+            raw.command(format!("\x03{text} -- {}", "x".repeat(size)).as_bytes()).await.unwrap();
+            let answer = raw.message().await.unwrap().remove(0);
+            assert_eq!(usize::from(answer.number), 1 + (size >> 24));
+            if answer.body[0] == 0 && text.contains(';') {
+                raw.message().await.unwrap();
+            }
+            told.push(String::from_utf8_lossy(&answer.body).into_owned());
+        }
+        raw.command(b"\x03DO 'the fence is gone'").await.unwrap();
+        raw.message().await.unwrap();
+        told
+    }
+
+    async fn nor_by_unusual_commands(&self) {
+        if self.postgres {
+            self.app("CREATE FUNCTION adds() RETURNS void LANGUAGE sql AS 'UPDATE t SET v = v + 1'").await;
+        } else {
+            let mut dba = Session::open_as(SERVICE, self.kind, self.database.port(), "shop").await.unwrap();
+            dba.ask("SET GLOBAL max_allowed_packet = 100000000").await.unwrap();
+        }
+        let mut holder = self.app("SELECT atone_begin('holder', 600000) | UPDATE t SET v = 0").await;
+        for told in self.unusual_commands().await {
+            assert!(told.contains("is locked by global transaction"), "{told}");
+        }
+        assert_eq!(self.value().await, "0");
+        assert_eq!(holder.ask("SELECT atone_commit()").await.unwrap(), [["committed"]]);
+        let told = self.unusual_commands().await;
+        assert_eq!(self.value().await, told.len().to_string(), "{told:?}");
     }
 
     /// Also when the coordinator dies meanwhile, and the fence is renewed.
@@ -207,6 +258,7 @@ fn says(told: Result<(), Told>, words: &str) {
 async fn on(kind: Kind) {
     let mut place = Place::new(kind).await;
     place.rows_that_are_held_are_not_written().await;
+    place.nor_by_unusual_commands().await;
     place.nobody_comes_to_hold_a_row_meanwhile().await;
     place.a_statement_ends_with_its_fence().await;
     place.a_fence_of_a_dead_proxy_can_be_ended().await;

@@ -128,6 +128,20 @@ impl Backend {
         }
     }
 
+    /// Looks for what has come to write or lock rows behind the words of a plain read. If that fails, what is known stays.
+    pub async fn learn_disguises(&self) {
+        let learn = async {
+            match &self.side {
+                Side::MySql(mysql) => mysql.learn_disguises().await,
+                Side::Postgres(postgres) => postgres.learn_disguises().await,
+            }
+        };
+        let learnt = tokio::time::timeout(CONNECT_TIMEOUT, learn).await;
+        if let Err(error) = learnt.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
+            tracing::debug!(resource = self.name, %error, "views and routines could not be read");
+        }
+    }
+
     /// Another primary is told to this coordinator before anybody here goes by it.
     pub fn announce_to(&self, coordinator: Client) {
         match &self.side {

@@ -239,6 +239,9 @@ impl Planner<'_> {
         let now = self.only_keys.is_none() && !names.called.is_empty();
         let schema = self.settings.schema.as_ref().map(|s| s.to_lowercase());
         let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
+        if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.only_keys) {
+            return Err(Unsupported(format!("view {view}, whose own text locks rows,")).into());
+        }
         match writers.mentioned(&names, schema.as_deref()) {
             None => Ok(()),
             Some(name) => {

@@ -14,16 +14,16 @@ use super::{
     first_words::declares,
     held::Held,
     pipeline::{Ask, Fate},
+    prepared::Prepared,
     query::{QUERY, runs_first},
     reading_words::{begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set},
-    statements::Prepared,
 };
 use crate::{
     isolation::{self, HOLD_LIMIT, READS},
     lock_wait,
     wire::{
         postgres::{Bind, build, message::Message, startup::Startup},
-        scan::mentions_atone,
+        scan::{fields, mentions_atone},
     },
 };
 use atone_protocol::{CheckRead, UndoMark};
@@ -178,7 +178,7 @@ impl Session {
         let (tag, body) = (message.tag, message.body());
         if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
             self.reads.watched |= names_setting(body);
-            let text = body.split(|b| *b == 0).nth(usize::from(tag == b'P')).unwrap_or_default();
+            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
             match set(text).filter(|_| !self.failed()) {
                 Some(Err(why)) => {
                     self.refuse(&Failure::new("22023", why)).await?;
@@ -192,11 +192,11 @@ impl Session {
             }
         }
         self.reads.watched |= tag == b'B' && names_setting(body);
-        let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q'));
+        let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
         let between = self.status == IDLE && !self.block && !self.unsynced && self.pipeline.is_empty();
         if self.reads.watched && begins && between {
             let resource = self.resource.clone();
-            let text = body.split(|b| *b == 0).nth(usize::from(tag == b'P')).unwrap_or_default();
+            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
             let begins = matches!(tag, b'Q' | b'P') && begins_block(text);
             resource.marks.prepare(&resource.coordinator, resource.backend.name(), begins).await;
             self.reads.since = resource.marks.known();

@@ -1,7 +1,7 @@
 //! `SELECT atone_begin()` and its sisters, `SET atone.xid = …`: the proxy acts, and answers with one column of type text,
 //! which is the same in the text and the binary format.
 
-use super::{End, Failure, IDLE, Session, statements::Prepared};
+use super::{End, Failure, IDLE, Session, prepared::Prepared};
 use crate::{
     membership::{Denied, WRITTEN, Wish},
     wire::postgres::{Bind, build},

@@ -9,6 +9,7 @@ use super::{
     pipeline::Ask,
     statements::may_define,
 };
+use crate::wire::scan::mentions;
 use crate::{
     backend::Tables,
     branch::{Branch, Locks, SettleError},
@@ -34,8 +35,7 @@ const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 
 /// Does this statement make something new that refers to other tables?
 pub(super) fn links(text: &str) -> bool {
-    let says =
-        |word: &str| text.as_bytes().windows(word.len()).any(|w| w.eq_ignore_ascii_case(word.as_bytes()));
+    let says = |word: &str| mentions(text.as_bytes(), word.as_bytes());
     first_word(text.as_bytes()).eq_ignore_ascii_case(b"CREATE") && says("REFERENCES")
 }
 
@@ -114,6 +114,7 @@ impl Session {
             && let Some(backend) = self.resource.backend.postgres()
         {
             backend.forget_tables();
+            self.has_defined = true;
         }
     }
 }

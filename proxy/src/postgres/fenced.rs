@@ -1,5 +1,5 @@
-//! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, and DDL that
-//! changes tables without locking them. They run behind a fence (`crate::fence`), up to the end of their local transaction.
+//! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, functions that
+//! the protocol calls by their number, and DDL that changes tables without locking them. They run behind a fence (`crate::fence`), up to the end of their local transaction.
 //!
 //! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
 
@@ -7,8 +7,10 @@ use super::{
     End, FAILED, Failure, IDLE, Session,
     counters::Question,
     first_words::first_word,
+    guard::FIRST_OF_USERS,
     pipeline::{Fate, Ran},
 };
+use crate::wire::scan::{fields, mentions};
 use crate::{
     backend::{Follow, Reach},
     fence::{Fence, Site},
@@ -35,13 +37,15 @@ pub(super) struct Fences {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Fence(Follow),
+    /// A fence, whether it commits or not.
+    Call,
     Wait,
 }
 
 /// What each statement of a text needs; a procedure only if it commits.
 fn needs(text: &[u8]) -> Vec<Need> {
     let begins = |word: &&str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
-    let alters = || text.windows(5).any(|word| word.eq_ignore_ascii_case(b"ALTER"));
+    let alters = || mentions(text, b"ALTER");
     if !["CALL", "DO", "CREATE", "DROP"].iter().any(begins) && !alters() {
         return Vec::new();
     }
@@ -93,10 +97,13 @@ impl Session {
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.fences.path = None;
         }
+        if tag == b'F' && self.guarding() {
+            return self.fence_call(message).await;
+        }
         if !matches!(tag, b'Q' | b'P' | b'B') || !self.guarding() {
             return Ok(false);
         }
-        let field = message.body().split(|b| *b == 0).nth(usize::from(tag != b'Q')).unwrap_or_default();
+        let field = fields(message.body()).nth(usize::from(tag != b'Q')).unwrap_or_default();
         let bound = if tag == b'B' { self.statements.statement(field) } else { None };
         let text = bound.as_ref().map_or(field, |prepared| prepared.text.as_bytes());
         for need in needs(text) {
@@ -112,12 +119,33 @@ impl Session {
         Ok(self.skipping)
     }
 
+    /// The same of a FunctionCall. Most are of the server's own functions, for large objects.
+    async fn fence_call(&mut self, message: &Message) -> Result<bool, End> {
+        let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_OF_USERS) else {
+            return Ok(false);
+        };
+        let fenced = match backend.call_of(oid).await {
+            Ok(text) => Box::pin(self.fence(Need::Call, &text, true)).await?,
+            Err(error) => Err(Failure::backend(&error)),
+        };
+        let Err(failure) = fenced else { return Ok(self.skipping) };
+        self.refuse(&failure).await?;
+        self.on_sync().await.map(|()| true)
+    }
+
     /// Of a statement that is only prepared, and not about to `run`, the search path is asked for while it can be.
     async fn fence(&mut self, need: Need, text: &str, run: bool) -> Result<Result<(), Failure>, End> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres().filter(|_| !self.failed()) else { return Ok(Ok(())) };
-        let how = if let Need::Fence(how) = need { how } else { Follow::Parts };
-        if how == Follow::Writes && (self.block || !backend.commits(text).await.unwrap_or(true)) {
+        let how = match need {
+            Need::Fence(how) => how,
+            Need::Call => Follow::Writes,
+            Need::Wait => Follow::Parts,
+        };
+        let procedure = need == Need::Fence(Follow::Writes);
+        if procedure && (self.block || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(Ok(()));
         }
         self.ask_path().await?;
@@ -132,7 +160,7 @@ impl Session {
             Ok(reach) => reach,
             Err(error) => return Ok(Err(Failure::backend(&error))),
         };
-        if how == Follow::Writes && self.guard_is_up() {
+        if procedure && self.guard_is_up() {
             // It commits what was written before it in its pipeline.
             self.check_counters().await?;
             if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.branch) {
@@ -150,7 +178,7 @@ impl Session {
         let site = Site { resource: resource.clone(), reach: reach.clone(), session: self.number };
         let free = match need {
             Need::Wait => site.await_free(self.lock_wait()).await,
-            Need::Fence(_) => {
+            Need::Fence(_) | Need::Call => {
                 let fence = site.fence(self.lock_wait(), self.cancellable.interrupt()).await;
                 fence.map(|fence| self.fences.standing.push((reach, fence)))
             }

@@ -1,6 +1,7 @@
 //! What a text outside global transactions may do, from its first words and a cheap look at the rest: those that surely only
 //! read are relayed without another look.
 
+use crate::wire::scan::{fields, mentions, places};
 use atone_undo_log::{
     postgres::{Class, Counted, classify, tokens},
     sql::Token,
@@ -97,8 +98,7 @@ pub(super) fn may_lock(text: &[u8]) -> bool {
         let words = [&b"UPDATE"[..], b"SHARE", b"NO", b"KEY", b"/*", b"--"];
         words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
     };
-    let mut windows = text.windows(3).enumerate();
-    windows.any(|(at, word)| word.eq_ignore_ascii_case(b"FOR") && follows(&text[at + 3..]))
+    places(text, b"FOR").any(|at| follows(&text[at + 3..]))
 }
 
 /// A text that our reading does not understand: do the counts tell what it wrote?
@@ -137,7 +137,7 @@ pub(super) fn prepares_transaction(text: &str) -> bool {
 
 /// Is it a SET or RESET of something that surely changes no name?
 fn keeps_names(text: &[u8]) -> bool {
-    let says = |word: &str| text.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word.as_bytes()));
+    let says = |word: &str| mentions(text, word.as_bytes());
     let is = |word: &str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
     let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
     let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
@@ -158,8 +158,7 @@ fn is_own(name: &[u8]) -> bool {
 /// Does a call of `set_config` set anything but such?
 fn configures(body: &[u8]) -> bool {
     const CALL: &[u8] = b"set_config";
-    let mut calls = body.windows(CALL.len()).enumerate().filter(|(_, word)| word.eq_ignore_ascii_case(CALL));
-    calls.any(|(at, _)| {
+    places(body, CALL).any(|at| {
         let name =
             body[at + CALL.len()..].trim_ascii_start().strip_prefix(b"(").map(<[u8]>::trim_ascii_start);
         let name = name.and_then(|name| name.strip_prefix(b"'")).unwrap_or_default();
@@ -185,7 +184,7 @@ pub(super) fn changes_names(body: &[u8]) -> bool {
     let by_word = |text: &[u8]| {
         words.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) && !keeps_names(text)
     };
-    body.splitn(3, |b| *b == 0).any(by_word) || configures(body)
+    fields(body).take(3).any(by_word) || configures(body)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::{
     first_words::{counts, prepares_transaction},
     local::{Ending, Unsettled, told},
     pipeline::Seen,
-    statements::Prepared,
+    prepared::Prepared,
 };
 use crate::{
     backend::{Entry, Tables},
@@ -32,8 +32,9 @@ use std::{
     time::Duration,
 };
 
-/// Tables of the catalogue have smaller numbers.
-const FIRST_OF_USERS: u32 = 16_384;
+/// What comes with the server has smaller numbers.
+pub(super) const FIRST_OF_USERS: u32 = 16_384;
+
 impl Session {
     /// In no global transaction, and what it writes is checked.
     pub(super) fn guarding(&self) -> bool {
@@ -216,9 +217,9 @@ impl Session {
     /// Does this write of a local transaction outside global ones surely do nothing but what it tells? Then the counts need not
     /// be asked, which costs more than most writes.
     pub(super) fn tells_all(&self, prepared: &Prepared, targets: &[Option<Arc<Entry>>]) -> bool {
-        let Class::Write(write) = prepared.class() else { return false };
+        let Class::Write(_) = prepared.class() else { return false };
         let alone = matches!(targets, [Some(entry)] if entry.alone && entry.layout.is_some());
-        self.guarding() && alone && !write.calls && !self.targets.says_wait
+        self.guarding() && alone && !prepared.calls() && !self.targets.says_wait
     }
 
     /// A planted bug: what is asked before a write runs, when its rows are not known yet.

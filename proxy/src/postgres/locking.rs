@@ -5,8 +5,8 @@ use super::{
     Failure, Session,
     guard::keys_of,
     pipeline::Seen,
+    prepared::Prepared,
     reading_words::{gives_rows, is_fetch},
-    statements::Prepared,
 };
 use crate::{
     backend::Entry,

@@ -2,12 +2,13 @@
 //! there in the same way. This is confirmed in the message of the write itself. If it is wrong the write has not run, and is run again
 //! behind the question: where it is all of its local transaction that begins anew, and within a block it goes back to a savepoint.
 
-use super::{End, Session, first_words::first_word, pipeline::Fate, statements::Prepared, targets::plain};
+use super::{End, Session, first_words::first_word, pipeline::Fate, prepared::Prepared, targets::plain};
 use crate::wire::postgres::{
     Bind,
     message::{Message, Reader},
     startup::Startup,
 };
+use crate::wire::scan::fields;
 use dashmap::DashMap;
 use std::{
     collections::BTreeMap,
@@ -92,7 +93,7 @@ impl Way {
 
     /// This may have changed what names mean. Behind the name of a Parse it counts too.
     pub fn say(&mut self, text: &[u8]) {
-        let said = text.split(|b| *b == 0).find(|part| !first_word(part).is_empty()).unwrap_or_default();
+        let said = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
         let words = said.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
         let words: Vec<Vec<u8>> = words.take(8).map(<[u8]>::to_ascii_uppercase).collect();
         let is = |at: usize, word: &[u8]| words.get(at).is_some_and(|w| w == word);

@@ -13,6 +13,7 @@ mod counters;
 mod counting;
 mod crowd;
 mod defining;
+mod disguised;
 mod failure;
 mod fate;
 mod fenced;
@@ -27,6 +28,7 @@ mod moves;
 mod own_columns;
 mod pipeline;
 mod portals;
+mod prepared;
 mod query;
 mod reach;
 mod reading_words;
@@ -66,7 +68,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use targets::Targets;
 use tokio_util::sync::CancellationToken;
 
-/// Texts larger than this are not looked at outside a global transaction.
+/// Texts larger than this are not looked at while relaying.
 const LOOK_LIMIT: usize = 1 << 20;
 /// No transaction is open.
 const IDLE: u8 = b'I';
@@ -117,6 +119,8 @@ pub struct Session {
     free: (usize, usize),
     /// A statement under way may define tables anew.
     defines: bool,
+    /// Its local transaction is over.
+    has_defined: bool,
     /// Statements were run that no Sync has followed yet.
     unsynced: bool,
     /// Outside a block an Execute was sent that no Sync has followed yet.
@@ -201,6 +205,7 @@ impl Session {
             passing: (0, 0),
             free: (0, 0),
             defines: false,
+            has_defined: false,
             unsynced: false,
             executed: false,
             queried: false,
@@ -310,7 +315,7 @@ impl Session {
                 self.passing.0 = length;
                 continue;
             }
-            if tag == b'Q' && self.guards && length <= turn::MESSAGE_LIMIT && self.goes_on() {
+            if self.guards && (tag == b'F' || tag == b'Q' && self.goes_on()) {
                 return Ok(true);
             }
             if matches!(tag, b'Q' | b'P' | b'B') && length <= LOOK_LIMIT {
@@ -319,7 +324,9 @@ impl Session {
                     return Ok(false);
                 };
                 let body = &message[HEADER..];
-                if self.statements.is_ours(tag, body) || self.guards && self.statements.may_write(tag, body) {
+                if self.statements.is_ours(tag, body)
+                    || self.guards && (self.statements.may_write(tag, body) || self.may_hide(tag, body))
+                {
                     return Ok(true);
                 }
                 self.statements.note(tag, body);
@@ -327,7 +334,7 @@ impl Session {
                     self.targets.forget(body);
                 }
                 self.defines |= tag != b'B' && statements::may_define(body);
-            } else if self.guards && matches!(tag, b'Q' | b'P' | b'B') && length <= turn::MESSAGE_LIMIT {
+            } else if self.guards && matches!(tag, b'Q' | b'P' | b'B') {
                 // What is so large is a write, or bound to one.
                 return Ok(true);
             } else if matches!(tag, b'Q' | b'P') {

@@ -4,7 +4,7 @@
 use super::{
     End, Session,
     pipeline::Fate,
-    statements::Prepared,
+    prepared::Prepared,
     write::{Asked, Running},
 };
 use crate::wire::postgres::{

@@ -3,18 +3,20 @@
 
 use super::{
     End, Failure, OPEN, Session,
-    first_words::{may_write, moves_block, prepares_transaction},
+    first_words::{may_write, prepares_transaction},
     meanings::Again,
     pipeline::Fate,
-    statements::{ENCODING, Prepared, STRINGS, Strings, keeps},
+    prepared::{Prepared, Strings},
+    statements::{ENCODING, STRINGS, keeps},
     texts::ends_block,
     write::Asked,
 };
 use crate::net::duplex;
 use crate::wire::postgres::{Bind, build, message::Message};
+use crate::wire::scan::mentions;
 use atone_undo_log::{
     analyze::Unsupported,
-    postgres::{Class, Counted, split},
+    postgres::{Class, Counted, Wide, split},
 };
 use std::{ops::Range, sync::Arc};
 
@@ -24,8 +26,6 @@ pub(super) const QUERY: &str = "atone query";
 /// A text that the server reads as a whole, and would read otherwise one by one.
 const UNCLEAR: &str = "a text whose strings may be read in two ways, since it changes standard_conforming_strings or client_encoding, \
     or stands behind what may have,";
-/// A quote or backslash may be the second byte of a character in these.
-const WIDE: [&str; 7] = ["SJIS", "BIG5", "GBK", "UHC", "GB18030", "JOHAB", "SHIFT_JIS_2004"];
 
 /// Bytes of blanks sent so that positions in errors of one of several statements are right.
 const PADDING_LIMIT: usize = 1 << 20;
@@ -38,11 +38,11 @@ impl Session {
             return Ok(());
         }
         let body = message.body();
-        let text = body.strip_suffix(&[0]).unwrap_or(body);
+        let raw = body.strip_suffix(&[0]).unwrap_or(body);
+        let masked = self.wide().map(|wide| wide.masked(raw));
+        let text = masked.as_deref().unwrap_or(raw);
         let outside = self.membership.binding.is_none();
-        let wide =
-            self.parameters.get(ENCODING).is_some_and(|e| WIDE.contains(&e.as_str())) && !moves_block(text);
-        if (wide || !(outside && self.guarding())) && std::str::from_utf8(text).is_err() {
+        if !self.guarding() && std::str::from_utf8(raw).is_err() {
             let what = "a statement that is not UTF-8";
             let failure = match outside {
                 true if !self.wants_committed().await? => return self.relay(message).await,
@@ -67,25 +67,26 @@ impl Session {
                 if what.0 != UNCLEAR {
                     // What the server does not understand either it says itself.
                     self.pipeline.close(b'S', QUERY);
-                    self.pipeline.parse(QUERY, text, &[], Fate::DropUnlessSaid);
+                    self.pipeline.parse(QUERY, raw, &[], Fate::DropUnlessSaid);
                 }
                 let failure = if outside { Failure::unguarded(&what) } else { Failure::unsupported(&what) };
                 self.refuse(&failure).await?;
                 return self.on_sync().await;
             }
         };
-        let prepared = |text: Vec<u8>| Arc::new(Prepared::read(text, strings));
+        let prepared = |blanks: usize, part: &Range<usize>| {
+            let of = |all: &[u8]| [&vec![b' '; blanks], &all[part.clone()]].concat();
+            Arc::new(Prepared::read(&of(text), of(raw), strings))
+        };
         let statements: Vec<Arc<Prepared>> = match parts.as_slice() {
             // Positions in errors count from the beginning of the text.
-            [] | [_] => vec![prepared(text.to_vec())],
+            [] | [_] => vec![Arc::new(Prepared::read(text, raw.to_vec(), strings))],
             many if many.len() * text.len() > PADDING_LIMIT => {
-                many.iter().map(|part| prepared(text[part.clone()].to_vec())).collect()
+                many.iter().map(|part| prepared(0, part)).collect()
             }
-            many => {
-                let blanks = |part: &Range<usize>| vec![b' '; characters(&text[..part.start])];
-                many.iter().map(|part| prepared([&blanks(part), &text[part.clone()]].concat())).collect()
-            }
+            many => many.iter().map(|part| prepared(characters(&text[..part.start]), part)).collect(),
         };
+        self.unmask_all(&statements);
         let ours = |p: &Arc<Prepared>| matches!(p.class(), Class::Control(_));
         let misnamed =
             |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(what) if what.0.contains("atone"));
@@ -146,6 +147,11 @@ impl Session {
             return self.stay_in_pipeline().await;
         }
         self.on_sync().await
+    }
+
+    /// The client's encoding, if a text in it cannot be read byte by byte.
+    pub(super) fn wide(&self) -> Option<Wide> {
+        Wide::named(self.parameters.get(ENCODING)?)
     }
 
     /// How the server reads the strings of the next text: by the setting that it has told when it was last ready.
@@ -268,7 +274,7 @@ pub(super) fn runs_first(prepared: &Prepared) -> bool {
     let text = prepared.text.as_bytes();
     let word = super::first_words::first_word(text);
     let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
-    let says = |word: &&[u8]| text.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+    let says = |word: &&[u8]| mentions(text, word);
     match prepared.class() {
         Class::Read | Class::Locking(_) => !is(&[b"SELECT", b"VALUES", b"TABLE", b"WITH", b""]),
         // Functions may write in these; behind WITH stands a write, too.

@@ -1,14 +1,15 @@
 //! What the words of a statement say about checked reads (`checked`): does it give rows of tables, may it be done twice, does it
 //! name the setting?
 
-use super::{checked::SETTING, statements::Prepared};
+use super::{checked::SETTING, prepared::Prepared};
+use crate::wire::scan::mentions;
 use crate::{isolation, lock_wait};
 use atone_undo_log::postgres::{Class, Counted, tokens};
 use std::time::Duration;
 
 /// Does a message's text name the setting?
 pub(super) fn names_setting(body: &[u8]) -> bool {
-    crate::wire::scan::mentions_atone(body) && body.windows(9).any(|w| w.eq_ignore_ascii_case(b"isolation"))
+    crate::wire::scan::mentions_atone(body) && mentions(body, b"isolation")
 }
 
 /// Does it begin a block?
@@ -111,7 +112,7 @@ pub(super) fn is_fetch(prepared: &Prepared) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::statements::Strings;
+    use crate::postgres::prepared::Strings;
 
     fn prepared(text: &str) -> Prepared {
         Prepared::new(text.to_owned(), Vec::new(), Strings::Standard)

@@ -2,20 +2,21 @@
 
 use super::{
     first_words::{changes_names, first_word, may_lock, may_write, moves_block},
+    prepared::{Prepared, Strings},
     unanswered::Unanswered,
 };
 use crate::{
     backend::Entry,
     wire::{
         postgres::{Bind, Parse},
-        scan::mentions_atone,
+        scan::{fields, mentions, mentions_atone},
     },
 };
 use atone_protocol::UndoMark;
-use atone_undo_log::postgres::{Class, classify, classify_either_way, prepared_names, prepares_read, tokens};
+use atone_undo_log::postgres::{Class, Hidden, prepared_names, prepares_read, tokens};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, OnceLock},
+    sync::Arc,
 };
 
 /// Statements remembered at once; one that was forgotten is refused inside a global transaction.
@@ -26,68 +27,6 @@ pub(super) const STRINGS: &str = "standard_conforming_strings";
 
 /// The setting that says how all text is encoded.
 pub(super) const ENCODING: &str = "client_encoding";
-
-/// How the server reads plain strings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Strings {
-    /// on: a backslash is just one.
-    Standard,
-    /// off: a backslash hides what is behind it.
-    Escaped,
-    /// Either.
-    Unsure,
-}
-
-/// A statement as it was prepared.
-#[derive(Debug)]
-pub(super) struct Prepared {
-    /// Its text; where that is not UTF-8, only what it does can be told by this.
-    pub text: String,
-    /// As it came, if that was not UTF-8.
-    raw: Option<Vec<u8>>,
-    /// Types of its parameters, as far as the client gave them.
-    pub types: Vec<u32>,
-    strings: Strings,
-    class: OnceLock<Class>,
-}
-
-impl Prepared {
-    /// A text with the types of its parameters.
-    pub fn new(text: String, types: Vec<u32>, strings: Strings) -> Self {
-        Self { text, raw: None, types, strings, class: OnceLock::new() }
-    }
-
-    /// A text in whatever encoding.
-    pub fn read(text: Vec<u8>, strings: Strings) -> Self {
-        match String::from_utf8(text) {
-            Ok(text) => Self::new(text, Vec::new(), strings),
-            Err(other) => {
-                let text = String::from_utf8_lossy(other.as_bytes()).into_owned();
-                Self { raw: Some(other.into_bytes()), ..Self::new(text, Vec::new(), strings) }
-            }
-        }
-    }
-
-    /// What the server is sent.
-    pub fn sent(&self) -> &[u8] {
-        self.raw.as_deref().unwrap_or(self.text.as_bytes())
-    }
-
-    /// Is it UTF-8, so that parts of it can be sent in other words?
-    pub fn is_utf8(&self) -> bool {
-        self.raw.is_none()
-    }
-
-    /// What it does.
-    pub fn class(&self) -> &Class {
-        let text = self.text.as_bytes();
-        self.class.get_or_init(|| match self.strings {
-            Strings::Standard => classify(text, true),
-            Strings::Escaped => classify(text, false),
-            Strings::Unsure => classify_either_way(text),
-        })
-    }
-}
 
 /// A statement with its values.
 #[derive(Debug)]
@@ -122,6 +61,8 @@ pub(super) struct Statements {
     order: VecDeque<Vec<u8>>,
     /// Names that were prepared in SQL: were they reads, each time?
     by_sql: BTreeMap<String, bool>,
+    /// The texts of the reads among them.
+    texts: BTreeMap<String, Vec<u8>>,
     /// Those of them that may have been reads that lock rows.
     lockers: BTreeSet<String>,
     /// The local transaction has declared a cursor that locks its rows.
@@ -162,7 +103,7 @@ impl Statements {
         match tag {
             b'Q' | b'P' => mentions_atone(body),
             b'B' => {
-                let statement = || body.split(|b| *b == 0).nth(1);
+                let statement = || fields(body).nth(1);
                 let control = !self.controls.is_empty()
                     && statement().is_some_and(|statement| self.controls.contains(statement));
                 // The name of a setting may be a parameter.
@@ -177,8 +118,8 @@ impl Statements {
         let concerns = |text: &[u8]| may_write(text) || moves_block(text);
         match tag {
             b'Q' => may_write(body.strip_suffix(&[0]).unwrap_or(body)),
-            b'P' => body.split(|b| *b == 0).nth(1).is_some_and(concerns),
-            _ => body.split(|b| *b == 0).nth(1).is_some_and(|name| match self.prepared.get(name) {
+            b'P' => fields(body).nth(1).is_some_and(concerns),
+            _ => fields(body).nth(1).is_some_and(|name| match self.prepared.get(name) {
                 Some(prepared) => concerns(prepared.text.as_bytes()),
                 // Prepared in SQL it is the same statement to the protocol.
                 None => {
@@ -193,7 +134,7 @@ impl Statements {
     pub fn changes_names(&self, tag: u8, body: &[u8]) -> bool {
         match tag {
             b'B' => {
-                let named = || body.split(|b| *b == 0).nth(1).is_some_and(|name| self.movers.contains(name));
+                let named = || fields(body).nth(1).is_some_and(|name| self.movers.contains(name));
                 !self.movers.is_empty() && named()
             }
             _ => changes_names(body),
@@ -204,7 +145,7 @@ impl Statements {
     pub fn note(&mut self, tag: u8, body: &[u8]) {
         // Only a session that was in a global transaction has anything of ours to lose.
         if self.names_in_use && matches!(tag, b'Q' | b'P') {
-            let says = |word: &[u8]| body.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+            let says = |word: &[u8]| mentions(body, word);
             self.lost |= says(b"DISCARD") || says(b"DEALLOCATE");
         }
         if tag == b'Q' {
@@ -232,11 +173,12 @@ impl Statements {
     /// A text that may change how strings are read makes it unsure for good; a name that it prepares is not what we think.
     pub fn heard(&mut self, text: &[u8]) {
         let text = text.strip_suffix(&[0]).unwrap_or(text);
-        self.unsure |= text.windows(STRINGS.len()).any(|w| w.eq_ignore_ascii_case(STRINGS.as_bytes()));
-        if text.windows(7).any(|w| w.eq_ignore_ascii_case(b"PREPARE")) {
+        self.unsure |= mentions(text, STRINGS.as_bytes());
+        if mentions(text, b"PREPARE") {
             let Some(names) = prepared_names(text) else { return self.forget_all() };
-            let reads = prepares_read(text);
+            let reads = prepares_read(text) && self.texts.len() < CAPACITY;
             for name in names {
+                self.texts.extend(reads.then(|| (name.clone(), text.to_vec())));
                 // If it was prepared already, it stays what it was.
                 let known = self.by_sql.entry(name.clone()).or_insert(reads);
                 *known &= reads;
@@ -254,6 +196,7 @@ impl Statements {
         self.forgetful = true;
         self.prepared.clear();
         self.by_sql.clear();
+        self.texts.clear();
         self.forget_own();
     }
 
@@ -310,6 +253,22 @@ impl Statements {
     pub fn locks(&self, name: &str) -> bool {
         let locking = |prepared: &Arc<Prepared>| matches!(prepared.class(), Class::Locking(_));
         self.lockers.contains(name) || self.prepared.get(name.as_bytes()).is_some_and(locking)
+    }
+
+    /// The text of a statement, in whichever way it was prepared.
+    pub fn text(&self, name: &[u8]) -> Option<&[u8]> {
+        let by_sql = || self.texts.get(std::str::from_utf8(name).ok()?).map(Vec::as_slice);
+        self.prepared.get(name).map(|prepared| prepared.text.as_bytes()).or_else(by_sql)
+    }
+
+    /// It does this beside what its words say.
+    pub fn hides(&mut self, name: &[u8], hidden: Hidden) {
+        if let Some(prepared) = self.prepared.get(name) {
+            prepared.hides(hidden);
+        } else if let Ok(name) = std::str::from_utf8(name) {
+            self.by_sql.entry(name.into()).and_modify(|reads| *reads &= hidden == Hidden::default());
+            self.lockers.extend(hidden.locks.then(|| name.into()));
+        }
     }
 
     /// The statement of this name.
@@ -452,7 +411,7 @@ pub(super) fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
 
 /// May a text (behind the name of a Parse, or alone) define tables? By its first words only: a second is soon over.
 pub(super) fn may_define(body: &[u8]) -> bool {
-    body.splitn(3, |b| *b == 0).any(|text| {
+    fields(body).take(3).any(|text| {
         let word = first_word(text);
         [&b"CREATE"[..], b"ALTER", b"DROP"].iter().any(|w| word.eq_ignore_ascii_case(w))
     })

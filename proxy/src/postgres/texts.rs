@@ -6,7 +6,7 @@ use super::{
     End, Session,
     first_words::{first_word, prepares_transaction},
     pipeline::{Fate, Pipeline},
-    statements::Prepared,
+    prepared::Prepared,
 };
 use crate::wire::postgres::{
     Bind, build,

@@ -8,7 +8,8 @@ use super::{
     End, Failure, IDLE, OPEN, Session, failure, first_words,
     meanings::Again,
     pipeline::{Ask, Fate},
-    statements::{ENCODING, Prepared, keeps},
+    prepared::Prepared,
+    statements::{ENCODING, keeps},
 };
 use crate::wire::postgres::{
     Bind, Parse,
@@ -23,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 /// A read whose locks cannot be told.
 const UNCLEAR: &str = "a read that locks rows (FOR UPDATE, FOR SHARE) of other things than plain tables in its own FROM, or by several \
-    such clauses, a cursor or COPY,";
+    such clauses, a cursor, COPY or the text of a view,";
 /// A message inside a global transaction may not be larger.
-pub(super) const MESSAGE_LIMIT: usize = 64 << 20;
+const MESSAGE_LIMIT: usize = 64 << 20;
 /// Messages gathered are run when they are so many bytes, though the client goes on.
 const GATHER_LIMIT: usize = 4 << 20;
 
@@ -42,6 +43,7 @@ impl Session {
             }
             if ends {
                 self.lift_fences().await;
+                self.heed_definitions().await;
             }
             // What is relayed runs portals as the server knows them.
             let portals = self.block
@@ -152,6 +154,7 @@ impl Session {
             b'P' => self.on_parse(&message).await,
             b'B' => {
                 let Some(bind) = Bind::read(message.body()) else { return self.malformed().await };
+                self.unmask_bound(&bind.statement);
                 self.statements.bind(bind, self.resource.marks.known());
                 self.pipeline.pass(&message.frame, Ask::Bind);
                 Ok(())
@@ -323,10 +326,10 @@ impl Session {
         let encoding = self.parameters.get(ENCODING).map_or("", String::as_str);
         self.statements.recoded |=
             first_words::recodes(&prepared.text) && !keeps(prepared.text.as_bytes(), ENCODING, encoding);
+        self.note_cursor(prepared);
         match prepared.class() {
             Class::Empty => self.pipeline.pass(frame, Ask::Execute),
             Class::Read => {
-                self.note_cursor(prepared);
                 // SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
                 let shows = first_words::first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
                 if !self.guarding() && !shows {
@@ -335,14 +338,12 @@ impl Session {
                 self.pipeline.pass(frame, Ask::Execute);
             }
             // What functions write only the counts tell.
-            Class::Locking(how) if self.guarding() => {
+            Class::Locking(_) if self.guarding() => {
                 self.statements.cursor_locks |= first_words::declares(&prepared.text);
-                self.note_cursor(prepared);
-                match how {
-                    Some(locking) if !locking.calls => self.pipeline.pass(frame, Ask::Execute),
-                    None if !prepared.text.contains('(') => self.pipeline.pass(frame, Ask::Execute),
-                    Some(_) | None => return self.counted(&Counted::Plain, frame).await,
+                if prepared.calls() {
+                    return self.counted(&Counted::Plain, frame).await;
                 }
+                self.pipeline.pass(frame, Ask::Execute);
             }
             Class::Locking(_) => {
                 return self.refuse(&Failure::unsupported(&Unsupported(UNCLEAR.into()))).await;

@@ -1,7 +1,7 @@
 //! What the client's prepared statements are when the server has answered: a Parse under a name that is in use fails and leaves
 //! what was there, and what stands behind an error does nothing.
 
-use super::statements::{Prepared, Statements};
+use super::{prepared::Prepared, statements::Statements};
 use std::{collections::VecDeque, sync::Arc};
 
 /// A name, and another statement that it meant before.

@@ -7,8 +7,9 @@ use super::{
     counting::protectable,
     guard::key_parts,
     pipeline::{Fate, Ran, Seen},
+    prepared::Prepared,
     query::QUERY,
-    statements::{Own, Prepared},
+    statements::Own,
 };
 use crate::{
     backend::Entry,
@@ -167,7 +168,7 @@ impl Session {
     pub(super) fn gather(&mut self, write: &Respelt, savepoint: Option<&str>) {
         let Respelt { prepared, bind, sql, entries, most, reads, simple } = write;
         let (simple, reads) = (*simple, *reads);
-        let calls = matches!(prepared.class(), Class::Locking(Some(locking)) if locking.calls);
+        let calls = matches!(prepared.class(), Class::Locking(_)) && prepared.calls();
         if self.membership.binding.is_some() || calls || reads == 0 && !self.tells_all(prepared, entries) {
             self.begin_counting();
         }

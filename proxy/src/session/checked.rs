@@ -17,7 +17,7 @@ use crate::{
     wire::{
         capability::{AUTOCOMMIT, IN_TRANS, QUERY_ATTRIBUTES},
         command, packet, params,
-        scan::{first_word, mentions_atone, names_schema},
+        scan::{first_word, mentions, mentions_atone, names_schema},
     },
 };
 use atone_protocol::{CallError, CheckRead, Refusal, TxStatus, UndoMark, Xid};
@@ -362,7 +362,7 @@ impl Session {
         if reach.is_nothing() {
             return self.relay(command).await.map(drop);
         }
-        let hurries = text.windows(6).any(|word| word.eq_ignore_ascii_case(b"NOWAIT"));
+        let hurries = mentions(text, b"NOWAIT");
         let repeats = !self.statements.sent_ahead(&command.payload);
         let reading = Reading { reach, locks: true, hurries, calls: false, repeats };
         if self.autocommits() {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     backend::Entry,
-    wire::{command, packet, reply::Expect},
+    wire::{command, packet, reply::Expect, scan::mentions},
 };
 use atone_undo_log::{
     analyze::Locking,
@@ -101,7 +101,7 @@ impl Read<'_> {
     /// May it join a row to none?
     fn outer(&self) -> bool {
         let from = self.sql.get(self.locking.from.clone()).unwrap_or_default();
-        let says = |word: &[u8]| from.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+        let says = |word: &[u8]| mentions(from, word);
         !self.locking.single && (says(b"LEFT") || says(b"RIGHT"))
     }
 }

@@ -19,7 +19,7 @@ use crate::{
         capability::{DEPRECATE_EOF, IN_TRANS_READONLY},
         command, params,
         reply::OkPacket,
-        scan::first_word,
+        scan::{first_word, places},
     },
 };
 use atone_undo_log::{
@@ -46,11 +46,8 @@ pub(super) fn may_lock(text: &[u8]) -> bool {
         rest.first().is_some_and(|b| !b.is_ascii())
             || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
     };
-    text.windows(4).enumerate().any(|(at, word)| {
-        word[..3].eq_ignore_ascii_case(b"FOR")
-            && follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"])
-            || word.eq_ignore_ascii_case(b"LOCK") && follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"])
-    })
+    places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
+        || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
 /// What is to be locked.

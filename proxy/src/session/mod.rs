@@ -233,6 +233,7 @@ impl Session {
             match self.look_at_large(length).await? {
                 Large::Passed => return self.relay_large(length).await,
                 Large::Guarded => return self.guard_large(length).await,
+                Large::Fenced => return Box::pin(self.fence_large(length)).await,
                 Large::Held => {}
             }
         }

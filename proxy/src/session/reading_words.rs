@@ -1,7 +1,10 @@
 //! What the words of a statement say about checked reads (`checked`): does it give rows of tables, does it name the setting?
 
 use super::{checked::SETTING, guard::kind, locking::may_lock};
-use crate::{isolation, lock_wait, wire::scan::first_word};
+use crate::{
+    isolation, lock_wait,
+    wire::scan::{first_word, mentions},
+};
 use atone_undo_log::{
     analyze::{Class, Locks, classify, locks, names_in},
     sql::{Kind as TokenKind, SqlMode, Token, tokens},
@@ -90,12 +93,12 @@ fn keeps(text: &[u8], all: &[Token]) -> bool {
 
 /// Does it name the setting?
 pub(super) fn names_setting(text: &[u8]) -> bool {
-    text.windows(15).any(|w| w.eq_ignore_ascii_case(b"atone_isolation"))
+    mentions(text, b"atone_isolation")
 }
 
 /// Surely reads no table, by a cheap look.
 pub(super) fn reads_nothing(text: &[u8]) -> bool {
-    let says = |word: &[u8]| text.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+    let says = |word: &[u8]| mentions(text, word);
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
     let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
     first_word(text).eq_ignore_ascii_case(b"SELECT") && plain && !says(b"FROM") && !says(b"TABLE") && names()

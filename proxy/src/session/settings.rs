@@ -7,7 +7,10 @@ use super::{
     presumed::{Since, joined},
     reading_words::WAIT,
 };
-use crate::{lock_wait, wire::scan};
+use crate::{
+    lock_wait,
+    wire::scan::{self, mentions},
+};
 use atone_undo_log::{
     analyze::Unsupported,
     sql::{SqlMode, in_utf8},
@@ -150,8 +153,7 @@ impl Settings {
 impl Session {
     /// `said` is what may have it, if that is known.
     pub(super) fn note_effect(&mut self, effect: scan::Effect, said: Option<&[u8]>) {
-        let says =
-            |word: &[u8]| said.is_none_or(|s| s.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word)));
+        let says = |word: &[u8]| said.is_none_or(|s| mentions(s, word));
         if effect != scan::Effect::None {
             // A schema may be called so, too.
             let sets = said.is_none_or(|said| scan::first_word(said).eq_ignore_ascii_case(b"SET"));

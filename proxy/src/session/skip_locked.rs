@@ -15,7 +15,8 @@ use crate::{
     branch::{Encounters, lock_key},
     wire::{
         capability::{AUTOCOMMIT, IN_TRANS},
-        command, packet, scan,
+        command, packet,
+        scan::{self, mentions},
     },
 };
 use atone_protocol::{CallError, LockKey, Refusal};
@@ -97,7 +98,7 @@ impl Session {
         self.opened.by = self.opened.last.take();
         if let Some(text) = self.text_of(command) {
             self.opened.characterized |= characterizes(&text);
-            self.opened.saved |= text.windows(9).any(|w| w.eq_ignore_ascii_case(b"SAVEPOINT"));
+            self.opened.saved |= mentions(&text, b"SAVEPOINT");
         }
     }
 
@@ -268,7 +269,7 @@ fn opens(text: &[u8]) -> Option<&'static str> {
 
 /// May it say how the next local transaction is to be, and only that one?
 fn characterizes(text: &[u8]) -> bool {
-    let says = |word: &[u8]| text.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+    let says = |word: &[u8]| mentions(text, word);
     if !says(b"TRANSACTION") && !says(b"TX_") {
         return false;
     }

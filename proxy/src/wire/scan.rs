@@ -1,8 +1,27 @@
 //! Cheap looks at a statement's text, for sessions outside a global transaction: nothing here parses.
 
+/// Where these letters stand, in any case; also within other words, strings and comments.
+pub fn places(text: &[u8], word: &[u8]) -> impl Iterator<Item = usize> {
+    let first = word.first().copied().unwrap_or_default();
+    let begins = memchr::memchr2_iter(first.to_ascii_lowercase(), first.to_ascii_uppercase(), text);
+    begins.filter(move |at| text[*at..].get(..word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word)))
+}
+
+/// Do they stand anywhere?
+pub fn mentions(text: &[u8], word: &[u8]) -> bool {
+    places(text, word).next().is_some()
+}
+
+/// The parts of a PostgreSQL message between its zeros.
+pub fn fields(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut from = 0;
+    let ends = memchr::memchr_iter(0, body).chain([body.len()]);
+    ends.map(move |end| &body[std::mem::replace(&mut from, end + 1)..end])
+}
+
 /// Does the text name us anywhere? Only then is it worth cutting into tokens.
 pub fn mentions_atone(text: &[u8]) -> bool {
-    text.windows(5).any(|w| (w[0] | 0x20) == b'a' && w.eq_ignore_ascii_case(b"atone"))
+    mentions(text, b"atone")
 }
 
 /// Does the text name our schema? Inside a string only together with our table, or where strings are prepared as
@@ -10,7 +29,7 @@ pub fn mentions_atone(text: &[u8]) -> bool {
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_undo_log::sql::{Kind, SqlMode, tokens};
     let prepares = [&b"PREPARE"[..], b"EXECUTE"].iter().any(|w| first_word(text).eq_ignore_ascii_case(w));
-    if prepares || text.windows(8).any(|w| w.eq_ignore_ascii_case(b"undo_log")) {
+    if prepares || mentions(text, b"undo_log") {
         return true;
     }
     let Ok(tokens) = tokens(text, SqlMode::default()) else { return true };
@@ -75,7 +94,7 @@ pub fn effect(text: &[u8]) -> Effect {
     if is(b"SET") && (sets_one(text, "autocommit") || sets_one(text, "transaction")) {
         return Effect::None;
     }
-    if is(b"SET") && !text.windows(8).any(|w| w.eq_ignore_ascii_case(b"sql_mode")) {
+    if is(b"SET") && !mentions(text, b"sql_mode") {
         return Effect::Settings;
     }
     if is(b"SET") || is(b"USE") {
@@ -101,7 +120,7 @@ fn holds_semicolon(text: &[u8]) -> bool {
 /// SET of this alone, for the session or what comes next.
 fn sets_one(text: &[u8], what: &str) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b.is_ascii_whitespace() || b"_=;".contains(b);
-    let isolation = text.windows(9).any(|word| word.eq_ignore_ascii_case(b"ISOLATION"));
+    let isolation = mentions(text, b"ISOLATION");
     if isolation || !text.iter().all(plain) {
         return false;
     }
@@ -146,14 +165,14 @@ pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
     if text.strip_suffix(b";").unwrap_or(text).contains(&b';') {
         return false;
     }
-    let reads = || text.windows(6).any(|w| w.eq_ignore_ascii_case(b"SELECT"));
+    let reads = || mentions(text, b"SELECT");
     let writes = WRITES.iter().any(is) && (mariadb || !is(&&b"UPDATE"[..]));
     ENDS.iter().any(is) || writes && !reads() || is(&&b"SHOW"[..]) && tells_diagnostics(text)
 }
 
 /// SHOW WARNINGS, SHOW ERRORS, or how many there are.
 fn tells_diagnostics(text: &[u8]) -> bool {
-    let at = text.windows(4).position(|w| w.eq_ignore_ascii_case(b"SHOW")).unwrap_or_default();
+    let at = places(text, b"SHOW").next().unwrap_or_default();
     let second = first_word(&text[at + 4..]);
     [&b"WARNINGS"[..], b"ERRORS", b"COUNT"].iter().any(|word| second.eq_ignore_ascii_case(word))
 }

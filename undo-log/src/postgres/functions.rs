@@ -2,7 +2,7 @@
 //! function of the server's own.
 //!
 //! What hides a call (a view, an operator, a cast, a default) is not seen here, nor is an own function that bears a name
-//! listed below; such reads are refused when they turn out to have written.
+//! listed below. Inside a global transaction such reads are refused when they turn out to have written; outside see `disguises`.
 
 use super::analyze::Words;
 use crate::sql::Kind;
@@ -10,6 +10,11 @@ use std::{collections::HashSet, ops::Range, sync::LazyLock};
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
+
+/// Would a call by this name be taken for one that writes nothing?
+pub(super) fn passes_for_builtin(name: &str) -> bool {
+    KNOWN.contains(name) || KEYWORD.contains(name)
+}
 
 impl Words<'_> {
     /// Is there a call of a function that may write?
@@ -41,7 +46,7 @@ impl Words<'_> {
         }
         // An alias with names of columns.
         let named = at > 0 && ["AS", "WITH", "RECURSIVE"].iter().any(|word| self.is(at - 1, word));
-        !(named || KEYWORD.contains(&*name) || KNOWN.contains(&*name))
+        !(named || passes_for_builtin(&name))
     }
 }
 

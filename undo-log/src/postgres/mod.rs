@@ -7,6 +7,7 @@
 pub mod analyze;
 mod binary;
 mod control;
+mod disguises;
 mod folds;
 mod form;
 mod functions;
@@ -19,9 +20,11 @@ mod split;
 mod table;
 #[cfg(test)]
 mod tests;
+mod wide;
 
 pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
+pub use disguises::{Disguises, Hidden, Object, Role};
 pub use folds::{Folds, IndexNames};
 pub use form::Form;
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
@@ -31,3 +34,4 @@ pub use prepare::{prepared_names, prepares_read};
 pub use split::split;
 pub(crate) use table::target;
 pub use table::{FOLD, Field, Layout, before_images, equals, hold_rows, quote};
+pub use wide::Wide;

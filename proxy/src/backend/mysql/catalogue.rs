@@ -68,7 +68,7 @@ impl Catalogue {
         self.footprint.forget();
     }
 
-    /// Were there views that write when they were last asked for? Perhaps, if they never were.
+    /// Were there views that write or lock when they were last asked for? Perhaps, if they never were.
     pub fn had_writing_views(&self) -> bool {
         self.writers.last().is_none_or(|known| known.has_views())
     }

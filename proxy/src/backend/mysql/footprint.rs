@@ -92,6 +92,7 @@ impl Footprint {
     fn name(&self, names: &Names, schema: Option<&str>, refers: bool, open: &mut Vec<(Named, bool)>) -> bool {
         if names.all.iter().any(|n| DYNAMIC.contains(&n.as_str()))
             || names.qualifiers.iter().any(|q| q == "sys")
+            || names.all.windows(2).any(drops_schema)
         {
             return false;
         }
@@ -106,6 +107,11 @@ impl Footprint {
         }
         true
     }
+}
+
+/// Are these two words those of a statement that takes tables which it does not name?
+fn drops_schema(words: &[String]) -> bool {
+    matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
 }
 
 /// A number stands among the names, since the server would take it for one in some places.

@@ -160,14 +160,24 @@ impl MySql {
         schema: Option<&str>,
         now: bool,
     ) -> Result<Arc<writers::Writers>, BackendError> {
-        let read = async || {
-            self.in_time(async {
-                let (mut conn, _) = self.question().await?;
-                writers::read(&mut conn).await.map_err(|e| self.wrap(e))
-            })
-            .await
-        };
+        let read = async || self.read_writers(self.catalogue.had_writing_views()).await;
         self.catalogue.writers.get(now, |known| known.missing(names, schema), read).await
+    }
+
+    async fn read_writers(&self, may_lock: bool) -> Result<writers::Writers, BackendError> {
+        self.in_time(async {
+            let (mut conn, _) = self.question().await?;
+            writers::read(&mut conn, may_lock).await.map_err(|e| self.wrap(e))
+        })
+        .await
+    }
+
+    /// While no view is known to write or lock, plain reads do not ask for [`Self::writers`], and would never hear of the first.
+    pub(super) async fn learn_disguises(&self) -> Result<(), BackendError> {
+        if !self.catalogue.had_writing_views() && self.read_writers(true).await?.has_views() {
+            self.catalogue.writers.forget();
+        }
+        Ok(())
     }
 
     /// What a statement with these names may reach, as of a moment ago if the names were known then; `schema` is the

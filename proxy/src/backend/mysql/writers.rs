@@ -1,4 +1,5 @@
-//! Names that may write rows although they stand in a read: stored functions, packages, and the views that call one.
+//! Names that may write rows although they stand in a read: stored functions, packages, and the views that call one. With them
+//! go the views that lock their rows.
 
 use super::footprint::is_number;
 use atone_undo_log::{
@@ -13,8 +14,11 @@ use std::collections::BTreeSet;
 pub struct Writers {
     functions: BTreeSet<String>,
     /// With their schemas.
-    views: BTreeSet<(String, String)>,
+    views: Views,
+    locking: Views,
 }
+
+type Views = BTreeSet<(String, String)>;
 
 const ROUTINES: &str = "SELECT DISTINCT LOWER(ROUTINE_NAME) FROM information_schema.ROUTINES \
     WHERE ROUTINE_TYPE <> 'PROCEDURE' AND ROUTINE_SCHEMA NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
@@ -24,11 +28,18 @@ const VIEWS: &str = "SELECT LOWER(TABLE_SCHEMA), LOWER(TABLE_NAME), VIEW_DEFINIT
 impl Writers {
     /// The first name in a statement that may write; `schema` is the session's default, in lower case.
     pub fn mentioned<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
-        let reaches = |s: &String| schema == Some(s) || names.qualifiers.contains(s);
-        let view = |n: &String| self.views.iter().any(|(s, v)| v == n && reaches(s));
         let mut called = names.called.iter().chain(&names.qualifiers);
         let function = called.find(|n| self.functions.contains(*n));
-        function.or_else(|| names.all.iter().find(|n| view(n))).map(String::as_str)
+        function.map(String::as_str).or_else(|| view_among(&self.views, names, schema))
+    }
+
+    /// The first that is of a view with FOR UPDATE or LOCK IN SHARE MODE in it.
+    pub fn locking<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+        view_among(&self.locking, names, schema)
+    }
+
+    fn all_views(&self) -> impl Iterator<Item = &(String, String)> {
+        self.views.iter().chain(&self.locking)
     }
 
     /// Those of these names that are unknown: native functions that are not listed, tables, columns and words, or what was made
@@ -37,7 +48,7 @@ impl Writers {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
         let read = read.filter_map(|name| {
-            let mut known = self.views.iter().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
+            let mut known = self.all_views().filter(|(_, view)| view == name).map(|(of, _)| of).peekable();
             match (known.peek(), schema) {
                 (None, _) => Some(format!(".{name}")),
                 (Some(_), None) => None,
@@ -52,36 +63,50 @@ impl Writers {
 
     /// May it mention such a view, whatever the session's default schema is?
     pub fn named(&self, names: &Names) -> bool {
-        self.views.iter().any(|(_, view)| names.all.contains(view))
+        self.all_views().any(|(_, view)| names.all.contains(view))
     }
 
-    /// Is there a view that calls a function?
+    /// Is there a view that calls a function, or locks?
     pub fn has_views(&self) -> bool {
-        !self.views.is_empty()
+        self.all_views().next().is_some()
     }
 
     /// Adds views until none is left that names one added before.
     fn add_views(&mut self, views: &[((String, String), Option<Names>)]) {
         loop {
-            let before = self.views.len();
+            let before = self.all_views().count();
             for (view, names) in views {
                 // A definition that cannot be seen or read may call anything.
-                if names.as_ref().is_none_or(|n| self.mentioned(n, Some(&view.0)).is_some()) {
+                let calls = names.as_ref().is_none_or(|n| self.mentioned(n, Some(&view.0)).is_some());
+                if calls && !self.functions.is_empty() {
                     self.views.insert(view.clone());
                 }
+                if names.as_ref().is_some_and(|n| locks(n) || self.locking(n, Some(&view.0)).is_some()) {
+                    self.locking.insert(view.clone());
+                }
             }
-            if self.views.len() == before {
+            if self.all_views().count() == before {
                 return;
             }
         }
     }
 }
 
-/// Asks the database.
-pub(super) async fn read(conn: &mut Conn) -> Result<Writers, mysql_async::Error> {
+fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
+    let reaches = |s: &String| schema == Some(s) || names.qualifiers.contains(s);
+    names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
+}
+
+fn locks(names: &Names) -> bool {
+    let mut pairs = names.all.windows(2).map(|pair| (pair[0].as_str(), pair[1].as_str()));
+    pairs.any(|pair| matches!(pair, ("for", "update" | "share") | ("share", "mode")))
+}
+
+/// Asks the database; about views, which may take long, only if there are functions or some `may_lock`.
+pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mysql_async::Error> {
     let functions: Vec<String> = conn.query(ROUTINES).await?;
-    let mut writers = Writers { functions: functions.into_iter().collect(), views: BTreeSet::new() };
-    if !writers.functions.is_empty() {
+    let mut writers = Writers { functions: functions.into_iter().collect(), ..Writers::default() };
+    if may_lock || !writers.functions.is_empty() {
         let views: Vec<(String, String, Option<String>)> = conn.query(VIEWS).await?;
         let read = |text: Option<String>| {
             text.filter(|t| !t.is_empty()).and_then(|t| names_in(t.as_bytes(), SqlMode::default()))
@@ -103,7 +128,7 @@ mod tests {
 
     #[test]
     fn views_of_views_are_followed() {
-        let mut writers = Writers { functions: ["f".to_owned()].into(), views: BTreeSet::new() };
+        let mut writers = Writers { functions: ["f".to_owned()].into(), ..Writers::default() };
         let named = |name: &str| ("shop".to_owned(), name.to_owned());
         let view = |name: &str, text: &str| (named(name), Some(names(text)));
         writers.add_views(&[

@@ -4,7 +4,7 @@
 use super::Postgres;
 use crate::backend::{BackendError, Reach, Tables};
 use std::collections::BTreeSet;
-use tokio_postgres::{Error, Row};
+use tokio_postgres::{Error, Row, types::Type};
 
 /// `rel`: relations of users, with the name under which their rows are locked. `named`: these and routines, as a text would name them.
 const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
@@ -94,6 +94,14 @@ impl Postgres {
         let (said, tables) = follow(&self.things(query).await?, text, path);
         let dynamic = how == Follow::Writes && said.contains("execute");
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
+    }
+
+    /// A text that reaches as far as a call of the function of this number: everywhere, if only its maker sees it yet.
+    pub async fn call_of(&self, oid: u32) -> Result<String, BackendError> {
+        let query = "SELECT concat(pronamespace::regnamespace, ' ', proname) FROM pg_proc WHERE oid = $1";
+        let (mut session, _) = self.question().await?;
+        let rows = session.query(query, &[(&oid, Type::OID)]).await?;
+        session.answered(rows.first().map_or_else(|| Ok("EXECUTE".into()), |row| row.try_get(0)))
     }
 
     async fn things(&self, query: &str) -> Result<Vec<Thing>, BackendError> {

@@ -3,6 +3,7 @@
 mod catalogue;
 mod coordinators;
 mod describe;
+mod disguises;
 mod examine;
 mod fitness;
 mod folding;
@@ -35,7 +36,10 @@ use atone_protocol::Lineage;
 use atone_undo_log::capture::Captured;
 use catalogue::Catalogue;
 use pool::{Pools, Session};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, RwLock},
+    time::Duration,
+};
 use tokio_postgres::{Client, types::Type};
 
 /// One database of a PostgreSQL server.
@@ -43,6 +47,7 @@ pub struct Postgres {
     name: String,
     config: tokio_postgres::Config,
     catalogue: Catalogue,
+    disguises: RwLock<disguises::Learnt>,
     primary: Primary<Pools>,
     lineage: Lineage,
 }
@@ -63,7 +68,10 @@ impl Postgres {
             server::identify(&client).await.map_err(|error| BackendError::database(name, error))?;
         let pools = Pools::new(name, &config, &identity);
         let primary = Primary::new(identity, pools);
-        Ok(Self { name: name.to_owned(), config, catalogue: Catalogue::new(), primary, lineage })
+        let (catalogue, disguises) = (Catalogue::new(), RwLock::default());
+        let opened = Self { name: name.to_owned(), config, catalogue, disguises, primary, lineage };
+        opened.learn_disguises().await?;
+        Ok(opened)
     }
 
     /// Which database it and all that take its place are.

@@ -44,16 +44,9 @@ impl Session {
     /// Runs such a statement.
     pub(super) async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         let reach = self.reach_of(text, &command).await?;
-        if let Err(failure) = self.check_so_far().await? {
-            return self.fail(&failure).await;
-        }
-        let fence = match self.fence(reach).await {
+        let fence = match self.fence_behind_check(reach).await? {
             Ok(fence) => fence,
-            Err(failure) if self.autocommits() => return self.fail(&failure).await,
-            Err(failure) => {
-                self.roll_back_locally().await?;
-                return self.fail(&failure.of_all()).await;
-            }
+            Err(failure) => return self.fail(&failure).await,
         };
         if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
             // A procedure may prepare others.
@@ -66,6 +59,23 @@ impl Session {
             self.ask_status(0).await?;
         }
         Ok(())
+    }
+
+    /// Asks about what was written so far, and puts up a fence. If either fails the local transaction is over.
+    pub(super) async fn fence_behind_check(
+        &mut self,
+        reach: Reach,
+    ) -> Result<Result<Option<Fence>, Failure>, End> {
+        if let Err(failure) = self.check_so_far().await? {
+            return Ok(Err(failure));
+        }
+        match self.fence(reach).await {
+            Err(failure) if !self.autocommits() => {
+                self.roll_back_locally().await?;
+                Ok(Err(failure.of_all()))
+            }
+            fenced => Ok(fenced),
+        }
     }
 
     /// None: there is nothing to put it around.
@@ -81,6 +91,11 @@ impl Session {
     /// Passes a statement on as it came, and lifts its fence.
     pub(super) async fn relay_behind(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
         let relayed = self.relay_free(command).await;
+        self.lift(fence, relayed.map(drop)).await
+    }
+
+    /// When its statement is over, however that was `relayed`.
+    pub(super) async fn lift(&mut self, fence: Option<Fence>, relayed: Result<(), End>) -> Result<(), End> {
         if let Some(fence) = fence {
             if relayed.is_err() {
                 // It goes on without its client.
@@ -88,6 +103,6 @@ impl Session {
             }
             fence.lift().await;
         }
-        relayed.map(drop)
+        relayed
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     session::several::{ROUTINES, may_be_several},
-    wire::scan::{behind_comments, first_word},
+    wire::scan::{behind_comments, first_word, mentions},
 };
 use atone_undo_log::{
     analyze::{Class, Taken, classify, names_in, split, taken},
@@ -261,7 +261,7 @@ fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
 /// Does a text surely prepare nothing?
 pub(super) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     const PREPARE: &[u8] = b"PREPARE";
-    if !text.windows(PREPARE.len()).any(|w| w.eq_ignore_ascii_case(PREPARE)) {
+    if !mentions(text, PREPARE) {
         return true;
     }
     let Ok(all) = tokens(text, mode) else { return false };

@@ -3,12 +3,11 @@
 use super::touched::{Mark, Touched};
 use crate::{
     backend::Reach,
-    session::{End, Session},
+    session::{End, STATEMENT_LIMIT, Session},
     wire::{
-        capability::QUERY_ATTRIBUTES,
         command,
-        packet::{HEADER, MAX_PAYLOAD},
-        params, scan,
+        packet::{HEADER, MAX_PAYLOAD, header},
+        scan,
     },
 };
 use bytes::Bytes;
@@ -24,6 +23,8 @@ pub(in crate::session) enum Large {
     Held,
     /// It is passed on as it arrives, and may have written anything.
     Guarded,
+    /// The same, and may commit on its way.
+    Fenced,
 }
 
 impl Session {
@@ -34,15 +35,15 @@ impl Session {
         }
         self.client.fill_to(HEADER + BEGINNING).await?;
         let payload = Bytes::copy_from_slice(&self.client.arrived()[HEADER..HEADER + BEGINNING]);
-        let attributes = self.backside.capabilities & QUERY_ATTRIBUTES != 0;
         Ok(match payload[0] {
             command::QUERY | command::STMT_PREPARE | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE
                 if length < MAX_PAYLOAD =>
             {
                 Large::Held
             }
-            command::QUERY if reads(&payload, attributes) => Large::Passed,
-            command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => Large::Guarded,
+            command::QUERY if self.can_be_held().await? => Large::Held,
+            command::QUERY => Large::Fenced,
+            command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => Large::Guarded,
             command::STMT_PREPARE => {
                 self.statements.overlooked = true;
                 Large::Passed
@@ -53,6 +54,48 @@ impl Session {
             }
             _ => Large::Passed,
         })
+    }
+
+    /// Reads on until that is known.
+    async fn can_be_held(&mut self) -> Result<bool, End> {
+        for at in (0..STATEMENT_LIMIT / MAX_PAYLOAD).map(|frame| frame * (HEADER + MAX_PAYLOAD)) {
+            self.client.fill_to(at + HEADER).await?;
+            if header(&self.client.arrived()[at..]).is_some_and(|(length, _)| length < MAX_PAYLOAD) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// A text that nobody has read runs behind a fence around the whole resource.
+    pub(in crate::session) async fn fence_large(&mut self, length: usize) -> Result<(), End> {
+        match self.fence_behind_check(Reach::Everything).await? {
+            Ok(fence) => {
+                self.tables_locked = false;
+                let relayed = self.relay_large(length).await;
+                self.lift(fence, relayed).await?;
+                // It may have left a local transaction open, and ended in an error.
+                self.ask_status(0).await
+            }
+            Err(failure) => {
+                self.pass_over().await?;
+                self.fail(&failure).await
+            }
+        }
+    }
+
+    /// Reads a command to its end, frame by frame, and keeps nothing.
+    async fn pass_over(&mut self) -> Result<(), End> {
+        loop {
+            self.client.fill_to(HEADER).await?;
+            let (length, sequence) = header(self.client.arrived()).unwrap_or_default();
+            self.client.fill_to(HEADER + length).await?;
+            self.client.take(HEADER + length);
+            if length < MAX_PAYLOAD {
+                self.answer = sequence.wrapping_add(1);
+                return Ok(());
+            }
+        }
     }
 
     /// No key of the resource may be locked.
@@ -78,10 +121,4 @@ impl Session {
         let failed = relayed.outcome.error.is_some();
         self.finish_relayed(&touched, Vec::new(), end.sequence, &end.payload, failed).await
     }
-}
-
-/// Does it begin as a read does? What may follow in one text is not looked for.
-fn reads(payload: &[u8], attributes: bool) -> bool {
-    let text = params::query_text(payload, attributes).map_or(&[][..], |at| &payload[at..]);
-    scan::first_word(text).eq_ignore_ascii_case(b"SELECT")
 }

@@ -26,6 +26,7 @@ use super::{
     several::{self, may_be_several},
     write::Execution,
 };
+use crate::wire::scan::mentions;
 use crate::{
     backend::Reach,
     wire::{
@@ -51,6 +52,14 @@ const PREPARED: usize = 1000;
 /// The setting by which a client is told of every step of its local transactions.
 const TRACKING: &[u8] = b"session_track_transaction_info";
 
+/// What a read may do by the functions and views that it names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Behind {
+    Nothing,
+    Locks,
+    Writes,
+}
+
 impl Session {
     /// In no global transaction, and what it writes is checked.
     pub(super) fn guarding(&self) -> bool {
@@ -64,7 +73,7 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
-        self.tracked |= text.windows(TRACKING.len()).any(|w| w.eq_ignore_ascii_case(TRACKING));
+        self.tracked |= mentions(text, TRACKING);
         let open = !self.touched.is_clear() || self.tables_locked;
         let look = kind::look(text, open);
         let concerns = look != Look::None || locking::may_lock(text);
@@ -82,16 +91,7 @@ impl Session {
         match look {
             Look::None if !locking::may_lock(text) => return Ok(Some(command)),
             Look::None => return self.guarded_read(text, command, execution).await,
-            Look::Calls => {
-                if self.calls_writers(text).await? {
-                    self.run_unread(text, command).await?;
-                    return Ok(None);
-                }
-                if locking::may_lock(text) {
-                    return self.guarded_read(text, command, execution).await;
-                }
-                return Ok(Some(command));
-            }
+            Look::Calls => return self.guard_one(Kind::Read, text, command, execution).await,
             Look::Full => {}
         }
         let mode = self.mode_of(text).await?;
@@ -134,15 +134,17 @@ impl Session {
     ) -> Result<Option<Command>, End> {
         match kind {
             Kind::Pass => return Ok(Some(command)),
-            Kind::Read if !self.calls_writers(text).await? => {
-                return match locking::may_lock(text) {
-                    true => self.guarded_read(text, command, execution).await,
-                    false => Ok(Some(command)),
-                };
-            }
+            Kind::Read => match self.behind(text).await? {
+                Behind::Writes => self.run_unread(text, command).await?,
+                Behind::Locks => self.read_untold(text, command).await?,
+                Behind::Nothing if locking::may_lock(text) => {
+                    return self.guarded_read(text, command, execution).await;
+                }
+                Behind::Nothing => return Ok(Some(command)),
+            },
             Kind::Write if !self.tables_locked => self.guarded_write(text, command, execution).await?,
-            Kind::Unread if self.gives_locked(text) => self.read_untold(text, command).await?,
-            Kind::Write | Kind::Read | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
+            Kind::Unread if self.gives_locked(text).await? => self.read_untold(text, command).await?,
+            Kind::Write | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
             Kind::Defines(taken) => self.guarded_definition(taken, command).await?,
             Kind::Commits { chain } => self.commits(command, chain, None).await?,
             Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,
@@ -246,7 +248,10 @@ impl Session {
         }
         // A part of a version comment means another thing alone.
         let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
-        Ok(whole && !parts.is_empty() && parts.iter().all(quiet) && !self.calls_writers(text).await?)
+        Ok(whole
+            && !parts.is_empty()
+            && parts.iter().all(quiet)
+            && self.behind(text).await? == Behind::Nothing)
     }
 
     /// How this text is read. The settings are asked for only where they matter.
@@ -266,24 +271,33 @@ impl Session {
 
     /// Does a read call what may write?
     pub(super) async fn calls_writers(&mut self, text: &[u8]) -> Result<bool, End> {
+        Ok(self.behind(text).await? == Behind::Writes)
+    }
+
+    async fn behind(&mut self, text: &[u8]) -> Result<Behind, End> {
         let mode = self.mode_of(text).await?;
-        let Some(names) = names_in(text, mode) else { return Ok(true) };
+        let Some(names) = names_in(text, mode) else { return Ok(Behind::Writes) };
         let by_view = names.called.is_empty();
         if by_view && (names.all.is_empty() || !self.mysql.catalogue.had_writing_views()) {
-            return Ok(false);
+            return Ok(Behind::Nothing);
         }
         // While our own account reaches no server, reads go on; only a view could hide what writes in them.
-        let Ok(mut writers) = self.mysql.writers(&names, None, false).await else { return Ok(!by_view) };
+        let unknown = if by_view { Behind::Nothing } else { Behind::Writes };
+        let Ok(mut writers) = self.mysql.writers(&names, None, false).await else { return Ok(unknown) };
         // Of functions only names are compared.
         let mut schema = None;
         if writers.named(&names) {
             schema = self.settings().await?.schema.as_ref().map(|s| s.to_lowercase());
             match self.mysql.writers(&names, schema.as_deref(), false).await {
                 Ok(now) => writers = now,
-                Err(_) => return Ok(!by_view),
+                Err(_) => return Ok(unknown),
             }
         }
-        Ok(writers.mentioned(&names, schema.as_deref()).is_some())
+        Ok(match writers.mentioned(&names, schema.as_deref()) {
+            Some(_) => Behind::Writes,
+            None if writers.locking(&names, schema.as_deref()).is_some() => Behind::Locks,
+            None => Behind::Nothing,
+        })
     }
 
     /// Passes on a statement that is understood; was it done?

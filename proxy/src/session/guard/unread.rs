@@ -2,6 +2,7 @@
 //! locked, nor any key at all where even these are not known.
 
 use super::{
+    Behind,
     end::{Wanted, combined, outside},
     kind,
     touched::{Mark, Touched},
@@ -19,7 +20,7 @@ use crate::{
     wire::{
         capability::{DEPRECATE_EOF, MORE_RESULTS},
         reply::OkPacket,
-        scan::first_word,
+        scan::{first_word, mentions, places},
     },
 };
 use atone_undo_log::{analyze::names_in, sql::SqlMode};
@@ -61,10 +62,11 @@ impl Session {
     }
 
     /// Does it give rows that it locks?
-    pub(super) fn gives_locked(&self, text: &Bytes) -> bool {
+    pub(super) async fn gives_locked(&mut self, text: &Bytes) -> Result<bool, End> {
         let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-        let text = self.executed(text).unwrap_or(text);
-        may_lock(text) && !may_be_several(text) && !surely_free(text) && kind::only_reads(text, mode)
+        let text = &self.executed(text).unwrap_or(text).clone();
+        let reads = !may_be_several(text) && kind::only_reads(text, mode);
+        Ok(reads && (may_lock(text) && !surely_free(text) || self.behind(text).await? == Behind::Locks))
     }
 
     /// What it may reach was found out by settings that are perhaps only `presumed`.
@@ -83,7 +85,7 @@ impl Session {
         }
         if self.tables_locked {
             // Among several there may be one that unlocks.
-            let says = |word: &[u8]| text.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+            let says = |word: &[u8]| mentions(text, word);
             self.tables_locked =
                 !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
@@ -282,8 +284,7 @@ fn only_deletes(text: &[u8]) -> bool {
 /// Might a text read a file? A version comment's number may stand before the word.
 fn may_load(text: &[u8]) -> bool {
     let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
-    let mut places = text.windows(4).enumerate().filter(|(_, word)| word.eq_ignore_ascii_case(b"LOAD"));
-    places.any(|(at, _)| !within(text[..at].last()) && !within(text.get(at + 4)))
+    places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
 }
 
 /// The end of a reply that is no OK, told behind our COMMIT.

@@ -1,0 +1,80 @@
+//! Reads the database's [`Disguises`], so that no read of an application has to wait for them.
+
+use super::Postgres;
+use crate::backend::BackendError;
+use atone_undo_log::postgres::{Disguises, Object, Role};
+use std::{
+    sync::{Arc, PoisonError},
+    time::Instant,
+};
+use tokio_postgres::{Error, Row};
+
+/// Changes with all that [`OBJECTS`] tells, and costs far less.
+const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM ( \
+    SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
+    UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
+    UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
+    UNION ALL SELECT unnest(ARRAY[p.xmin, c.xmin]) FROM pg_policy p JOIN pg_class c ON c.oid = p.polrelid \
+    UNION ALL SELECT unnest(ARRAY[k.xmin, y.xmin]) FROM pg_constraint k JOIN pg_type y ON y.oid = k.contypid \
+        WHERE k.contypid >= 16384) things (made)";
+
+/// Number, name, role, the flag of that role, body, and what it uses. Parse trees are searched as they are stored: to have them
+/// printed would wait for the locks of their tables.
+const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
+        ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) FROM ( \
+    SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
+        CASE WHEN prosqlbody::text ~ ':commandType [2-5]' THEN 'update' ELSE prosrc END, p.tableoid, p.oid \
+        FROM pg_proc p LEFT JOIN pg_type y ON y.oid = p.proargtypes[0] WHERE prorettype <> 'trigger'::regtype \
+    UNION ALL SELECT c.oid, relname, 'relation', strpos(ev_action::text, ':hasForUpdate true') > 0, '', w.tableoid, w.oid \
+        FROM pg_rewrite w JOIN pg_class c ON c.oid = ev_class AND relkind = 'v' WHERE ev_type = '1' \
+    UNION ALL SELECT c.oid, relname, 'relation', false, '', p.tableoid, p.oid FROM pg_policy p JOIN pg_class c ON c.oid = polrelid \
+    UNION ALL SELECT oid, oprname, 'operator', false, '', tableoid, oid FROM pg_operator \
+    UNION ALL SELECT oid, '', 'cast', castcontext <> 'e', '', tableoid, oid FROM pg_cast \
+    UNION ALL SELECT y.oid, typname, 'domain', false, '', k.tableoid, k.oid FROM pg_constraint k JOIN pg_type y ON y.oid = contypid \
+    ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
+
+/// What was read last.
+#[derive(Default)]
+pub(super) struct Learnt {
+    asked: Option<Instant>,
+    version: String,
+    all: Arc<Disguises>,
+}
+
+impl Postgres {
+    /// As they were last read.
+    pub fn disguises(&self) -> Arc<Disguises> {
+        self.disguises.read().unwrap_or_else(PoisonError::into_inner).all.clone()
+    }
+
+    /// Reads them again, if anything has changed.
+    pub(in crate::backend) async fn learn_disguises(&self) -> Result<(), BackendError> {
+        let (mut session, _) = self.question().await?;
+        let rows = session.query(VERSION, &[]).await?;
+        let version: String = session.answered(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
+        if self.disguises.read().unwrap_or_else(PoisonError::into_inner).version == version {
+            return Ok(());
+        }
+        let asked = Some(Instant::now());
+        let rows = session.query(OBJECTS, &[]).await?;
+        let objects: Vec<Object> = session.answered(rows.iter().map(object).collect())?;
+        let all = Arc::new(Disguises::among(&objects));
+        let mut learnt = self.disguises.write().unwrap_or_else(PoisonError::into_inner);
+        if learnt.asked < asked {
+            *learnt = Learnt { asked, version, all };
+        }
+        Ok(())
+    }
+}
+
+fn object(row: &Row) -> Result<Object, Error> {
+    let flag = row.try_get(3)?;
+    let role = match row.try_get(2)? {
+        "routine" => Role::Routine { body: row.try_get(4)?, like_column: flag },
+        "relation" => Role::Relation { locks: flag },
+        "operator" => Role::Operator,
+        "cast" => Role::Cast { implicit: flag },
+        _ => Role::Domain,
+    };
+    Ok(Object { oid: row.try_get(0)?, name: row.try_get(1)?, role, uses: row.try_get(5)? })
+}
