@@ -1,5 +1,6 @@
 //! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, functions that
-//! the protocol calls by their number, and DDL that changes tables without locking them. They run behind a fence (`crate::fence`), up to the end of their local transaction.
+//! the protocol calls by their number, and DDL that changes tables without locking them. They run behind a fence (`crate::fence`), up
+//! to the end of their local transaction.
 //!
 //! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
 
