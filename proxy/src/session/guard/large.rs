@@ -11,9 +11,12 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use std::io;
 
 /// Of a large command so much is looked at first.
 const BEGINNING: usize = 256;
+/// The most that `max_allowed_packet` can be.
+const LONGEST: usize = 1 << 30;
 
 /// What becomes of a large command.
 pub(in crate::session) enum Large {
@@ -23,7 +26,7 @@ pub(in crate::session) enum Large {
     Held,
     /// It is passed on as it arrives, and may have written anything.
     Guarded,
-    /// The same, and may commit on its way.
+    /// It is held but not read, and may write and commit anything.
     Fenced,
 }
 
@@ -41,7 +44,7 @@ impl Session {
             {
                 Large::Held
             }
-            command::QUERY if self.can_be_held().await? => Large::Held,
+            command::QUERY if self.await_whole().await?.0 <= STATEMENT_LIMIT => Large::Held,
             command::QUERY => Large::Fenced,
             command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => Large::Guarded,
             command::STMT_PREPARE => {
@@ -56,15 +59,19 @@ impl Session {
         })
     }
 
-    /// Reads on until that is known.
-    async fn can_be_held(&mut self) -> Result<bool, End> {
-        for at in (0..STATEMENT_LIMIT / MAX_PAYLOAD).map(|frame| frame * (HEADER + MAX_PAYLOAD)) {
-            self.client.fill_to(at + HEADER).await?;
-            if header(&self.client.arrived()[at..]).is_some_and(|(length, _)| length < MAX_PAYLOAD) {
-                return Ok(true);
+    /// Until all of a command has come, so that no fence stands while a client dawdles: its bytes, and the number of its last frame.
+    async fn await_whole(&mut self) -> Result<(usize, u8), End> {
+        let mut bytes = 0;
+        while bytes <= LONGEST {
+            self.client.fill_to(bytes + HEADER).await?;
+            let (length, sequence) = header(&self.client.arrived()[bytes..]).unwrap_or_default();
+            bytes += HEADER + length;
+            self.client.fill_to(bytes).await?;
+            if length < MAX_PAYLOAD {
+                return Ok((bytes, sequence));
             }
         }
-        Ok(false)
+        Err(io::Error::new(io::ErrorKind::InvalidData, "a text larger than any server takes").into())
     }
 
     /// A text that nobody has read runs behind a fence around the whole resource.
@@ -78,22 +85,10 @@ impl Session {
                 self.ask_status(0).await
             }
             Err(failure) => {
-                self.pass_over().await?;
-                self.fail(&failure).await
-            }
-        }
-    }
-
-    /// Reads a command to its end, frame by frame, and keeps nothing.
-    async fn pass_over(&mut self) -> Result<(), End> {
-        loop {
-            self.client.fill_to(HEADER).await?;
-            let (length, sequence) = header(self.client.arrived()).unwrap_or_default();
-            self.client.fill_to(HEADER + length).await?;
-            self.client.take(HEADER + length);
-            if length < MAX_PAYLOAD {
+                let (bytes, sequence) = self.await_whole().await?;
+                self.client.take(bytes);
                 self.answer = sequence.wrapping_add(1);
-                return Ok(());
+                self.fail(&failure).await
             }
         }
     }
