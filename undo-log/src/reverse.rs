@@ -203,7 +203,8 @@ pub fn apart<'r>(
     let touched = &record.rows[at];
     let table = &tables[touched.table as usize];
     let unique = table.uniques.iter().flat_map(|key| &key.parts).map(|part| part.column);
-    let derived = table.derived.iter().flat_map(|index| &index.parts).filter_map(|p| table.column(&p.value));
+    let derived = table.derived.iter().filter(|index| !index.links()).flat_map(|index| &index.parts);
+    let derived = derived.filter_map(|p| table.column(&p.value));
     let mut between = from.clone().into_owned();
     for column in unique.chain(derived) {
         let gets = from.0[column] != to.0[column] && to.0[column].is_some();

@@ -20,6 +20,11 @@ pub enum BackendError {
     /// A new connection reached another server than the one it was for.
     #[error("database '{0}': another server is behind the address now")]
     Elsewhere(String),
+    /// What a unique index holds of some rows cannot be computed by our account, which could not write them back either.
+    #[error(
+        "a write to table {0}, whose unique indexes the proxy's account cannot compute ({1}; it needs EXECUTE on their functions, and these a search_path of their own),"
+    )]
+    Uncomputed(String, String),
     /// It is not as it must be.
     #[error("database '{name}': {what}")]
     Unfit {

@@ -10,7 +10,7 @@ use super::{
     images::AfterImages,
 };
 use atone_protocol::LockKey;
-use atone_undo_log::capture::{Canonical, Captured};
+use atone_undo_log::capture::{ANY_VALUE, Canonical, Captured, References};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// Canonical keys longer than this are locked by their hash.
@@ -91,14 +91,17 @@ impl Locks {
 
     /// What a row refers to and did not before, or the other way round, and what may refer to it likewise.
     pub fn changed(&mut self, table: &str, was: Option<&Captured>, is: Option<&Captured>) {
-        let of = |row: Option<&Captured>| {
-            let mut locks = Self::default();
-            row.into_iter().for_each(|row| locks.references(table, row));
-            locks
-        };
-        let (was, is) = (of(was), of(is));
-        self.alone.extend(was.alone.symmetric_difference(&is.alone).cloned());
-        self.shared.extend(was.shared.symmetric_difference(&is.shared).cloned());
+        let none = References::default();
+        let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
+        let same = |a: &Canonical, b: &Canonical| (&a.index, &a.bytes) == (&b.index, &b.bytes);
+        for (one, other) in [(was, is), (is, was)] {
+            let stays = |key| other.referenced.iter().any(|kept| same(kept, key));
+            self.alone
+                .extend(one.referenced.iter().filter(|key| !stays(key)).map(|key| lock_key(table, key)));
+            let stays = |to, key| other.parents.iter().any(|kept| &kept.0 == to && same(&kept.1, key));
+            let parents = one.parents.iter().filter(|(to, key)| !stays(to, key));
+            self.shared.extend(parents.map(|(to, key)| lock_key(to, key)));
+        }
     }
 
     /// What a row refers to, and what may refer to it.
@@ -144,12 +147,15 @@ fn key_of(row: &Captured) -> &[u8] {
 
 /// The lock of a key of this table.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
-    let mut bytes = key.bytes.clone();
+    let (mut bytes, shown) = match key.index.ends_with(ANY_VALUE) {
+        true => (Vec::new(), "*".to_owned()),
+        false => (key.bytes.clone(), key.shown.clone()),
+    };
     if bytes.len() > KEY_LIMIT {
         use sha2::Digest;
         bytes = sha2::Sha256::digest(&bytes).to_vec();
     }
-    LockKey { table: table.to_owned(), index: key.index.clone(), key: bytes, shown: key.shown.clone() }
+    LockKey { table: table.to_owned(), index: key.index.clone(), key: bytes, shown }
 }
 
 #[cfg(test)]
@@ -157,10 +163,7 @@ mod tests {
     use super::*;
     use crate::backend;
     use atone_protocol::{BranchId, EXISTENCE};
-    use atone_undo_log::{
-        capture::{References, Row},
-        postgres::IndexValues,
-    };
+    use atone_undo_log::{capture::Row, postgres::IndexValues};
     use std::sync::Arc;
 
     fn key(index: &str, value: &str) -> Canonical {

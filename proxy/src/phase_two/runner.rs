@@ -155,7 +155,7 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
 /// Why a task will be tried again, in the few words by which it is counted.
 pub(super) fn again(error: &BackendError) -> Again {
     match error {
-        BackendError::Database { .. } => Again::Database,
+        BackendError::Database { .. } | BackendError::Uncomputed(..) => Again::Database,
         BackendError::Timeout(_) => Again::NoConnection,
         BackendError::Elsewhere(_) | BackendError::Unfit { .. } => Again::NotPrimary,
     }

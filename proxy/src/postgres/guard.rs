@@ -14,7 +14,7 @@ use super::{
     prepared::Prepared,
 };
 use crate::{
-    backend::{Entry, Tables},
+    backend::{BackendError, Entry, Tables},
     branch::{AfterImages, Branch, CHECK_LIMIT, Change, Committing, Local, Locks, SettleError},
 };
 use atone_protocol::{
@@ -119,7 +119,14 @@ impl Session {
         };
         let mut found = BTreeSet::new();
         let mut keys = Vec::with_capacity(rows.len());
-        let folds = self.folds_of(told, &entry, rows.iter(), true).await?;
+        let own = rows.iter().filter(|row| row.found == meant || layout.partitioned);
+        let folds = match self.folds_of(told, &entry, own, true).await {
+            Err(BackendError::Uncomputed(..)) => {
+                self.whole_table(meant, &entry, gone);
+                Folds::default()
+            }
+            folds => folds.map_err(|e| Failure::backend(&e))?,
+        };
         let key_of = |bytes: &Vec<u8>| {
             let captured = keys_of(told, &entry, bytes, &folds)?;
             Some(Captured { row: Row(Vec::new()), ..captured })
@@ -181,15 +188,14 @@ impl Session {
         entry: &Entry,
         rows: impl Iterator<Item = &'r Seen>,
         written: bool,
-    ) -> Result<Folds, Failure> {
+    ) -> Result<Folds, BackendError> {
         let Some(backend) = self.resource.backend.postgres() else { return Ok(Folds::default()) };
         let records: Vec<&[u8]> = rows.flat_map(Seen::records).collect();
-        let folds = match known(told, entry) {
+        match known(told, entry) {
             (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
             // They came with the rows.
             (entry, _) => backend.folds(entry, &records).await,
-        };
-        folds.map_err(|e| Failure::backend(&e))
+        }
     }
 
     /// The tables that a statement names, where only keys of their rows are asked for: what a local transaction outside global
@@ -378,7 +384,11 @@ impl Ending<'_> {
                     });
                     after = Some(found);
                 }
-                Err(SettleError::Unsearchable(..) | SettleError::TooLarge) => {
+                Err(
+                    SettleError::Unsearchable(..)
+                    | SettleError::TooLarge
+                    | SettleError::Backend(BackendError::Uncomputed(..)),
+                ) => {
                     let wait = self.session.lock_wait();
                     self.ask(Locks::default(), tables, wait).await?;
                 }

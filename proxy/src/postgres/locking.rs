@@ -59,7 +59,8 @@ impl Session {
                 continue;
             };
             let of_table = || rows.iter().filter(|row| row.meant == *oid);
-            let folds = self.folds_of(told, &entry, of_table(), false).await?;
+            let folds =
+                self.folds_of(told, &entry, of_table(), false).await.map_err(|e| Failure::backend(&e))?;
             for row in of_table() {
                 let captured = match row.found != row.meant && !layout.partitioned {
                     // A table that inherits from it, with a key of its own.

@@ -41,6 +41,7 @@ mod texts;
 mod turn;
 mod unanswered;
 mod write;
+mod written;
 mod yielding;
 
 pub use cancel::Cancels;

@@ -192,3 +192,25 @@ async fn values_that_only_the_server_compares_are_held() {
         }
     }
 }
+
+/// The undo could not put such rows back.
+#[tokio::test]
+async fn an_index_that_the_proxy_cannot_compute_is_refused_until_it_can() {
+    let tables = "CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE RETURN abs($1);
+        CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN inner_one($1); END';
+        CREATE TABLE u (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON u (f(n))";
+    for kind in Kind::POSTGRES {
+        let room = room(kind, "keys_uncomputed", tables).await;
+        let (mut local, mut global) = (room.raw(true).await.unwrap(), holding(&room, "SELECT 1").await);
+        assert_eq!(error_of(&mut local, "INSERT INTO u VALUES (1, 1)").await, Default::default());
+        let (state, message) = error_of(&mut global, "DELETE FROM u").await;
+        assert!(state == "0A000" && message.contains("inner_one"), "{kind:?}: {state} {message}");
+        assert_eq!(
+            error_of(&mut local, "ALTER FUNCTION f SET search_path FROM CURRENT").await,
+            Default::default()
+        );
+        assert_eq!(error_of(&mut global, "DELETE FROM u").await, Default::default());
+        assert_eq!(error_of(&mut local, "INSERT INTO u VALUES (2, -1)").await.0, "55P03");
+        assert_eq!(global.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
+    }
+}

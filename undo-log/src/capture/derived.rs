@@ -1,13 +1,30 @@
-//! Unique indexes with more than stored columns in them: generated ones, or expressions. No image has their values, since they follow from
-//! the others; they are asked for beside it, for the locks.
+//! Unique indexes and foreign keys with more than stored columns in them: generated ones, or expressions. No image has their values, since
+//! they follow from the others; they are asked for beside it, for the locks.
 
-use super::{Canonical, ColumnKind};
+use super::{Canonical, Captured, ColumnKind, key::push_part};
+use std::sync::Arc;
 
-/// Such an index.
+/// Ends the name of a key of which it cannot be told which values meet: all are one lock, and its bytes only tell when a row's has changed.
+pub const ANY_VALUE: &str = ", any value";
+
+/// When and how the values of a [`Derived`] are locked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Locked {
+    /// Alone, whenever the row is: of a unique index.
+    WithRow,
+    /// Alone, where they come or go: what foreign keys refer to.
+    WhenChanged,
+    /// Shared, in this table, where a row begins or ceases to refer to them.
+    InParent(Arc<str>),
+}
+
+/// Such a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Derived {
     /// Its name.
     pub name: String,
+    /// What becomes of its values.
+    pub locked: Locked,
     /// Its columns.
     pub parts: Vec<DerivedPart>,
     /// PostgreSQL: the value that tells whether it holds a row; without one it holds all.
@@ -72,16 +89,38 @@ impl Derived {
         answers: &mut impl Iterator<Item = &'w Option<Vec<u8>>>,
     ) -> Option<Canonical> {
         let (mut bytes, mut complete) = (Vec::new(), true);
-        for value in answers.by_ref().take(self.parts.len()) {
+        for (part, value) in self.parts.iter().zip(answers.by_ref()) {
             let Some(value) = value else {
                 complete = false;
                 continue;
             };
-            bytes.extend((value.len() as u32).to_be_bytes());
-            bytes.extend(value);
+            match &part.kind {
+                // At the other end there may be a stored column.
+                Some(kind) if self.links() => push_part(&mut bytes, kind, value, true),
+                _ => {
+                    bytes.extend((value.len() as u32).to_be_bytes());
+                    bytes.extend(value);
+                }
+            }
         }
         let shown = String::from_utf8_lossy(answers.next()?.as_deref().unwrap_or_default()).into_owned();
         complete.then(|| Canonical { index: self.name.clone(), bytes, shown: super::key::cut(shown) })
+    }
+
+    /// Is it locked as foreign keys are?
+    pub(crate) fn links(&self) -> bool {
+        self.locked != Locked::WithRow
+    }
+
+    /// A row has this value of it.
+    pub(crate) fn give(&self, row: &mut Captured, value: Option<Canonical>) {
+        match &self.locked {
+            Locked::WithRow => row.uniques.extend(value),
+            Locked::WhenChanged => row.references.referenced.extend(value),
+            Locked::InParent(table) => {
+                row.references.parents.extend(value.map(|value| (table.clone(), value)))
+            }
+        }
     }
 
     /// PostgreSQL: the names of the values that make it.
@@ -104,7 +143,7 @@ mod tests {
         let part = |value: &str, kind| DerivedPart { value: value.into(), kind: Some(kind), prefix: None };
         let parts = vec![part("`live`", ColumnKind::Text("utf8mb4".into())), part("`n`", ColumnKind::Number)];
         let (name, from) = ("live".into(), vec!["email".into()]);
-        let index = Derived { name, parts, condition: None, from, timed: false };
+        let index = Derived { name, locked: Locked::WithRow, parts, condition: None, from, timed: false };
         let asked = index.expressions();
         assert_eq!(asked.len(), 3);
         assert!(asked[0].starts_with("WEIGHT_STRING(") && asked[1] == "CAST(`n` AS BINARY)", "{asked:?}");

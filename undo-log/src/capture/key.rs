@@ -46,15 +46,16 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Vec<u8>>]) -> Option<Captured> {
     let weights = &mut weights.iter();
     let key = canonical(table, &table.key, &row, weights, false);
-    let mut uniques: Vec<Canonical> =
+    let uniques =
         table.uniques.iter().filter_map(|key| canonical(table, key, &row, weights, false)).collect();
     let referenced =
         table.referenced.iter().filter_map(|key| canonical(table, key, &row, weights, true)).collect();
     let parent =
         |parent: &Parent| Some((parent.table.clone(), canonical(table, &parent.key, &row, weights, true)?));
     let parents = table.parents.iter().filter_map(parent).collect();
-    uniques.extend(table.derived.iter().filter_map(|index| index.canonical(weights)));
-    Some(Captured { key: key?, uniques, references: References { referenced, parents }, row })
+    let mut row = Captured { key: key?, uniques, references: References { referenced, parents }, row };
+    table.derived.iter().for_each(|index| index.give(&mut row, index.canonical(weights)));
+    Some(row)
 }
 
 fn canonical<'w>(
@@ -79,22 +80,27 @@ fn canonical<'w>(
             complete = false;
             continue;
         };
-        // -0 and 0 are one key.
-        let compared = if *kind == ColumnKind::Float && compared == b"-0" { b"0" } else { compared };
-        // Labels are compared by their numbers, as before these were told apart from others.
-        let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
-        // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
-        let (code, compared) = match (across, kind) {
-            (true, ColumnKind::Char(charset)) => (ColumnKind::Text(charset.clone()).code().0, compared),
-            (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
-            _ => (code.0, compared),
-        };
-        bytes.push(code);
-        bytes.extend((compared.len() as u32).to_be_bytes());
-        bytes.extend(compared);
+        push_part(&mut bytes, kind, compared, across);
         shown.push(show(kind, value));
     }
     complete.then(|| Canonical { index: key.name.clone(), bytes, shown: cut(shown.join(", ")) })
+}
+
+/// Adds a column to the bytes of a key, which may be compared `across` a foreign key.
+pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8], across: bool) {
+    // -0 and 0 are one key.
+    let compared = if *kind == ColumnKind::Float && compared == b"-0" { b"0" } else { compared };
+    // Labels are compared by their numbers, as before these were told apart from others.
+    let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
+    // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
+    let (code, compared) = match (across, kind) {
+        (true, ColumnKind::Char(charset)) => (ColumnKind::Text(charset.clone()).code().0, compared),
+        (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
+        _ => (code.0, compared),
+    };
+    bytes.push(code);
+    bytes.extend((compared.len() as u32).to_be_bytes());
+    bytes.extend(compared);
 }
 
 /// What people read of a key's value.
@@ -122,7 +128,7 @@ pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
 
 /// What others refer to in the same row, if it is all in its key. None where it is not.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
-    let row = row_of_numbers(table, digits)?;
+    let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
     let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());
     let key = |key| canonical(table, key, &row, &mut std::iter::empty(), true);
     table.referenced.iter().map(|referenced| known(referenced).then(|| key(referenced))?).collect()

@@ -13,7 +13,7 @@ pub(crate) use query::where_key;
 mod table;
 
 pub use column::ColumnKind;
-pub use derived::{Derived, DerivedPart};
+pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
 pub use foreseen::{foreseen, proof};
 pub use key::{Canonical, KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
 pub use moves::{Computed, KeyChange, NewPart};

@@ -16,7 +16,7 @@ pub struct Table {
     pub key: Key,
     /// The other unique keys: their values are locked as well.
     pub uniques: Vec<Key>,
-    /// And those with generated columns in them.
+    /// And keys of any kind whose values are not just those of stored columns.
     pub derived: Vec<Derived>,
     /// Columns of it that foreign keys refer to. Their values are locked where they come or go, so that a row can be changed
     /// while others refer to it.
@@ -232,12 +232,13 @@ impl Table {
 
     /// Is it in any foreign key?
     pub fn refers_or_is_referred_to(&self) -> bool {
-        !self.referenced.is_empty() || !self.parents.is_empty()
+        !self.referenced.is_empty() || !self.parents.is_empty() || self.derived.iter().any(Derived::links)
     }
 
     /// May a statement that assigns these columns change what foreign keys refer to? Times may be set on their own.
     pub fn assigns_references(&self, assigned: &[String]) -> bool {
         self.links().any(|key| self.assigns(key, assigned))
+            || self.derived.iter().any(|key| key.links() && key.follows(assigned))
     }
 
     /// The same of the other unique keys.

@@ -90,6 +90,12 @@ impl IndexValues {
         values
     }
 
+    /// The same where there may be rows that an index has never seen, for which its expressions could make a write fail.
+    pub fn apart_from_writes(mut self) -> Self {
+        self.asked.iter_mut().for_each(|asked| asked.common = false);
+        self
+    }
+
     /// The same of the table as it is now; nothing if a column in them is gone.
     pub fn moved(&self, columns: &[String]) -> Self {
         let input = |input: &Input| {
@@ -98,12 +104,6 @@ impl IndexValues {
         };
         let inputs: Option<Vec<Input>> = self.inputs.iter().map(input).collect();
         inputs.map_or_else(Self::default, |inputs| Self { asked: self.asked.clone(), inputs })
-    }
-
-    /// Only what has one of these names.
-    pub fn only(&self, names: &[&str]) -> Self {
-        let asked = self.asked.iter().filter(|asked| names.contains(&asked.name.as_str()));
-        Self { asked: asked.cloned().collect(), inputs: self.inputs.clone() }
     }
 
     /// There is nothing to ask.
@@ -232,7 +232,6 @@ mod tests {
         let moved = asked.moved(&["Email".to_owned(), "id".to_owned()]);
         assert_eq!((moved.query(1), moved.inputs[0].place), (asked.query(1), 0));
         assert!(asked.moved(&["id".to_owned()]).is_empty());
-        assert!(asked.only(&[]).is_empty() && asked.only(&[&index_value("i", Some(0))]) == asked);
     }
 
     #[test]

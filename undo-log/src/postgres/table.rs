@@ -96,13 +96,16 @@ impl Layout {
             table.parents.iter().filter(|p| whole(&&p.key)).map(parent).collect::<Option<Vec<_>>>()?;
         let references = References { referenced: all(&table.referenced, true)?, parents };
         let key = self.canonical(table, &table.key, &row, folds, false)?;
-        let mut uniques = all(&table.uniques, false)?;
-        uniques.extend(table.derived.iter().filter_map(|i| self.derived(table, i, (&row, others), folds)));
-        Some(Captured { key, uniques, references, row })
+        let mut row = Captured { key, uniques: all(&table.uniques, false)?, references, row };
+        for index in &table.derived {
+            let value = self.derived(table, index, (&row.row, others), folds);
+            index.give(&mut row, value);
+        }
+        Some(row)
     }
 
-    /// The value of an index with more than stored columns in it. What was not told of an expression is not locked; a partial index
-    /// of which it was not told whether it holds the row does hold it.
+    /// The value of a key with more than stored columns in it. An expression that was not told is left out, so that the lock is of all
+    /// its values; a partial index of which it was not told whether it holds the row does hold it.
     fn derived(
         &self,
         table: &Table,
@@ -119,12 +122,15 @@ impl Layout {
             let (value, form) = match stored {
                 Some(column) => (row.0[column].as_deref(), self.forms.get(column)?.clone()),
                 None => {
-                    let (kind, value) = *others.get(part.value.as_str())?;
+                    let Some(&(kind, value)) = others.get(part.value.as_str()) else { continue };
                     (value, Form::of_base(kind, true)?)
                 }
             };
             match (value, &part.kind) {
                 (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
+                (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
+                    parts.value(&linking(kind, value)?, shown(kind, value));
+                }
                 (Some(value), Some(ColumnKind::Postgres(kind))) => {
                     parts.value(&compared(&form, value, folds)?, shown(kind, value));
                 }
@@ -249,6 +255,17 @@ fn compared(form: &Form, value: &[u8], folds: &Folds) -> Option<Vec<u8>> {
     match form {
         Form::Folded => folds.get(value).map(<[u8]>::to_vec),
         form => form.canonical(value),
+    }
+}
+
+/// The same across a foreign key whose columns are compared as this type, whatever their own are.
+fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
+    match kind {
+        "pg_catalog.numeric" => Form::Numeric.canonical(value),
+        "pg_catalog.bpchar" => Form::Padded.canonical(value),
+        _ => {
+            Some(integer(kind, value).map_or_else(|| value.to_vec(), |number| number.to_be_bytes().to_vec()))
+        }
     }
 }
 

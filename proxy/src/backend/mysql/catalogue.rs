@@ -1,14 +1,11 @@
 //! Tables as the database's catalogue describes them, remembered for a second.
 
-use super::{footprint::Footprint, foreign_keys::of_table, writers::Writers};
+use super::{derived, footprint::Footprint, foreign_keys::of_table, writers::Writers};
 use crate::backend::{Entry, ForeignKeys, Reference, remembered::Remembered};
 use atone_undo_log::{
-    capture::{
-        Column, ColumnKind, Derived, DerivedPart, Key, KeyPart, Moment, Parent, Storage, Table,
-        referenced_key,
-    },
+    capture::{Column, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key},
     postgres::IndexValues,
-    sql::{identifier, without_escapes},
+    sql::identifier,
 };
 use dashmap::DashMap;
 use mysql_async::{Conn, prelude::Queryable};
@@ -53,7 +50,7 @@ impl Catalogue {
         let keys = of_table(conn, self.mariadb, named).await?;
         let mut now = table.clone();
         link(&mut now, &keys);
-        Ok(now == *table && cascades(&keys) == entry.cascades)
+        Ok(now == *table && derived::has_links(table, &keys) && cascades(&keys) == entry.cascades)
     }
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
@@ -148,6 +145,7 @@ pub(super) async fn read(
     };
     if let Ok(described) = &mut table {
         link(described, &keys_across);
+        described.derived.extend(derived::links(described, &keys_across, &columns));
         if let Some(why) = cascades.iter().find_map(|reference| reference.unseen(described)) {
             table = Err(why);
         }
@@ -173,12 +171,11 @@ fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
     keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
 }
 
-fn locked_as(parent: &crate::backend::Parent) -> String {
+pub(super) fn locked_as(parent: &crate::backend::Parent) -> String {
     format!("{}.{}", parent.table.0, parent.table.1)
 }
 
-/// What the table's foreign keys refer to, and what is referred to here. A key over a generated column is left out: no image has
-/// its value.
+/// What the table's foreign keys refer to, and what is referred to here. Those over generated columns are [`derived::links`].
 fn link(table: &mut Table, keys: &ForeignKeys) {
     let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
     let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
@@ -198,10 +195,11 @@ fn link(table: &mut Table, keys: &ForeignKeys) {
 }
 
 /// Name, type, character set, extra, nullable, default, type in full, and what it is generated from.
-type ColumnRow = (String, String, Option<String>, String, String, Option<String>, String, Option<String>);
+pub(super) type ColumnRow =
+    (String, String, Option<String>, String, String, Option<String>, String, Option<String>);
 
 /// A column of a unique index: the index, its name, how much of it is in the index, and on MySQL the expression that it is instead.
-type KeyRow = (String, Option<String>, Option<u32>, Option<String>);
+pub(super) type KeyRow = (String, Option<String>, Option<u32>, Option<String>);
 
 /// How the server would create the table: its columns, keys and options in one cheap answer, which waits for no ALTER TABLE. The next number
 /// that it would give is left out.
@@ -268,7 +266,7 @@ fn describe(
     }
     uniques.retain(|k| !unusable.contains(&&k.name));
     unusable.dedup();
-    let derived = unusable.into_iter().filter_map(|index| derived(index, keys, rows)).collect();
+    let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
     let names_rows = |key: &Key| {
         key.parts.iter().all(|p| {
             let kind = &columns[p.column].kind;
@@ -302,54 +300,6 @@ fn describe(
 fn generated(extra: &str) -> bool {
     let extra = extra.to_uppercase();
     ["VIRTUAL GENERATED", "STORED GENERATED", "PERSISTENT"].iter().any(|g| extra.contains(g))
-}
-
-/// A unique index with generated columns or expressions in it. None for one over the elements of an array.
-fn derived(index: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Option<Derived> {
-    // What they are made of, and what that is made of.
-    let mut open: Vec<&ColumnRow> = Vec::new();
-    let mentioned = |text: &str| {
-        let text = text.to_lowercase();
-        rows.iter().filter(move |row| text.contains(&row.0.to_lowercase()))
-    };
-    let mut part = |(_, column, prefix, expression): &KeyRow| {
-        if let Some(text) = expression {
-            let value = expression_of(text)?;
-            open.extend(mentioned(&value));
-            return Some(DerivedPart { value, kind: None, prefix: None });
-        }
-        let row = rows.iter().find(|row| Some(&row.0) == column.as_ref())?;
-        let kind = ColumnKind::of(&row.1, row.2.as_deref(), &row.6)?;
-        open.push(row);
-        Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: *prefix })
-    };
-    let parts = keys.iter().filter(|key| key.0 == index).map(&mut part).collect::<Option<_>>()?;
-    let mut seen: Vec<&ColumnRow> = Vec::new();
-    while let Some(row) = open.pop() {
-        if seen.contains(&row) {
-            continue;
-        }
-        seen.push(row);
-        open.extend(mentioned(row.7.as_deref().unwrap_or_default()));
-    }
-    Some(Derived {
-        name: index.to_owned(),
-        parts,
-        condition: None,
-        from: seen.iter().map(|row| row.0.to_lowercase()).collect(),
-        timed: seen.iter().any(|row| row.3.to_lowercase().contains("on update")),
-    })
-}
-
-/// An index's expression as it can be asked, whatever the session's sql_mode. The catalogue has a backslash before each quote and backslash
-/// in it.
-fn expression_of(text: &str) -> Option<String> {
-    let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
-    while let Some(char) = rest.next() {
-        sql.push(if char == '\\' { rest.next()? } else { char });
-    }
-    let elements = sql.to_lowercase().trim_end_matches(')').ends_with(" array");
-    without_escapes(&sql).filter(|_| !elements).map(|sql| format!("({sql})"))
 }
 
 fn stored(data_type: &str, full_type: &str) -> Storage {
@@ -390,7 +340,7 @@ fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) ->
 
 #[cfg(test)]
 mod tests {
-    use super::{Moment, Storage, expression_of, stored, without_next};
+    use super::{Moment, Storage, stored, without_next};
 
     #[test]
     fn the_next_number_is_no_part_of_a_table() {
@@ -401,13 +351,6 @@ mod tests {
         assert_eq!(without_next(table(" AUTO_INCREMENT=12345")), table(""));
         // Nothing else is left out.
         assert_ne!(without_next(table(" AUTO_INCREMENT=7")), without_next(table(" ROW_FORMAT=COMPRESSED")));
-    }
-
-    #[test]
-    fn expressions_are_asked_as_the_catalogue_has_them() {
-        let asked = expression_of(r"concat(`a`,_utf8mb4\'\\\'\')");
-        assert_eq!(asked.as_deref(), Some("(concat(`a`,_utf8mb4 x'27'))"));
-        assert_eq!(expression_of("cast(json_extract(`a`,_utf8mb4\\'$.b\\') as unsigned array)"), None);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod catalogue;
 mod coordinators;
+mod derived;
 mod examine;
 mod footprint;
 mod foreign_keys;

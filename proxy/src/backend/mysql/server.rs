@@ -65,7 +65,7 @@ impl MySql {
             Err(BackendError::Database {
                 source: Cause::MySql(mysql_async::Error::Server(error)), ..
             }) => Some(error.to_string()),
-            Err(error @ BackendError::Database { .. }) => return Err(error),
+            Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
             Err(error @ (BackendError::Timeout(_) | BackendError::Elsewhere(_))) => Some(error.to_string()),
         };
         Ok(Sight { primary, refused })

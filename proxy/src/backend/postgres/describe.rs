@@ -15,7 +15,7 @@ use tokio_postgres::{
 };
 
 /// The table itself and all its partitions.
-const TREE: &str = "WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION ALL \
+pub(super) const TREE: &str = "WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION ALL \
     SELECT i.inhrelid FROM tree t JOIN pg_class c ON c.oid = t.oid AND c.relkind = 'p' \
     JOIN pg_inherits i ON i.inhparent = t.oid) ";
 
@@ -91,13 +91,14 @@ impl Session {
 /// The questions about a table, each with its number as the parameter.
 async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
     let (table, keys) = (format!("{TREE}{TABLE}"), format!("{TREE}{}", keys::QUERY));
+    let (children, parents) = (foreign_keys::children(), foreign_keys::parents());
     let typed = |sql| client.prepare_typed(sql, &[Type::OID]);
     let (a, b, c, d, e, f) = tokio::try_join!(
         client.prepare_typed(&table, &[Type::OID]),
         typed(COLUMNS),
         client.prepare_typed(&keys, &[Type::OID]),
-        typed(foreign_keys::CHILDREN),
-        typed(foreign_keys::PARENTS),
+        typed(&children),
+        typed(&parents),
         typed(forms::QUERY),
     )?;
     Ok(vec![a, b, c, d, e, f])
@@ -136,7 +137,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         layout: None,
         index_values: IndexValues::default(),
     };
-    entry.alone &= entry.cascades.is_empty();
+    entry.alone &= !across.cascades;
     if can_be_quiet {
         entry.quiet = Some(across.keys.clone());
     } else {
@@ -161,8 +162,8 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 key,
                 uniques,
                 derived: keys::derived(&keys, &forms, &described),
-                referenced: across.referenced(&columns, &forms),
-                parents: across.parents(&columns, &forms),
+                referenced: Vec::new(),
+                parents: Vec::new(),
                 columns,
                 auto_increment: always,
                 insert_order,
@@ -170,6 +171,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
                 storage: Vec::new(),
                 only: kind == "r",
             });
+            entry.table.iter_mut().for_each(|table| across.link(table, &forms));
             if let Ok(table) = &entry.table
                 && let Some(why) = entry.cascades.iter().find_map(|reference| reference.unseen(table))
             {

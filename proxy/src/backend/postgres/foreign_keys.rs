@@ -1,141 +1,204 @@
-//! Foreign keys of a table: its own, and those that point at it.
+//! Foreign keys of a table: its own, and those that point at it. Both ends come to the same lock by the same row of the catalogue.
 
+use super::describe::TREE;
 use crate::backend::{ForeignKeys, Parent, Reference};
 use atone_undo_log::{
-    capture::{self, Column, Key, referenced_key},
+    capture::{self, ANY_VALUE, Column, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
     postgres::{Field, Form},
 };
-use std::collections::BTreeMap;
-use tokio_postgres::{Error, Row};
+use tokio_postgres::{Error, Row, types::Type};
 
-/// May the values of both columns be compared by their bytes, integers of two sizes aside? And the name under which rows of
-/// the referenced table are locked.
-macro_rules! comparable {
-    () => {
-        "ca.atttypid = pa.atttypid OR ca.atttypid IN (20, 21, 23) AND pa.atttypid IN (20, 21, 23) \
-         OR ca.atttypid IN (25, 1042, 1043) AND pa.atttypid IN (25, 1042, 1043)"
-    };
+/// A row for each pair of columns of the foreign keys whose end `here` is the table, or a single partition of it.
+fn query(here: &str, there: &str, and: &str) -> String {
+    format!(
+        "{TREE} SELECT f.oid, n.nspname, o.relname, format('%s.%s', rn.nspname, r.relname), f.{here} = $1, \
+            f.confdeltype IN ('c', 'n', 'd'), f.confupdtype IN ('c', 'n', 'd'), \
+            NOT EXISTS (SELECT FROM pg_collation WHERE oid IN (ca.attcollation, pa.attcollation) AND NOT collisdeterministic), \
+            ca.attname, ca.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid), ca.attgenerated <> '', \
+            pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '' \
+        FROM pg_constraint f JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
+        JOIN pg_class r ON r.oid = coalesce(pg_partition_root(o.oid), o.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
+        CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
+        JOIN pg_attribute ca ON ca.attrelid = f.conrelid AND ca.attnum = k.child \
+        JOIN pg_attribute pa ON pa.attrelid = f.confrelid AND pa.attnum = k.parent \
+        WHERE f.contype = 'f' AND f.{here} = ANY (ARRAY(TABLE tree)) AND (f.{here} = $1 OR f.conparentid = 0) \
+        AND to_jsonb(f) ->> 'conenforced' IS DISTINCT FROM 'false' {and} ORDER BY f.oid, k.at"
+    )
 }
 
-/// Triggers that are enabled for ordinary sessions only do not fire where `session_replication_role` is `replica`; neither do those that check
-/// foreign keys, which can be done otherwise, and deferrable unique constraints, which cannot.
-pub(super) const PARENTS: &str = concat!(
-    "SELECT f.oid, n.nspname, p.relname, ca.attname, pa.attname, ",
-    comparable!(),
-    ", format('%s.%s', rn.nspname, r.relname) \
-    FROM pg_constraint f JOIN pg_class p ON p.oid = f.confrelid JOIN pg_namespace n ON n.oid = p.relnamespace \
-    JOIN pg_class r ON r.oid = coalesce(pg_partition_root(p.oid), p.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
-    CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
-    JOIN pg_attribute ca ON ca.attrelid = f.conrelid AND ca.attnum = k.child \
-    JOIN pg_attribute pa ON pa.attrelid = f.confrelid AND pa.attnum = k.parent \
-    WHERE f.contype = 'f' AND f.conrelid = $1 AND to_jsonb(f) ->> 'conenforced' IS DISTINCT FROM 'false' \
-    ORDER BY f.oid, k.at"
-);
+/// Asks for its own.
+pub(super) fn parents() -> String {
+    query("conrelid", "confrelid", "")
+}
 
 /// Where a partitioned table refers to this one, each of its partitions has the foreign key too: the first is enough.
-pub(super) const CHILDREN: &str = concat!(
-    "SELECT f.oid, n.nspname, c.relname, ca.attname, pa.attname, ",
-    comparable!(),
-    ", f.confdeltype IN ('c', 'n', 'd'), f.confupdtype IN ('c', 'n', 'd') \
-    FROM pg_constraint f JOIN pg_class c ON c.oid = f.conrelid JOIN pg_namespace n ON n.oid = c.relnamespace \
-    CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
-    JOIN pg_attribute ca ON ca.attrelid = f.conrelid AND ca.attnum = k.child \
-    JOIN pg_attribute pa ON pa.attrelid = f.confrelid AND pa.attnum = k.parent \
-    WHERE f.contype = 'f' AND f.confrelid = $1 AND to_jsonb(f) ->> 'conenforced' IS DISTINCT FROM 'false' \
-    AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = f.conparentid AND p.confrelid = f.confrelid) \
-    ORDER BY f.oid, k.at"
-);
-
-/// Foreign keys of a table.
-pub(super) struct Across {
-    /// As they are.
-    pub keys: ForeignKeys,
-    /// Of its own ones whose values can be compared: the table that is referred to, as its rows are locked, and pairs of referenced
-    /// column and its own.
-    own: Vec<(String, Pairs)>,
-    /// Of those that point here, the same.
-    here: Vec<Pairs>,
+pub(super) fn children() -> String {
+    let first = "AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = f.conparentid AND p.confrelid = f.confrelid)";
+    query("confrelid", "conrelid", first)
 }
 
-type Pairs = Vec<(String, String)>;
+/// Foreign keys of a table.
+#[derive(Default)]
+pub(super) struct Across {
+    /// Those of all its rows.
+    pub keys: ForeignKeys,
+    /// Others' rows change with some of them.
+    pub cascades: bool,
+    /// With those of single partitions, which count for all rows here.
+    links: Vec<Link>,
+}
+
+/// A foreign key as it is locked.
+struct Link {
+    /// The table that is referred to, as its rows are locked; None: the table is this end.
+    parent: Option<String>,
+    pairs: Vec<Pair>,
+}
+
+struct Pair {
+    child: End,
+    parent: End,
+    /// No collation calls different texts equal.
+    deterministic: bool,
+}
+
+/// A column.
+struct End {
+    name: String,
+    kind: u32,
+    /// What a domain is over; of others their type.
+    base: u32,
+    generated: bool,
+}
 
 /// bool, bytea, the integers, text, oid, character, varchar, date, timestamp, timestamptz, numeric, uuid: what most foreign keys are
 /// made of. They are made of no other types.
-const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, 1042, 1043, 1082, 1114, 1184, 1700, 2950];
+const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, PADDED, 1043, 1082, 1114, 1184, 1700, 2950];
+const PADDED: u32 = 1042;
+
+/// Have equal values of both types the same canonical bytes?
+fn alike(child: u32, parent: u32) -> bool {
+    let families = [[20, 21, 23], [25, PADDED, 1043]];
+    child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
+}
+
+impl Pair {
+    fn read(row: &Row) -> Result<Self, Error> {
+        let end = |at: usize| {
+            let (kind, base) = (row.try_get(at + 1)?, row.try_get(at + 2)?);
+            let base = if base == 0 { kind } else { base };
+            Ok::<_, Error>(End { name: row.try_get(at)?, kind, base, generated: row.try_get(at + 3)? })
+        };
+        Ok(Self { deterministic: row.try_get(7)?, child: end(8)?, parent: end(12)? })
+    }
+
+    /// Is each in the images of its table, and compared by its own type?
+    fn is_plain(&self) -> bool {
+        let Self { child, parent, deterministic } = self;
+        let pads = parent.kind == PADDED && child.kind != PADDED;
+        *deterministic && !child.generated && !parent.generated && alike(child.kind, parent.kind) && !pads
+    }
+
+    /// The type as which one of them is compared with the other, if that is known here.
+    fn compared_as(&self, own: &End) -> Option<Type> {
+        let known =
+            self.deterministic && alike(self.child.base, self.parent.base) && SIMPLE.contains(&own.base);
+        Type::from_oid(if self.parent.base == PADDED { PADDED } else { own.base }).filter(|_| known)
+    }
+}
+
+impl Link {
+    /// The table's column of a pair.
+    fn own<'p>(&self, pair: &'p Pair) -> &'p End {
+        if self.parent.is_some() { &pair.child } else { &pair.parent }
+    }
+
+    fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<capture::Key> {
+        let pair = |pair: &Pair| {
+            let at =
+                place(columns, &self.own(pair).name).filter(|at| pair.is_plain() && forms[*at].is_some())?;
+            Some((pair.parent.name.clone(), at))
+        };
+        Some(referenced_key(self.pairs.iter().map(pair).collect::<Option<_>>()?, false))
+    }
+
+    /// Over generated columns, domains, or types of which only the server knows how they meet.
+    fn derived(&self) -> Derived {
+        let key =
+            referenced_key(self.pairs.iter().map(|pair| pair.parent.name.clone()).zip(0..).collect(), false);
+        let part = |pair: &Pair| {
+            let kind = pair.compared_as(self.own(pair)).unwrap_or(Type::BYTEA);
+            let kind = Some(ColumnKind::Postgres(format!("pg_catalog.{}", kind.name())));
+            DerivedPart { value: self.own(pair).name.clone(), kind, prefix: None }
+        };
+        let exact = self.pairs.iter().all(|pair| pair.compared_as(self.own(pair)).is_some());
+        Derived {
+            name: key.name + if exact { "" } else { ANY_VALUE },
+            locked: self.parent.as_deref().map_or(Locked::WhenChanged, |to| Locked::InParent(to.into())),
+            parts: key.parts.iter().map(|at| part(&self.pairs[at.column])).collect(),
+            condition: None,
+            from: self.pairs.iter().map(|pair| self.own(pair).name.to_lowercase()).collect(),
+            timed: self.pairs.iter().any(|pair| self.own(pair).generated),
+        }
+    }
+}
 
 /// What the catalogue tells.
 pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<Across, Error> {
-    let mut pointing: BTreeMap<u32, (Reference, bool)> = BTreeMap::new();
-    for row in children {
-        let reference = Reference {
-            child: (row.try_get(1)?, row.try_get(2)?),
-            columns: Vec::new(),
-            on_delete: row.try_get(6)?,
-            on_update: row.try_get(7)?,
-        };
-        let (reference, comparable) = pointing.entry(row.try_get(0)?).or_insert((reference, true));
-        reference.columns.push((row.try_get(3)?, row.try_get(4)?));
-        *comparable &= row.try_get::<_, bool>(5)?;
+    let mut across = Across::default();
+    let number = |row: &Row| row.try_get::<_, u32>(0).ok();
+    for (rows, own) in [(children, false), (parents, true)] {
+        for rows in rows.chunk_by(|a, b| number(a) == number(b)) {
+            let (row, pairs) = (&rows[0], rows.iter().map(Pair::read).collect::<Result<Vec<_>, _>>()?);
+            let columns =
+                pairs.iter().map(|pair| (pair.child.name.clone(), pair.parent.name.clone())).collect();
+            let (other, of_all_rows) = ((row.try_get(1)?, row.try_get(2)?), row.try_get(4)?);
+            let (on_delete, on_update) = (row.try_get(5)?, row.try_get(6)?);
+            match (of_all_rows, own) {
+                (true, true) => across.keys.parents.push(Parent { table: other, columns }),
+                (true, false) => {
+                    across.keys.children.push(Reference { child: other, columns, on_delete, on_update })
+                }
+                (false, _) => {}
+            }
+            across.cascades |= !own && (on_delete || on_update);
+            across.links.push(Link { parent: own.then_some(row.try_get(3)?), pairs });
+        }
     }
-    let mut own: BTreeMap<u32, (Parent, String, bool)> = BTreeMap::new();
-    for row in parents {
-        let parent = Parent { table: (row.try_get(1)?, row.try_get(2)?), columns: Vec::new() };
-        let (parent, _, comparable) = own.entry(row.try_get(0)?).or_insert((parent, row.try_get(6)?, true));
-        parent.columns.push((row.try_get(3)?, row.try_get(4)?));
-        *comparable &= row.try_get::<_, bool>(5)?;
-    }
-    let turned = |pairs: &Pairs| pairs.iter().cloned().map(|(own, theirs)| (theirs, own)).collect();
-    let same = |pairs: &Pairs| pairs.iter().map(|(_, here)| (here.clone(), here.clone())).collect();
-    Ok(Across {
-        here: pointing.values().filter(|(_, c)| *c).map(|(r, _)| same(&r.columns)).collect(),
-        own: own.values().filter(|o| o.2).map(|(p, name, _)| (name.clone(), turned(&p.columns))).collect(),
-        keys: ForeignKeys {
-            children: pointing.into_values().map(|(reference, _)| reference).collect(),
-            parents: own.into_values().map(|(parent, ..)| parent).collect(),
-        },
-    })
+    Ok(across)
 }
 
 impl Across {
     /// Is there a column in them of a type of which is not known without asking how its values compare?
     pub(super) fn unclear(&self, columns: &[Column], fields: &[Field]) -> bool {
-        let all = self.here.iter().chain(self.own.iter().map(|(_, pairs)| pairs)).flatten();
+        let mut all = self.links.iter().flat_map(|link| link.pairs.iter().map(|pair| link.own(pair)));
         let simple = |at| fields.iter().any(|f| f.column == Some(at) && SIMPLE.contains(&f.kind));
-        all.into_iter().any(|(_, own)| place(columns, own).is_some_and(|at| !simple(at)))
-    }
-
-    /// What is referred to here.
-    pub(super) fn referenced(&self, columns: &[Column], forms: &[Option<Form>]) -> Vec<Key> {
-        let mut keys: Vec<Key> = self.here.iter().filter_map(|pairs| key(pairs, columns, forms)).collect();
-        keys.sort_by(|a, b| a.name.cmp(&b.name));
-        keys.dedup();
-        keys
+        all.any(|own| place(columns, &own.name).is_some_and(|at| !simple(at)))
     }
 
     /// The tables that it refers to, as their rows are locked.
     pub(super) fn parents_locked_as(&self) -> Vec<String> {
-        self.own.iter().map(|(name, _)| name.clone()).collect()
+        self.links.iter().filter_map(|link| link.parent.clone()).collect()
     }
 
-    /// What the table refers to. A key over a generated column is left out: no image has its value.
-    pub(super) fn parents(&self, columns: &[Column], forms: &[Option<Form>]) -> Vec<capture::Parent> {
-        let parent = |(table, pairs): &(String, Pairs)| {
-            Some(capture::Parent { table: table.as_str().into(), key: key(pairs, columns, forms)? })
-        };
-        let mut found: Vec<capture::Parent> = self.own.iter().filter_map(parent).collect();
-        found.dedup();
-        found
+    /// Tells the table what it refers to, and what is referred to in it.
+    pub(super) fn link(&self, table: &mut Table, forms: &[Option<Form>]) {
+        for link in &self.links {
+            match (link.plain(&table.columns, forms), link.parent.as_deref()) {
+                (Some(key), Some(parent)) => {
+                    table.parents.push(capture::Parent { table: parent.into(), key })
+                }
+                (Some(key), None) => table.referenced.push(key),
+                (None, _) => table.derived.push(link.derived()),
+            }
+        }
+        table.referenced.sort_by(|a, b| a.name.cmp(&b.name));
+        table.referenced.dedup();
+        table.parents.dedup();
+        table.derived.dedup();
     }
 }
 
 fn place(columns: &[Column], name: &str) -> Option<usize> {
     columns.iter().position(|column| column.name == name)
-}
-
-fn key(pairs: &Pairs, columns: &[Column], forms: &[Option<Form>]) -> Option<Key> {
-    let pair = |(referenced, own): &(String, String)| {
-        let at = place(columns, own)?;
-        forms[at].as_ref().map(|_| (referenced.clone(), at))
-    };
-    Some(referenced_key(pairs.iter().map(pair).collect::<Option<_>>()?, false))
 }

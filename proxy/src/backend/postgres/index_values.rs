@@ -1,8 +1,9 @@
 //! What unique indexes hold that no column does, for rows that came whole. The server computes it from the values in them, without
-//! touching the table. What it cannot tell is not waited for: of such an index less is locked, or more.
+//! touching the table.
 
 use super::{
     BackendError, Entry, Postgres,
+    describe::TREE,
     keys::EXPRESSIONS,
     pool::Session,
     tx::{Raw, type_numbered},
@@ -26,7 +27,7 @@ const LONGEST: usize = 256;
 const TABLES: usize = 1000;
 
 /// A row of [`EXPRESSIONS`].
-type Expression = (String, Option<i32>, Option<String>);
+type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
 /// The values in a row from which the others follow.
 type Inputs = Vec<(u32, Option<Vec<u8>>)>;
 
@@ -40,9 +41,6 @@ pub(super) struct Answers(Arc<Mutex<HashMap<u32, Answered>>>);
 /// Of one table.
 #[derive(Clone)]
 struct Answered {
-    /// What was to be asked.
-    wanted: IndexValues,
-    /// And what of it the server can tell.
     asked: IndexValues,
     answers: HashMap<Inputs, Vec<u8>>,
 }
@@ -52,33 +50,16 @@ impl Answers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is asked of this table's rows.
-    fn asked(&self, oid: u32, wanted: &IndexValues) -> IndexValues {
+    /// This is asked of the table's rows from now on.
+    fn start(&self, oid: u32, asked: &IndexValues) {
         let mut tables = self.tables();
-        if let Some(known) = tables.get(&oid).filter(|known| known.wanted == *wanted) {
-            return known.asked.clone();
+        if tables.get(&oid).is_some_and(|known| known.asked == *asked) {
+            return;
         }
-        self.start(&mut tables, oid, wanted, wanted.clone())
-    }
-
-    fn start(
-        &self,
-        tables: &mut HashMap<u32, Answered>,
-        oid: u32,
-        wanted: &IndexValues,
-        asked: IndexValues,
-    ) -> IndexValues {
         if tables.len() >= TABLES {
             tables.clear();
         }
-        let (wanted, answers) = (wanted.clone(), HashMap::new());
-        tables.insert(oid, Answered { wanted, asked: asked.clone(), answers });
-        asked
-    }
-
-    /// The server can tell only this.
-    fn limit(&self, oid: u32, wanted: &IndexValues, asked: IndexValues) {
-        self.start(&mut self.tables(), oid, wanted, asked);
+        tables.insert(oid, Answered { asked: asked.clone(), answers: HashMap::new() });
     }
 
     fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
@@ -148,8 +129,10 @@ impl Session {
         layout: &Layout,
         wanted: &[&str],
     ) -> Result<IndexValues, BackendError> {
-        let rows = self.query(EXPRESSIONS, &[(&layout.oid, Type::OID)]).await?;
-        let read = |row: &tokio_postgres::Row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?));
+        let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
+        let read = |row: &tokio_postgres::Row| {
+            Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
+        };
         let told: Vec<Expression> = self.answered(rows.iter().map(read).collect())?;
         let found = |name: &String, at: Option<i32>| {
             told.iter().find(|told| told.0 == *name && told.1 == at).and_then(|told| told.2.clone())
@@ -159,18 +142,23 @@ impl Session {
             (name, collation)
         });
         let columns: Vec<_> = columns.collect();
-        let asked = told.iter().filter(|told| told.1 != Some(-1)).filter_map(|(index, at, text)| {
-            let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
-            let text = text.as_ref().filter(|_| wanted.contains(&name.as_str()))?;
-            // Of rows that a partial index does not hold its expressions may fail.
-            let sql = match (at, found(index, None)) {
-                (None, _) => format!("CASE WHEN {text} THEN true END"),
-                (Some(_), Some(condition)) => format!("CASE WHEN {condition} THEN {text} END"),
-                (Some(_), None) => text.clone(),
-            };
-            Some((name, sql))
-        });
-        Ok(IndexValues::new(&table.schema, &columns, asked))
+        let asked =
+            told.iter().filter(|told| told.1 != Some(-1)).filter_map(|(index, at, text, _, partition)| {
+                let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
+                let text = text.as_ref().filter(|_| wanted.contains(&name.as_str()))?;
+                // Of rows that a partial index does not hold its expressions may fail.
+                let sql = match (at, found(index, None)) {
+                    (None, _) => format!("CASE WHEN {text} THEN true END"),
+                    (Some(_), Some(condition)) => format!("CASE WHEN {condition} THEN {text} END"),
+                    (Some(_), None) => text.clone(),
+                };
+                Some((
+                    name,
+                    partition.iter().fold(sql, |sql, within| format!("CASE WHEN {within} THEN {sql} END")),
+                ))
+            });
+        let values = IndexValues::new(&table.schema, &columns, asked);
+        Ok(if told.iter().any(|told| told.3) { values.apart_from_writes() } else { values })
     }
 
     /// Learns what the unique indexes hold of these rows.
@@ -180,22 +168,19 @@ impl Session {
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
-        let (wanted, Some(layout)) = (&entry.index_values, &entry.layout) else { return Ok(()) };
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let answers = self.answers();
-        let mut asked = answers.asked(layout.oid, wanted);
+        let (asked, Some(layout)) = (&entry.index_values, &entry.layout) else { return Ok(()) };
         if asked.is_empty() {
             return Ok(());
         }
+        let answers = self.answers();
+        answers.start(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
         for record in records {
             // One that is not of this table is not decoded either.
             let Some(inputs) = asked.inputs(record) else { continue };
             open.entry(inputs).or_default().push(record);
         }
-        let mut names: IndexNames = asked.names().map(str::to_owned).collect();
+        let names: IndexNames = asked.names().map(str::to_owned).collect();
         let owned = |inputs: &[Value<'_>]| -> Inputs {
             inputs.iter().map(|(kind, value)| (*kind, value.map(<[u8]>::to_vec))).collect()
         };
@@ -209,17 +194,12 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         for rows in open.chunks(ROWS_PER_QUERY) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
-            let told = match self.compute(&asked, &inputs).await {
-                Err(error) if error.is_answer() => {
-                    asked = self.computable(&entry.name, &asked, &inputs).await?;
-                    answers.limit(layout.oid, wanted, asked.clone());
-                    names = asked.names().map(str::to_owned).collect();
-                    self.compute(&asked, &inputs).await?
-                }
-                told => told?,
-            };
+            let told = self.compute(asked, &inputs).await.map_err(|error| match error.is_answer() {
+                true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
+                false => error,
+            })?;
             for ((inputs, rows), held) in rows.iter().zip(told) {
-                answers.remember(layout.oid, &asked, owned(inputs), &held);
+                answers.remember(layout.oid, asked, owned(inputs), &held);
                 rows.iter().for_each(|row| folds.learn_row(row, &names, held.clone()));
             }
         }
@@ -237,28 +217,5 @@ impl Session {
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
         let answers = self.query(&asked.query(rows.len()), &params).await?;
         self.answered(answers.iter().map(|row| row.try_get(0)).collect())
-    }
-
-    /// What of this the server can compute in a session of ours: a function may need another search path, or rights.
-    async fn computable(
-        &mut self,
-        table: &str,
-        asked: &IndexValues,
-        rows: &[&[Value<'_>]],
-    ) -> Result<IndexValues, BackendError> {
-        let mut can = Vec::new();
-        for name in asked.names() {
-            match self.compute(&asked.only(&[name]), rows).await {
-                Err(error) if error.is_answer() => {
-                    let index = name.split('\0').next().unwrap_or_default();
-                    tracing::warn!(table, index, %error, "what this unique index holds cannot be computed: it is locked in part");
-                }
-                told => {
-                    told?;
-                    can.push(name);
-                }
-            }
-        }
-        Ok(asked.only(&can))
     }
 }

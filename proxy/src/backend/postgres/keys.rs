@@ -2,11 +2,11 @@
 //!
 //! Where equality cannot be told from bytes, more is locked than need be: of text (under a collation that calls different
 //! texts equal, in arrays and domains of citext) the server's hash; any other such column is left out of the lock, and so are those that
-//! an exclusion constraint does not compare by `=`. Hashes, as expressions, are not had of single partitions and tables with heirs.
+//! an exclusion constraint does not compare by `=`.
 
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
-    capture::{ColumnKind, Derived, DerivedPart, Key, KeyPart},
+    capture::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked},
     postgres::{Form, index_value},
 };
 use tokio_postgres::{Error, Row};
@@ -39,25 +39,27 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     LEFT JOIN pg_constraint z ON z.conrelid = i.indrelid AND z.conindid = i.indexrelid AND z.contype <> 'f' \
     LEFT JOIN pg_operator o ON o.oid = coalesce(z.conexclop[k.at + 1], e.amopopr) \
     LEFT JOIN pg_collation l ON l.oid = i.indcollation[k.at] \
-    WHERE i.indrelid = $1 OR NOT x.relispartition \
+    WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisready OR i.indexprs IS NULL) \
     ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, 2, i.indexrelid, k.at";
 
-/// What the table's own unique indexes hold that no column does: a row for each expression with its place, one without a place for what a
+/// What these indexes hold that no column does: a row for each expression with its place, one without a place for what a
 /// partial index holds, and one for each column whose collation is not its type's. To write an expression out the server locks the
 /// table, which the very session that we act for may have locked: then it is not told. An expression may fail for rows of tables that
-/// inherit from this one, which have no part in its indexes.
+/// inherit from this one, and those that an invalid index has not seen: the fourth column says so. The last tells the rows of a single partition.
 pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
     CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
         THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
         ELSE format('CASE WHEN (%1$s) IS NOT NULL THEN pg_catalog.hash_array_extended(ARRAY[(%1$s) COLLATE %2$s], 0) END', \
-            pg_get_indexdef(i.indexrelid, k.at - 99, false), i.indcollation[k.at - 100]::regcollation) END END \
-    FROM pg_index i JOIN pg_class t ON t.oid = i.indrelid AND (t.relkind = 'p' OR NOT t.relhassubclass) \
+            pg_get_indexdef(i.indexrelid, k.at - 99, false), i.indcollation[k.at - 100]::regcollation) END END, \
+    t.relkind = 'r' AND t.relhassubclass OR NOT i.indisvalid, \
+    CASE WHEN t.oid <> $1 AND set_config('lock_timeout', '100ms', true) IS NOT NULL THEN pg_get_partition_constraintdef(t.oid) END \
+    FROM tree JOIN pg_index i ON i.indrelid = tree.oid JOIN pg_class t ON t.oid = i.indrelid \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
     CROSS JOIN LATERAL (SELECT NULL::int4 WHERE i.indpred IS NOT NULL UNION ALL \
         SELECT at FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indkey[at] = 0 UNION ALL \
         SELECT at + 100 FROM generate_series(0, i.indnkeyatts - 1) AS s(at) WHERE i.indcollation[at] <> 0) k(at) \
-    WHERE i.indrelid = $1 AND (i.indisunique OR i.indisexclusion) AND i.indislive AND i.indisvalid \
-    UNION ALL SELECT a.attname, -1, quote_ident(n.nspname) || '.' || quote_ident(l.collname) \
+    WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisunique OR i.indisexclusion) AND i.indislive \
+    UNION ALL SELECT a.attname, -1, quote_ident(n.nspname) || '.' || quote_ident(l.collname), false, NULL \
     FROM pg_attribute a JOIN pg_type y ON y.oid = a.atttypid JOIN pg_collation l ON l.oid = a.attcollation \
     JOIN pg_namespace n ON n.oid = l.collnamespace \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped AND a.attcollation <> y.typcollation";
@@ -154,7 +156,14 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
         };
         let parts = index.parts.iter().enumerate().filter_map(part).collect();
         let condition = index.partial.then(|| index_value(&index.name, None));
-        let index = Derived { name: index.name.clone(), parts, condition, from: Vec::new(), timed: true };
+        let index = Derived {
+            name: index.name.clone(),
+            locked: Locked::WithRow,
+            parts,
+            condition,
+            from: Vec::new(),
+            timed: true,
+        };
         (!stored).then_some(index)
     };
     indexes.iter().filter_map(derived).collect()

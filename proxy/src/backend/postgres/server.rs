@@ -59,7 +59,7 @@ impl Server for Postgres {
             {
                 Some(Cause::Postgres(error).to_string())
             }
-            Err(error @ BackendError::Database { .. }) => return Err(error),
+            Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
             Err(error @ (BackendError::Timeout(_) | BackendError::Elsewhere(_))) => Some(error.to_string()),
         };
         Ok(Sight { primary, refused })

@@ -1,0 +1,114 @@
+//! Unique indexes and foreign keys with generated columns or expressions in them.
+
+use super::catalogue::{ColumnRow, KeyRow, locked_as};
+use crate::backend::ForeignKeys;
+use atone_undo_log::{
+    capture::{ANY_VALUE, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
+    sql::{identifier, without_escapes},
+};
+
+/// Such an index. Of one over the elements of an array, which gives a row many values, all values are one lock.
+pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived {
+    let keys = || keys.iter().filter(|key| key.0 == name);
+    let part = |(_, name, prefix, expression): &KeyRow| match expression {
+        Some(text) => Some(DerivedPart { value: expression_of(text)?, kind: None, prefix: None }),
+        None => Some(DerivedPart { prefix: *prefix, ..column(name.as_ref()?, rows)? }),
+    };
+    if let Some(parts) = keys().map(part).collect() {
+        return of_parts(name.to_owned(), Locked::WithRow, parts, rows);
+    }
+    let texts = keys().filter_map(|key| key.3.clone().or(key.1.as_deref().map(identifier)));
+    let hash = |row: &ColumnRow| DerivedPart {
+        value: format!("IFNULL(SHA2(CAST({} AS BINARY), 256), '-')", identifier(&row.0)),
+        kind: Some(ColumnKind::Binary),
+        prefix: None,
+    };
+    let parts = mentioned(&texts.collect::<String>(), rows).map(hash).collect();
+    of_parts(format!("{name}{ANY_VALUE}"), Locked::WhenChanged, parts, rows)
+}
+
+/// The foreign keys that have a generated column at this table's end.
+pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Vec<Derived> {
+    let link = |(name, locked, columns): End<'_>| {
+        let parts = columns.into_iter().map(|name| column(name, rows)).collect::<Option<_>>()?;
+        Some(of_parts(name, locked, parts, rows))
+    };
+    ends(table, keys).filter_map(link).collect()
+}
+
+/// Does the table know all of these?
+pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
+    ends(table, keys)
+        .all(|(name, locked, _)| table.derived.iter().any(|key| key.name == name && key.locked == locked))
+}
+
+/// The name of a foreign key's lock, how that is taken, and the table's columns in its order.
+type End<'k> = (String, Locked, Vec<&'k String>);
+
+fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
+    let here = keys.children.iter().map(|key| (Locked::WhenChanged, &key.columns));
+    let own = keys.parents.iter().map(|key| (Locked::InParent(locked_as(key).into()), &key.columns));
+    here.chain(own).filter_map(|(locked, pairs)| {
+        let key = referenced_key(pairs.iter().map(|pair| pair.1.clone()).zip(0..).collect(), true);
+        let own = |at: usize| if locked == Locked::WhenChanged { &pairs[at].1 } else { &pairs[at].0 };
+        let columns: Vec<_> = key.parts.iter().map(|part| own(part.column)).collect();
+        columns.iter().any(|name| table.column(name).is_none()).then_some((key.name, locked, columns))
+    })
+}
+
+fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
+    let row = rows.iter().find(|row| row.0.to_lowercase() == name.to_lowercase())?;
+    let kind = ColumnKind::of(&row.1, row.2.as_deref(), &row.6)?;
+    Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: None })
+}
+
+/// The columns that may stand in a text: rather too many.
+fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r ColumnRow> + use<'r> {
+    let text = text.to_lowercase();
+    let within = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    rows.iter().filter(move |row| {
+        let whole = |(at, name): (usize, &str)| {
+            !text[..at].ends_with(within) && !text[at + name.len()..].starts_with(within)
+        };
+        // The catalogue may spell other names in another way.
+        !row.0.chars().all(within) || text.match_indices(&row.0.to_lowercase()).any(whole)
+    })
+}
+
+fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[ColumnRow]) -> Derived {
+    // What they are made of, and what that is made of.
+    let mut open: Vec<_> = parts.iter().flat_map(|part| mentioned(&part.value, rows)).collect();
+    let mut seen = Vec::new();
+    while let Some(row) = open.pop() {
+        if !seen.contains(&row) {
+            seen.push(row);
+            open.extend(mentioned(row.7.as_deref().unwrap_or_default(), rows));
+        }
+    }
+    let from = seen.iter().map(|row| row.0.to_lowercase()).collect();
+    let timed = seen.iter().any(|row| row.3.to_lowercase().contains("on update"));
+    Derived { name, locked, parts, condition: None, from, timed }
+}
+
+/// An index's expression as it can be asked, whatever the session's sql_mode. The catalogue has a backslash before each quote and backslash
+/// in it.
+fn expression_of(text: &str) -> Option<String> {
+    let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
+    while let Some(char) = rest.next() {
+        sql.push(if char == '\\' { rest.next()? } else { char });
+    }
+    let elements = sql.to_lowercase().trim_end_matches(')').ends_with(" array");
+    without_escapes(&sql).filter(|_| !elements).map(|sql| format!("({sql})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expressions_are_asked_as_the_catalogue_has_them() {
+        let asked = expression_of(r"concat(`a`,_utf8mb4\'\\\'\')");
+        assert_eq!(asked.as_deref(), Some("(concat(`a`,_utf8mb4 x'27'))"));
+        assert_eq!(expression_of("cast(json_extract(`a`,_utf8mb4\\'$.b\\') as unsigned array)"), None);
+    }
+}
