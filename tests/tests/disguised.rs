@@ -2,6 +2,7 @@
 //!
 //! On servers of its own: such names count in all schemas, and it matters which view is the first.
 
+use atone_tests::mysql::raw as mysql;
 use atone_tests::postgres::{Raw, message, script::play};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
@@ -47,6 +48,31 @@ const WRITES: [&str; 19] = [
     "Q CREATE TEMP VIEW late AS SELECT 1 AS bump\nP s TABLE late\nS\nQ CREATE OR REPLACE TEMP VIEW late AS TABLE sly#\nB - s\nE -\nS",
     "Q CREATE CAST (one AS int) WITH FUNCTION bumped\nQ SELECT one::int FROM one WHERE id = #\nQ DROP CAST (one AS int)",
 ];
+
+/// Routines, and statements that lock row 1 by them or beside them.
+const POSTGRES_LOCKS: (&str, &[&str]) = (
+    "CREATE FUNCTION price() RETURNS int LANGUAGE sql AS 'SELECT v FROM t WHERE id = 1 FOR SHARE'
+    CREATE FUNCTION cost() RETURNS int RETURN (SELECT v FROM t WHERE id = 1 FOR UPDATE)
+    CREATE PROCEDURE tells(INOUT n int) LANGUAGE plpgsql AS 'BEGIN n := price(); END'
+    CREATE FUNCTION takes() RETURNS int LANGUAGE sql AS 'SELECT FROM t WHERE id = 1 FOR UPDATE; UPDATE t SET v = v WHERE id = 1 RETURNING v'
+    CREATE VIEW priced AS SELECT price()",
+    &[
+        "SELECT price()",
+        "SELECT * FROM cost()",
+        "TABLE priced",
+        "CALL tells(0)",
+        "SELECT takes()",
+        "DO 'BEGIN PERFORM FROM t FOR UPDATE; END'",
+        "WITH a AS (SELECT v FROM t FOR UPDATE) SELECT sum(v) FROM a",
+    ],
+);
+
+const MYSQL_LOCKS: (&str, &[&str]) = (
+    "CREATE FUNCTION price() RETURNS INT DETERMINISTIC RETURN (SELECT v FROM t WHERE id = 1 FOR UPDATE)
+    CREATE FUNCTION twice(n INT) RETURNS INT DETERMINISTIC RETURN 2 * n
+    CREATE PROCEDURE tells() SELECT price()",
+    &["SELECT price()", "CALL tells()", "SELECT twice(v) FROM t WHERE id = 1 FOR UPDATE"],
+);
 
 struct Place {
     kind: Kind,
@@ -114,11 +140,67 @@ impl Place {
             assert!(app.ask(read).await.unwrap_err().1.contains(LOCKED), "{read}");
             app.ask("ROLLBACK").await.unwrap();
         }
+        self.routines_that_lock(&mut holder).await;
         // Which rows it locks cannot be told.
         let (_, refused) = holder.ask(read).await.unwrap_err();
         assert!(refused.contains("locks rows"), "{refused}");
         assert_eq!(holder.ask("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]]);
         assert_eq!(app.ask(read).await.unwrap(), [["10"]]);
+        self.routines_give_what_is_free().await;
+    }
+
+    /// No row of theirs comes before the error, nor does that wait for the COMMIT.
+    async fn routines_that_lock(&self, holder: &mut Session) {
+        let postgres = Kind::POSTGRES.contains(&self.kind);
+        let (routines, reads) = if postgres { POSTGRES_LOCKS } else { MYSQL_LOCKS };
+        let mut app = self.app().await;
+        for routine in routines.lines() {
+            app.ask(routine).await.expect(routine);
+        }
+        app.ask(if postgres { "SET atone.lock_wait = 0" } else { "SET @atone_lock_wait_ms = 0" })
+            .await
+            .unwrap();
+        for read in reads {
+            for begin in ["SELECT 1", "BEGIN"] {
+                for prepared in [false, true] {
+                    app.ask(begin).await.unwrap();
+                    let told = if prepared { app.execute(read).await } else { app.ask(read).await.map(drop) };
+                    assert!(
+                        told.as_ref().is_err_and(|told| told.1.contains(LOCKED)),
+                        "{begin}; {read}: {told:?}"
+                    );
+                    app.ask("ROLLBACK").await.unwrap();
+                }
+            }
+            if !postgres {
+                let mut raw =
+                    mysql::Raw::connect(self.proxy.port(self.kind), APP, "shop", mysql::Abilities::Old)
+                        .await
+                        .unwrap();
+                raw.command(format!("\x03{read}").as_bytes()).await.unwrap();
+                assert_eq!(raw.message().await.unwrap()[0].body[0], 0xff, "{read}");
+            }
+            holder.ask("BEGIN").await.unwrap();
+            let inside = holder.ask(read).await;
+            // What it locks it writes, and so holds.
+            assert_eq!(inside.is_ok(), read.contains("takes"), "{read}: {inside:?}");
+            holder.ask("ROLLBACK").await.unwrap();
+        }
+    }
+
+    /// The same when nobody holds a row.
+    async fn routines_give_what_is_free(&self) {
+        let (_, reads) = if Kind::POSTGRES.contains(&self.kind) { POSTGRES_LOCKS } else { MYSQL_LOCKS };
+        let mut app = self.app().await;
+        for read in reads {
+            let right = self.direct(read).await;
+            for begin in ["SELECT 1", "BEGIN"] {
+                app.ask(begin).await.unwrap();
+                assert_eq!(app.ask(read).await.unwrap().concat().concat(), right, "{read}");
+                app.execute(read).await.unwrap();
+                app.ask("COMMIT").await.unwrap();
+            }
+        }
     }
 
     async fn reads_that_write(&self) {
@@ -180,7 +262,7 @@ async fn mariadb() {
 
 #[tokio::test]
 async fn mysql() {
-    let (place, _holder) = Place::new(Kind::MySql).await;
+    let (place, mut holder) = Place::new(Kind::MySql).await;
     // This server leaves the clause out, so that none of its views locks.
     place.direct("CREATE VIEW held AS SELECT * FROM t FOR UPDATE").await;
     assert!(!place.direct("SHOW CREATE VIEW held").await.to_lowercase().contains("update"));
@@ -189,4 +271,7 @@ async fn mysql() {
         .await;
     place.direct("CREATE VIEW sly AS SELECT bump()").await;
     place.comes_to_wait("SELECT * FROM sly").await;
+    place.routines_that_lock(&mut holder).await;
+    holder.ask("SELECT atone_rollback()").await.unwrap();
+    place.routines_give_what_is_free().await;
 }

@@ -91,10 +91,13 @@ impl Place {
             true => &[
                 "DO $$BEGIN UPDATE t SET v = 0; COMMIT; END$$",
                 "DO $$BEGIN EXECUTE 'UPDATE ' || chr(116) || ' SET v = 0'; COMMIT; END$$",
+                "DO $$BEGIN EXECUTE format('ALTER INDEX %s_pkey RENAME TO k', chr(116)); END$$",
                 "SET search_path = shop_two | DO $$BEGIN UPDATE shop.t SET v = 0; COMMIT; END$$",
             ],
             false => &[
                 "BEGIN | UPDATE t SET v = 0 | CALL elsewhere()",
+                "CREATE FUNCTION zero() RETURNS INT DETERMINISTIC BEGIN UPDATE t SET v = 0; RETURN 0; END | CREATE TABLE made SELECT zero()",
+                "CREATE TABLE made SELECT v FROM t FOR UPDATE",
                 "SET autocommit = 0 | CALL commits()",
                 "PREPARE a FROM 'TRUNCATE t' | EXECUTE a",
                 "PREPARE a FROM 'DROP DATABASE shop' | EXECUTE a",
@@ -229,6 +232,21 @@ impl Place {
         }
     }
 
+    /// PostgreSQL goes on with the statement.
+    async fn a_fence_stands_without_its_client(&self) {
+        let (mut gate, port) = (self.direct().await, self.proxy.port(self.kind));
+        run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
+        let mut raw = Raw::connect(port, APP, SHOP, &[("options", "-c search_path=shop")]).await.unwrap();
+        raw.send(&message::message(b'Q', b"CALL slow()\0")).await.unwrap();
+        let first = self.fence_but("").await;
+        let second = self.fence_but(&first).await;
+        drop(raw);
+        let third = self.fence_but(&second).await;
+        assert_ne!(third, "");
+        gate.ask("COMMIT").await.unwrap();
+        assert_eq!(self.fence_but(&third).await, "");
+    }
+
     async fn a_fence_of_a_dead_proxy_can_be_ended(&mut self) {
         let (mut gate, mut app) = (self.direct().await, self.app("SELECT 1").await);
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
@@ -261,6 +279,9 @@ async fn on(kind: Kind) {
     place.nor_by_unusual_commands().await;
     place.nobody_comes_to_hold_a_row_meanwhile().await;
     place.a_statement_ends_with_its_fence().await;
+    if kind == Kind::Pg18 {
+        place.a_fence_stands_without_its_client().await;
+    }
     place.a_fence_of_a_dead_proxy_can_be_ended().await;
 }
 

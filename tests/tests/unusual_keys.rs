@@ -63,7 +63,10 @@ fn of_postgres() -> Vec<Case> {
     let of_rows = format!("{plain}; CREATE FUNCTION f(u) RETURNS int IMMUTABLE RETURN $1.n::int");
     vec![
         (typed("n int8", "n small"), BY_VALUE),
-        (typed("n numeric(9, 2)", "n int"), AS_A_WHOLE),
+        (typed("n numeric(9, 2)", "n int"), BY_VALUE),
+        (typed("n numeric", "n int8"), "INSERT INTO p VALUES (7, 0, -12300000000.0) | INSERT INTO c VALUES (7, 0, -12300000000) | INSERT INTO p VALUES (8, 0, -12300000000.5)
+            INSERT INTO p VALUES (7, 0, 0.00) | INSERT INTO c VALUES (7, 0, 0) | INSERT INTO p VALUES (9, 0, 'NaN')"),
+        (typed("n float8", "n int"), AS_A_WHOLE),
         (
             typed("n char(3)", "n text"),
             "INSERT INTO p VALUES (7, 0, 'a') | INSERT INTO c VALUES (7, 0, 'a ') | INSERT INTO c VALUES (8, 0, '2')",

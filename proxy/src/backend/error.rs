@@ -85,6 +85,14 @@ impl BackendError {
         matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.as_db_error().is_some())
     }
 
+    /// The same, and not for want of time, locks or memory.
+    pub fn is_lasting(&self) -> bool {
+        let Self::Database { source: Cause::Postgres(error), .. } = self else { return false };
+        let passes =
+            |state: &str| ["08", "40", "53", "55", "57"].iter().any(|class| state.starts_with(class));
+        error.code().is_some_and(|state| !passes(state.code()))
+    }
+
     /// PostgreSQL: a lock was not free in time.
     pub fn is_lock_wait(&self) -> bool {
         match self {

@@ -1,7 +1,7 @@
 //! Statements that write or lock rows without saying so (`Disguises`) are run as if they had said it. What they hide is looked up
 //! each time they are about to run: a view may be another than when they were prepared.
 
-use super::{Session, prepared::Prepared, statements::may_define};
+use super::{Session, first_words::first_word, prepared::Prepared, statements::may_define};
 use crate::wire::scan::fields;
 use atone_undo_log::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
@@ -47,7 +47,11 @@ impl Session {
     /// What the local transaction `defines` itself nobody else can look up. Inside a global transaction all is counted anyway.
     fn hidden_in(&self, text: &[u8], defines: bool) -> Hidden {
         let Some(backend) = self.resource.backend.postgres() else { return Hidden::default() };
-        let Hidden { writes, locks } = backend.disguises().within(text);
+        let inside = self.membership.binding.is_some();
+        let Hidden { writes, locks } = match first_word(text).eq_ignore_ascii_case(b"DO") {
+            true => backend.disguises().within_block(&String::from_utf8_lossy(text), inside),
+            false => backend.disguises().within(text, inside),
+        };
         Hidden { writes: self.guarding() && (writes || defines), locks: locks && self.captures() }
     }
 

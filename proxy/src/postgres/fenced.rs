@@ -11,7 +11,7 @@ use super::{
     guard::FIRST_OF_USERS,
     pipeline::{Fate, Ran},
 };
-use crate::wire::scan::{fields, mentions};
+use crate::wire::scan::{fields, mentions, places};
 use crate::{
     backend::{Follow, Reach},
     fence::{Fence, Site},
@@ -52,10 +52,23 @@ fn needs(text: &[u8]) -> Vec<Need> {
     }
     let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
     let mut needs: Vec<Need> = parts.iter().filter_map(|part| need(&text[part.clone()])).collect();
+    needs.extend(parts.iter().flat_map(|part| within_block(&text[part.clone()])));
     // Several are a block to the server, in which nothing commits.
     needs.retain(|need| parts.len() == 1 || *need != Need::Fence(Follow::Writes));
     needs.dedup();
     needs
+}
+
+/// What the ALTERs in a DO need, where migrations have them behind an IF.
+fn within_block(sql: &[u8]) -> Vec<Need> {
+    if !first_word(sql).eq_ignore_ascii_case(b"DO") {
+        return Vec::new();
+    }
+    let altering = |at: usize| {
+        let statement = sql[at..].iter().take_while(|byte| **byte != b';');
+        need(&statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect::<Vec<_>>())
+    };
+    places(sql, b"ALTER").filter_map(altering).collect()
 }
 
 fn need(sql: &[u8]) -> Option<Need> {

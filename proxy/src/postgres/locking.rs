@@ -30,7 +30,9 @@ impl Session {
             Class::Counted(Counted::Execute(name)) => self.statements.locks(name),
             _ => false,
         };
-        locks && self.guarding() && !self.failed() && gives_rows(prepared)
+        // One that commits has a fence, and could not commit behind a question.
+        let procedure = prepared.is_locking_procedure() && (self.block || self.fences.standing.is_empty());
+        self.guarding() && !self.failed() && (procedure || locks && gives_rows(prepared))
     }
 
     /// Takes in the rows that a read has locked in the database.

@@ -83,6 +83,11 @@ impl Prepared {
             }
     }
 
+    /// Is it a CALL or DO with a read in it that locks rows?
+    pub fn is_locking_procedure(&self) -> bool {
+        self.locks.load(Relaxed) && *self.said() == Class::Counted(Counted::Procedure)
+    }
+
     /// What it does.
     pub fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);

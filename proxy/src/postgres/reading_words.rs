@@ -4,7 +4,10 @@
 use super::{checked::SETTING, prepared::Prepared};
 use crate::wire::scan::mentions;
 use crate::{isolation, lock_wait};
-use atone_undo_log::postgres::{Class, Counted, tokens};
+use atone_undo_log::{
+    postgres::{Class, Counted, tokens},
+    sql::Token,
+};
 use std::time::Duration;
 
 /// Does a message's text name the setting?
@@ -63,7 +66,10 @@ pub(super) fn gives_rows(prepared: &Prepared) -> bool {
     let first = all.iter().find(|t| !t.is_punct(text, b'('));
     let first = first.map_or(&b""[..], |t| t.text(text)).to_ascii_uppercase();
     let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
-    let writes = || says(&["INSERT", "UPDATE", "DELETE", "MERGE"]);
+    let updates = |pair: &[Token]| {
+        pair[1].is_word(text, "UPDATE") && !["FOR", "KEY"].iter().any(|word| pair[0].is_word(text, word))
+    };
+    let writes = || says(&["INSERT", "DELETE", "MERGE"]) || all.windows(2).any(updates);
     match first.as_slice() {
         b"SELECT" | b"VALUES" | b"TABLE" | b"FETCH" | b"COPY" => true,
         b"WITH" => *prepared.class() == Class::Read || !writes(),

@@ -79,6 +79,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
                 "t",
             ),
             ("UPDATE m SET v = 1", "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'", "m"),
+            ("UPDATE m SET v = 1", "DO $$BEGIN EXECUTE 'ALTER TYPE mood RENAME TO temper'; END$$", "m"),
             ("UPDATE part1 SET v = 1", "ALTER TABLE part DETACH PARTITION part1 CONCURRENTLY", "part"),
             (HELD, "DROP SCHEMA shop_local_tables CASCADE", "t"),
         ] {

@@ -1,7 +1,12 @@
 //! What writes or locks rows behind words that look like a plain read: views, row-level policies, operators, casts, domains, and
-//! functions of users that are named like the server's own or called like a column. By names alone, of whatever schema.
+//! functions of users that are named like the server's own or called like a column; and routines with FOR UPDATE in them. By names alone, of whatever schema.
 
-use super::{analyze::Words, functions::passes_for_builtin, lexer::tokens};
+use super::{
+    analyze::Words,
+    bodies::{Locks, calls, locks, words},
+    functions::passes_for_builtin,
+    lexer::tokens,
+};
 use std::collections::{HashMap, HashSet};
 
 /// Words by which the body of a routine, in whatever language, may change rows or run what does.
@@ -60,27 +65,83 @@ pub struct Hidden {
 /// Those of one database. Most have none.
 #[derive(Debug, Default)]
 pub struct Disguises {
-    /// Relations that may write when they are read,
-    writing: HashSet<String>,
-    /// and those that lock.
-    locking: HashSet<String>,
-    /// What may write wherever it stands.
+    writing: Ways,
+    locking: Ways,
+    /// Of these, what does not lock for a write of its own.
+    only_locking: Ways,
+}
+
+/// By what in its text a statement comes to some objects.
+#[derive(Debug, Default)]
+struct Ways {
+    relations: HashSet<String>,
+    /// Before a bracket.
+    called: HashSet<String>,
+    /// Wherever they stand.
     names: HashSet<String>,
     signs: Vec<String>,
     /// Any statement may.
     everywhere: bool,
 }
 
+/// Routines by what stands in their bodies.
+type Saying<'o> = HashMap<String, Vec<&'o Object>>;
+
 impl Disguises {
     /// Among all that users have made.
     pub fn among(objects: &[Object]) -> Self {
+        let (mut saying, mut calling, mut locking) = (Saying::new(), Saying::new(), Vec::new());
+        for object in objects {
+            match &object.role {
+                Role::Routine { body, .. } => {
+                    words(body).for_each(|word| saying.entry(word).or_default().push(object));
+                    calls(body).for_each(|word| calling.entry(word).or_default().push(object));
+                    locking.push((locks(body), object));
+                }
+                Role::Relation { locks: true } => locking.push((Locks::ToRead, object)),
+                _ => {}
+            }
+        }
+        let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
+        let mut writing = Ways::to(with_users(writers.collect(), objects, &saying, &saying));
+        // Other calls are known to write.
+        writing.called.retain(|name| passes_for_builtin(name));
+        let lockers = |least| {
+            let first = locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, object)| *object);
+            Ways::to(with_users(first.collect(), objects, &saying, &calling))
+        };
+        Self { writing, locking: lockers(Locks::ToWrite), only_locking: lockers(Locks::ToRead) }
+    }
+
+    /// What may be hidden in this text. `inside` a global transaction what is written is locked anyway, and its locks do not count.
+    pub fn within(&self, sql: &[u8], inside: bool) -> Hidden {
+        Hidden { writes: self.writing.within(sql), locks: self.lockers(inside).0.within(sql) }
+    }
+
+    /// The same of a DO, whose body is a string.
+    pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
+        let (ways, least) = self.lockers(inside);
+        let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
+        Hidden {
+            writes: false,
+            locks: named || locks(sql) >= least || calls(sql).any(|word| ways.called.contains(&word)),
+        }
+    }
+
+    fn lockers(&self, inside: bool) -> (&Ways, Locks) {
+        if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
+    }
+}
+
+impl Ways {
+    fn to(objects: Vec<&Object>) -> Self {
         let mut all = Self::default();
-        for object in writers(objects) {
+        for object in objects {
             let name = object.name.clone();
             match object.role {
-                Role::Routine { like_column: false, .. } if !passes_for_builtin(&name) => {}
+                Role::Routine { like_column: false, .. } => drop(all.called.insert(name)),
                 Role::Routine { .. } | Role::Domain => drop(all.names.insert(name)),
-                Role::Relation { .. } => drop(all.writing.insert(name)),
+                Role::Relation { .. } => drop(all.relations.insert(name)),
                 Role::Operator if !IMPLIED.split(' ').any(|sign| sign == name) => all.signs.push(name),
                 Role::Operator | Role::Cast { implicit: true } => all.everywhere = true,
                 Role::Cast { implicit: false } => {
@@ -89,52 +150,44 @@ impl Disguises {
                 }
             }
         }
-        let relations = || objects.iter().filter(|object| matches!(object.role, Role::Relation { .. }));
-        let locks = relations().filter(|object| matches!(object.role, Role::Relation { locks: true }));
-        let locking = with_users(locks.collect(), relations(), &HashMap::new());
-        all.locking.extend(locking.into_iter().map(|object| object.name.clone()));
         all
     }
 
-    /// What may be hidden in this text.
-    pub fn within(&self, sql: &[u8]) -> Hidden {
+    fn within(&self, sql: &[u8]) -> bool {
         let has = |sign: &String| sql.windows(sign.len()).any(|part| part == sign.as_bytes());
-        let mut hidden = Hidden { writes: self.everywhere || self.signs.iter().any(has), locks: false };
-        if self.writing.is_empty() && self.locking.is_empty() && self.names.is_empty() {
-            return hidden;
+        if self.everywhere || self.signs.iter().any(has) {
+            return true;
         }
-        for standard in [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))) {
+        if self.relations.is_empty()
+            && self.names.is_empty()
+            && (self.called.is_empty() || !sql.contains(&b'('))
+        {
+            return false;
+        }
+        [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))).any(|standard| {
             let all = tokens(sql, standard).unwrap_or_default();
             let words = Words { sql, tokens: &all };
             // No relation is named before the first of these.
             let mut from = false;
-            for name in (0..all.len()).filter_map(|at| words.name(at)) {
-                hidden.writes |= self.names.contains(&name) || from && self.writing.contains(&name);
-                hidden.locks |= from && self.locking.contains(&name);
+            (0..all.len()).filter_map(|at| Some((at, words.name(at)?))).any(|(at, name)| {
                 from |= matches!(name.as_str(), "from" | "table" | "copy");
-            }
-        }
-        hidden
+                // `(x).f` calls it too.
+                let called = words.is_punct(at + 1, b'(')
+                    || at > 1 && words.is_punct(at - 1, b'.') && words.is_punct(at - 2, b')');
+                self.names.contains(&name)
+                    || from && self.relations.contains(&name)
+                    || called && self.called.contains(&name)
+            })
+        })
     }
 }
 
-/// Routines whose words may write, and all that leads to them.
-fn writers(objects: &[Object]) -> Vec<&Object> {
-    let mut saying: HashMap<String, Vec<&Object>> = HashMap::new();
-    for object in objects {
-        if let Role::Routine { body, .. } = &object.role {
-            words(body).for_each(|word| saying.entry(word).or_default().push(object));
-        }
-    }
-    let first = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
-    with_users(first.collect(), objects.iter(), &saying)
-}
-
-/// These, and those `among` the others that are made of one or are `saying` its name, however far.
+/// These, and those `among` the others that are made of one or are `saying` its name (`calling` it, if it is a routine), however far.
 fn with_users<'o>(
     mut open: Vec<&'o Object>,
-    among: impl Iterator<Item = &'o Object>,
-    saying: &HashMap<String, Vec<&'o Object>>,
+    among: &'o [Object],
+    saying: &Saying<'o>,
+    calling: &Saying<'o>,
 ) -> Vec<&'o Object> {
     let mut users: HashMap<u32, Vec<&Object>> = HashMap::new();
     for object in among {
@@ -143,18 +196,13 @@ fn with_users<'o>(
     let mut found = HashMap::new();
     while let Some(object) = open.pop() {
         if found.insert(object.oid, object).is_none() {
-            let naming = words(&object.name).next().and_then(|word| saying.get(&word));
+            let by =
+                if let Role::Routine { like_column: false, .. } = object.role { calling } else { saying };
+            let naming = words(&object.name).last().and_then(|word| by.get(&word));
             open.extend(users.get(&object.oid).into_iter().chain(naming).flatten());
         }
     }
     found.into_values().collect()
-}
-
-/// Words and operators, in lower case. Strings and comments count too.
-fn words(text: &str) -> impl Iterator<Item = String> {
-    let names = text.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_');
-    let signs = text.split(|c: char| !"+-*/<>=~!@#%^&|`?".contains(c));
-    names.chain(signs).filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }
 
 #[cfg(test)]
@@ -186,14 +234,19 @@ mod tests {
             ("above", view(false), 5),
             ("plain", view(false), 2),
             ("=", Role::Operator, 2),
+            ("price", routine("SELECT v FROM t FOR SHARE"), 0),
+            ("total", routine("SELECT 2 * s.price ()"), 0),
+            ("listed", routine("SELECT price FROM t"), 0),
         ]);
         for (sql, writes, locks) in [
             ("TABLE s.\"Sly\"", true, false),
+            ("SELECT total()", false, true),
+            ("SELECT listed(), price FROM t", false, false),
             ("SELECT UPPER(1)", true, false),
             ("SELECT 'a\\'' FROM t, above -- '", false, true),
             ("SELECT held, bump FROM plain, sly WHERE s = 'held'", false, false),
         ] {
-            assert_eq!(all.within(sql.as_bytes()), Hidden { writes, locks }, "{sql}");
+            assert_eq!(all.within(sql.as_bytes(), false), Hidden { writes, locks }, "{sql}");
         }
     }
 
@@ -205,7 +258,7 @@ mod tests {
             ("", Role::Cast { implicit: true }, true),
             ("", Role::Cast { implicit: false }, false),
         ] {
-            assert_eq!(with(&[(name, role, 1)]).within(b"SELECT a IN (b)").writes, anywhere, "{name}");
+            assert_eq!(with(&[(name, role, 1)]).within(b"SELECT a IN (b)", false).writes, anywhere, "{name}");
         }
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod analyze;
 mod binary;
+mod bodies;
 mod control;
 mod disguises;
 mod folds;

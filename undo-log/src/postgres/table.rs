@@ -260,13 +260,21 @@ fn compared(form: &Form, value: &[u8], folds: &Folds) -> Option<Vec<u8>> {
 
 /// The same across a foreign key whose columns are compared as this type, whatever their own are.
 fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
+    let whole = |number: i64| number.to_be_bytes().to_vec();
     match kind {
-        "pg_catalog.numeric" => Form::Numeric.canonical(value),
+        "pg_catalog.numeric" => whole_numeric(value).map(whole).or_else(|| Form::Numeric.canonical(value)),
         "pg_catalog.bpchar" => Form::Padded.canonical(value),
-        _ => {
-            Some(integer(kind, value).map_or_else(|| value.to_vec(), |number| number.to_be_bytes().to_vec()))
-        }
+        _ => Some(integer(kind, value).map_or_else(|| value.to_vec(), whole)),
     }
+}
+
+/// The integer that a numeric is equal to. It is sent as a count, a weight, a sign and a scale, and digits to the base 10,000.
+fn whole_numeric(value: &[u8]) -> Option<i64> {
+    let words: Vec<u16> = value.chunks_exact(2).map(|two| u16::from_be_bytes([two[0], two[1]])).collect();
+    let [_, weight @ 0..=4, sign @ (0 | 0x4000), _, ref digits @ ..] = words[..] else { return None };
+    let places = usize::from(weight) + 1;
+    let number = (0..places).fold(0, |sum, at| sum * 10_000 + digits.get(at).copied().map_or(0, i128::from));
+    i64::try_from(if sign == 0 { number } else { -number }).ok().filter(|_| digits.len() <= places)
 }
 
 fn integer(kind: &str, value: &[u8]) -> Option<i64> {

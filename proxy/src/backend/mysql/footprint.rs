@@ -1,7 +1,10 @@
 //! What a statement that is not captured may write: the tables it names, and those that the views, routines, triggers and
 //! foreign keys behind these names reach. Rather too many than one too few.
 
-use super::foreign_keys::{self, Link};
+use super::{
+    foreign_keys::{self, Link},
+    writers::locks,
+};
 use crate::backend::{Reach, Tables};
 use atone_undo_log::{
     analyze::{Names, may_commit, names_in},
@@ -28,6 +31,8 @@ pub struct Footprint {
     parents: BTreeMap<Named, Vec<Named>>,
     /// Procedures, of whatever schema, that may end the local transaction, or call one that may.
     committing: BTreeSet<String>,
+    /// Routines and views, likewise, in which a read locks rows.
+    locking: BTreeSet<String>,
 }
 
 /// Words by which a text runs another that is not in it.
@@ -68,6 +73,11 @@ impl Footprint {
     pub fn commits(&self, names: &Names) -> bool {
         // The one procedure of the schema sys that runs whatever it is given.
         names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
+    }
+
+    /// May it, or what it calls, lock rows by a read?
+    pub fn locks(&self, names: &Names) -> bool {
+        locks(names) || names.all.iter().any(|name| self.locking.contains(name))
     }
 
     /// The tables of a name.
@@ -134,29 +144,37 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
         let full = format!("{schema}.{table}");
         all.tables.entry(lower(&schema, &table)).or_default().insert(full);
     }
-    let bodies: Vec<(String, String, Option<String>, bool)> = conn
+    let bodies: Vec<(String, String, Option<String>, String)> = conn
         .query(format!(
-            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION, FALSE FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
-             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION, ROUTINE_TYPE <> 'FUNCTION' FROM information_schema.ROUTINES \
+            "SELECT TABLE_SCHEMA, TABLE_NAME, VIEW_DEFINITION, 'VIEW' FROM information_schema.VIEWS WHERE TABLE_SCHEMA {OURS} \
+             UNION ALL SELECT ROUTINE_SCHEMA, ROUTINE_NAME, ROUTINE_DEFINITION, IF(ROUTINE_TYPE = 'FUNCTION', 'FUNCTION', 'PROCEDURE') FROM information_schema.ROUTINES \
              WHERE ROUTINE_SCHEMA {OURS} \
-             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT, FALSE FROM information_schema.TRIGGERS \
+             UNION ALL SELECT TRIGGER_SCHEMA, EVENT_OBJECT_TABLE, ACTION_STATEMENT, 'TRIGGER' FROM information_schema.TRIGGERS \
              WHERE TRIGGER_SCHEMA {OURS}"
         ))
         .await?;
-    let mut procedures = Vec::new();
-    for (schema, name, text, procedure) in bodies {
+    let (mut procedures, mut readers) = (Vec::new(), Vec::new());
+    for (schema, name, text, kind) in bodies {
         let (named, text) = (lower(&schema, &name), text.unwrap_or_default());
         let body = names_of(&text).filter(|_| !text.is_empty());
         let commits = || modes().any(|mode| may_commit(text.as_bytes(), mode) == Some(true));
         match &body {
-            _ if !procedure => {}
+            _ if kind != "PROCEDURE" => {}
             Some(names) if !commits() => procedures.push((named.1.clone(), names.clone())),
             Some(_) | None => drop(all.committing.insert(named.1.clone())),
         }
+        readers.extend(body.clone().filter(|_| kind != "TRIGGER").map(|names| (named.1.clone(), names)));
         all.bodies.entry(named).or_default().push(body);
     }
     while let Some(at) = procedures.iter().position(|(_, names)| all.commits(names)) {
         all.committing.insert(procedures.swap_remove(at).0);
+    }
+    loop {
+        let found: Vec<_> = readers.extract_if(.., |(_, names)| all.locks(names)).collect();
+        if found.is_empty() {
+            break;
+        }
+        all.locking.extend(found.into_iter().map(|(name, _)| name));
     }
     for Link { child, parent, writes } in foreign_keys::links(conn, mariadb).await? {
         let (child, parent) = (lower(&child.0, &child.1), lower(&parent.0, &parent.1));

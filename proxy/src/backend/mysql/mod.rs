@@ -198,6 +198,11 @@ impl MySql {
         self.footprint(names, schema).await.map_or(true, |known| known.commits(names))
     }
 
+    /// May it, or what it calls, lock rows by a read? Yes, where that cannot be read.
+    pub async fn calls_lock(&self, names: &Names) -> bool {
+        self.footprint(names, None).await.map_or(true, |known| known.locks(names))
+    }
+
     async fn footprint(
         &self,
         names: &Names,

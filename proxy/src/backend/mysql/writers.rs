@@ -97,7 +97,8 @@ fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Opti
     names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
 }
 
-fn locks(names: &Names) -> bool {
+/// Is FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE among them?
+pub(super) fn locks(names: &Names) -> bool {
     let mut pairs = names.all.windows(2).map(|pair| (pair[0].as_str(), pair[1].as_str()));
     pairs.any(|pair| matches!(pair, ("for", "update" | "share") | ("share", "mode")))
 }

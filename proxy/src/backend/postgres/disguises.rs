@@ -23,7 +23,8 @@ const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM 
 const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) FROM ( \
     SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
-        CASE WHEN prosqlbody::text ~ ':commandType [2-5]' THEN 'update' ELSE prosrc END, p.tableoid, p.oid \
+        concat(prosrc, CASE WHEN prosqlbody::text ~ ':commandType [245]' THEN 'update _;' WHEN prosqlbody::text ~ ':commandType 3' THEN 'insert;' END, \
+            CASE WHEN prosqlbody::text ~ ':hasForUpdate true' THEN 'from _ for share' END), p.tableoid, p.oid \
         FROM pg_proc p LEFT JOIN pg_type y ON y.oid = p.proargtypes[0] WHERE prorettype <> 'trigger'::regtype \
     UNION ALL SELECT c.oid, relname, 'relation', strpos(ev_action::text, ':hasForUpdate true') > 0, '', w.tableoid, w.oid \
         FROM pg_rewrite w JOIN pg_class c ON c.oid = ev_class AND relkind = 'v' WHERE ev_type = '1' \

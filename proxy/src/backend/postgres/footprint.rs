@@ -92,7 +92,8 @@ impl Postgres {
             Follow::Schemas => SCHEMAS,
         };
         let (said, tables) = follow(&self.things(query).await?, text, path);
-        let dynamic = how == Follow::Writes && said.contains("execute");
+        let builds = said.contains("format") || text.contains("||");
+        let dynamic = (how == Follow::Writes || builds) && said.contains("execute");
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
     }
 

@@ -75,10 +75,11 @@ struct End {
 /// made of. They are made of no other types.
 const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, PADDED, 1043, 1082, 1114, 1184, 1700, 2950];
 const PADDED: u32 = 1042;
+const INTEGERS: [u32; 3] = [20, 21, 23];
 
 /// Have equal values of both types the same canonical bytes?
 fn alike(child: u32, parent: u32) -> bool {
-    let families = [[20, 21, 23], [25, PADDED, 1043]];
+    let families = [INTEGERS, [25, PADDED, 1043]];
     child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
 }
 
@@ -101,8 +102,9 @@ impl Pair {
 
     /// The type as which one of them is compared with the other, if that is known here.
     fn compared_as(&self, own: &End) -> Option<Type> {
-        let known =
-            self.deterministic && alike(self.child.base, self.parent.base) && SIMPLE.contains(&own.base);
+        let (child, parent) = (self.child.base, self.parent.base);
+        let meet = alike(child, parent) || INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
+        let known = self.deterministic && meet && SIMPLE.contains(&own.base);
         Type::from_oid(if self.parent.base == PADDED { PADDED } else { own.base }).filter(|_| known)
     }
 }

@@ -194,7 +194,7 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         for rows in open.chunks(ROWS_PER_QUERY) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
-            let told = self.compute(asked, &inputs).await.map_err(|error| match error.is_answer() {
+            let told = self.compute(asked, &inputs).await.map_err(|error| match error.is_lasting() {
                 true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
                 false => error,
             })?;

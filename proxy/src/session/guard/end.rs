@@ -73,7 +73,7 @@ impl Session {
     }
 
     /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
-    async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
+    pub(super) async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
         self.roll_back_locally().await?;
         if self.status & IN_TRANS != 0 {
             self.touched = touched;

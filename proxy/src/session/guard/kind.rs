@@ -111,11 +111,22 @@ pub(super) fn writes(text: &[u8]) -> bool {
         .any(|w| first_word(text).eq_ignore_ascii_case(w.as_bytes()))
 }
 
+/// Does it begin as CREATE does, with a read in it?
+fn creates_by_read(text: &[u8]) -> bool {
+    first_word(text).eq_ignore_ascii_case(b"CREATE") && mentions(text, b"SELECT")
+}
+
+/// Is that read run, to fill a table?
+pub(super) fn fills_table(text: &[u8], mode: SqlMode) -> bool {
+    creates_by_read(text)
+        && tokens(text, mode).is_ok_and(|all| all.iter().take(5).any(|t| t.is_word(text, "TABLE")))
+}
+
 /// A cheap look. `open`: something was written before, or is known of savepoints or locked tables.
 pub(super) fn look(text: &[u8], open: bool) -> Look {
     let word = first_word(text);
     let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
-    if may_be_several(text) {
+    if may_be_several(text) || creates_by_read(text) {
         return Look::Full;
     }
     if is_read(text) {

@@ -23,6 +23,7 @@ mod write;
 
 use super::{
     Command, End, Session, locking,
+    reading_words::surely_free,
     several::{self, may_be_several},
     write::Execution,
 };
@@ -132,6 +133,13 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
+        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |s| s.mode);
+        if kind::fills_table(text, mode)
+            && !self.tables_locked
+            && (locking::may_lock(text) && !surely_free(text) || self.behind(text).await? != Behind::Nothing)
+        {
+            return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
+        }
         match kind {
             Kind::Pass => return Ok(Some(command)),
             Kind::Read => match self.behind(text).await? {

@@ -10,8 +10,9 @@ use super::{
 };
 use crate::{
     backend::Reach,
+    isolation::HOLD_LIMIT,
     session::{
-        Command, End, Session, Settings,
+        Command, End, Failure, Session, Settings,
         echo::{Leavings, NO_ROWS},
         locking::may_lock,
         reading_words::surely_free,
@@ -19,12 +20,16 @@ use crate::{
     },
     wire::{
         capability::{DEPRECATE_EOF, MORE_RESULTS},
+        packet::HEADER,
         reply::OkPacket,
         scan::{first_word, mentions, places},
     },
 };
 use atone_undo_log::{analyze::names_in, sql::SqlMode};
 use bytes::Bytes;
+
+/// Errors that tell nothing of what was read: a wait that ran out, a deadlock, KILL QUERY, NOWAIT.
+const STOPPED: [u16; 4] = [1205, 1213, 1317, 3572];
 
 impl Session {
     pub(in crate::session) async fn run_unread(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
@@ -102,6 +107,41 @@ impl Session {
         self.run_marked(Mark::Reach(reach), presumed, text, command).await
     }
 
+    /// May it give what a locking read has found, in its own text or in a routine?
+    async fn tells_locked(&self, text: &Bytes) -> bool {
+        let text = self.named_by(text).map_or(text, |(_, prepared)| prepared);
+        // A file is asked for in between, and nothing can be held back.
+        if kind::writes(text) || may_load(text) {
+            return false;
+        }
+        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        match names_in(text, mode) {
+            Some(names) => self.mysql.calls_lock(&names).await,
+            None => true,
+        }
+    }
+
+    /// What such a statement has answered within a local transaction is given when nobody holds a row that it may reach.
+    async fn give_when_free(&mut self, wanted: Wanted, held: Option<Vec<u8>>) -> Result<(), End> {
+        let Some(held) = held else { return self.fail_all(Failure::too_much_held()).await };
+        if let Some(&[0xff, low, high]) = held.get(HEADER..HEADER + 3)
+            && STOPPED.contains(&u16::from_le_bytes([low, high]))
+        {
+            return Ok(self.client.write(&held).await?);
+        }
+        match self.await_free(wanted, self.lock_wait()).await {
+            Ok(()) => Ok(self.client.write(&held).await?),
+            Err(failure) => self.fail_all(failure).await,
+        }
+    }
+
+    /// The local transaction ends with the statement.
+    async fn fail_all(&mut self, failure: Failure) -> Result<(), End> {
+        let touched = std::mem::take(&mut self.touched);
+        self.give_up(touched).await?;
+        self.fail(&failure.of_all()).await
+    }
+
     /// Runs a statement that writes no more than this says, if the settings are as `presumed`.
     pub(super) async fn run_marked(
         &mut self,
@@ -111,16 +151,28 @@ impl Session {
         command: Command,
     ) -> Result<(), End> {
         let presumed = presumed.filter(|_| self.settings.is_none());
+        let locks = Box::pin(self.tells_locked(text)).await;
         if !self.autocommits() {
+            let mut wanted = Wanted::default();
+            if let (Mark::Reach(reach), true) = (&mark, locks) {
+                wanted.reach(reach);
+            }
             // Also where it fails: a procedure may have written before.
             self.touched.add(vec![mark]);
-            self.relay_free_asking(command.clone(), presumed.is_some()).await?;
+            if locks {
+                self.client.hold_up_to(HOLD_LIMIT);
+            }
+            let run = self.relay_free_asking(command.clone(), presumed.is_some()).await;
+            let held = locks.then(|| self.client.release_whole());
+            run?;
             if let Some(presumed) = presumed
                 && let Some(other) = self.reach_unless(presumed, text, &command).await
             {
+                wanted.reach(&other);
                 self.touched.add(vec![Mark::Reach(other)]);
             }
-            return Ok(());
+            let Some(held) = held else { return Ok(()) };
+            return Box::pin(self.give_when_free(wanted, held)).await;
         }
         // What failed half-way has written all the same, if it consists of several statements.
         let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
@@ -129,12 +181,13 @@ impl Session {
         // A file is asked for in between, and what was said before cannot be held.
         let several = more && !may_load(text);
         // Nothing is said of any of them before all are committed.
-        if several {
-            self.client.hold();
+        if several || locks {
+            self.client.hold_up_to(if several { usize::MAX } else { HOLD_LIMIT });
         }
         let run = self.run_behind_begin(&command, presumed.is_some()).await;
-        let held = if several { self.client.release() } else { Vec::new() };
+        let held = if several || locks { self.client.release_whole() } else { Some(Vec::new()) };
         let (relayed, end, passed) = run?;
+        let Some(held) = held else { return self.fail_all(Failure::too_much_held()).await };
         if let Some(presumed) = presumed {
             mark = self.reach_unless(presumed, text, &command).await.map_or(mark, Mark::Reach);
         }

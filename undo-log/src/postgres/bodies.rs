@@ -1,0 +1,105 @@
+//! What the words in the body of a routine tell. It may be in any language, so that nothing is parsed.
+
+use super::lexer::tokens;
+
+/// Whether it has FOR UPDATE or FOR SHARE in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Locks {
+    /// None, but in a write of the same table, as queues have it.
+    Nothing,
+    /// Each such read names a table that the routine writes.
+    ToWrite,
+    ToRead,
+}
+
+fn in_name(c: char) -> bool {
+    !c.is_ascii() || c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Words and operators, in lower case. Strings and comments count too.
+pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
+    let names = text.split(|c| !in_name(c));
+    let signs = text.split(|c: char| !"+-*/<>=~!@#%^&|`?".contains(c));
+    names.chain(signs).filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
+}
+
+/// The words that stand before a bracket.
+pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
+    let before = text.rsplit('(').skip(1).map(|part| part.trim_end().trim_end_matches('"'));
+    before.filter_map(|part| part.rsplit(|c| !in_name(c)).next()).map(str::to_ascii_lowercase)
+}
+
+/// Strings count, which it may execute; comments do not.
+pub(super) fn locks(body: &str) -> Locks {
+    let mut text = String::new();
+    match tokens(body.as_bytes(), true) {
+        Ok(all) => {
+            all.iter().for_each(|token| text.extend([body.get(token.span()).unwrap_or_default(), " "]))
+        }
+        Err(_) => text.push_str(body),
+    }
+    let text = text.to_ascii_lowercase().replace('"', "").replace(" . ", ".");
+    let statements: Vec<Statement<'_>> = text.split(';').map(Statement::read).collect();
+    let of = |locking: &Statement<'_>| {
+        let writes = |other: &Statement<'_>| other.written.iter().any(|table| locking.read.contains(table));
+        match () {
+            () if !locking.locks || writes(locking) => Locks::Nothing,
+            () if statements.iter().any(writes) => Locks::ToWrite,
+            () => Locks::ToRead,
+        }
+    };
+    statements.iter().map(of).max().unwrap_or(Locks::Nothing)
+}
+
+/// What stands between two semicolons, with what may be tables in it.
+#[derive(Default)]
+struct Statement<'t> {
+    locks: bool,
+    read: Vec<&'t str>,
+    written: Vec<&'t str>,
+}
+
+impl<'t> Statement<'t> {
+    fn read(text: &'t str) -> Self {
+        let names = text.split(|c| !in_name(c) && c != '.').filter_map(|name| name.rsplit('.').next());
+        let all: Vec<&str> = names.filter(|name| !matches!(*name, "" | "only" | "no" | "key")).collect();
+        let mut found = Self::default();
+        for at in 0..all.len() {
+            match all[..=at] {
+                [.., "for", "update" | "share"] => {
+                    found.locks |= !found.read.is_empty() || all.contains(&"execute")
+                }
+                [.., "for", "update", _] => {}
+                [.., "update", table]
+                | [.., "delete", "from", table]
+                | [.., "insert" | "merge", "into", table] => found.written.push(table),
+                [.., "from" | "join", table] => found.read.push(table),
+                _ => {}
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_for_a_write_if_its_table_is_written() {
+        for (body, told) in [
+            ("SELECT v FROM t -- not for update\n; RAISE 'no row for update'", Locks::Nothing),
+            ("PERFORM FROM ONLY s.\"t\" FOR NO KEY UPDATE; UPDATE t SET v = 1", Locks::ToWrite),
+            ("DELETE FROM t WHERE id IN (SELECT id FROM t FOR UPDATE SKIP LOCKED)", Locks::Nothing),
+            ("WITH c AS (SELECT id FROM t FOR UPDATE) UPDATE t SET v = 1 FROM c", Locks::Nothing),
+            ("SELECT v FROM t /* FOR UPDATE */", Locks::Nothing),
+            ("PERFORM extract(epoch FROM at) FROM t FOR UPDATE; MERGE INTO t USING u", Locks::ToWrite),
+            ("q := 'SELECT v FROM t'; EXECUTE q || ' FOR UPDATE'", Locks::ToRead),
+            ("PERFORM FROM u FOR UPDATE; UPDATE t SET v = 1", Locks::ToRead),
+            ("SELECT '--' FROM t\nFOR KEY SHARE", Locks::ToRead),
+            ("EXECUTE format('SELECT v FROM %I FOR UPDATE', name)", Locks::ToRead),
+        ] {
+            assert_eq!(locks(body), told, "{body}");
+        }
+    }
+}
