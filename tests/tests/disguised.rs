@@ -62,6 +62,8 @@ const POSTGRES_LOCKS: (&str, &[&str]) = (
         "TABLE priced",
         "CALL tells(0)",
         "SELECT takes()",
+        "UPDATE one SET v = price() WHERE id = 2 RETURNING v",
+        "UPDATE one SET v = (SELECT v FROM t WHERE id = 1 FOR SHARE) WHERE id = 2",
         "DO 'BEGIN PERFORM FROM t FOR UPDATE; END'",
         "WITH a AS (SELECT v FROM t FOR UPDATE) SELECT sum(v) FROM a",
     ],
@@ -158,6 +160,14 @@ impl Place {
             app.ask(routine).await.expect(routine);
         }
         app.ask(if postgres { "SET atone.lock_wait = 0" } else { "SET @atone_lock_wait_ms = 0" })
+            .await
+            .unwrap();
+        app.ask("CREATE TABLE o (id INT PRIMARY KEY, v INT)").await.unwrap();
+        let copies = "INSERT INTO o VALUES (1, (SELECT v FROM t WHERE id = 1 FOR UPDATE))";
+        assert!(app.ask(copies).await.unwrap_err().1.contains(LOCKED));
+        assert!(holder.ask(copies).await.unwrap_err().1.contains("locks rows"));
+        holder
+            .ask("UPDATE o SET v = 1 WHERE id = (SELECT id FROM (SELECT id FROM o LIMIT 1 FOR UPDATE) a)")
             .await
             .unwrap();
         for read in reads {

@@ -30,9 +30,13 @@ impl Session {
             Class::Counted(Counted::Execute(name)) => self.statements.locks(name),
             _ => false,
         };
-        // One that commits has a fence, and could not commit behind a question.
-        let procedure = prepared.is_locking_procedure() && (self.block || self.fences.standing.is_empty());
-        self.guarding() && !self.failed() && (procedure || locks && gives_rows(prepared))
+        // A procedure that commits has a fence, and could not commit behind a question.
+        let fenced = *prepared.class() == Class::Counted(Counted::Procedure)
+            && !self.block
+            && !self.fences.standing.is_empty();
+        self.guarding()
+            && !self.failed()
+            && (prepared.locks_within() && !fenced || locks && gives_rows(prepared))
     }
 
     /// Takes in the rows that a read has locked in the database.

@@ -1,7 +1,8 @@
 //! One statement, and what it does.
 
 use super::first_words::first_word;
-use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way};
+use crate::wire::scan::mentions;
+use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way, locks_beside_write};
 use std::sync::{
     OnceLock,
     atomic::{AtomicBool, Ordering::Relaxed},
@@ -29,6 +30,7 @@ pub(super) struct Prepared {
     pub types: Vec<u32>,
     strings: Strings,
     class: OnceLock<Class>,
+    locks_beside: OnceLock<bool>,
     /// What was [`Hidden`] in it when it was last about to run.
     writes: AtomicBool,
     locks: AtomicBool,
@@ -43,6 +45,7 @@ impl Prepared {
             types,
             strings,
             class: OnceLock::new(),
+            locks_beside: OnceLock::new(),
             writes: false.into(),
             locks: false.into(),
         }
@@ -70,7 +73,7 @@ impl Prepared {
         let is = |words: &str| words.split(' ').any(|one| word.eq_ignore_ascii_case(one.as_bytes()));
         let query = !is("SHOW FETCH MOVE CLOSE");
         self.writes.store(hidden.writes && query, Relaxed);
-        self.locks.store(hidden.locks && query && !is("EXPLAIN MERGE INSERT UPDATE DELETE"), Relaxed);
+        self.locks.store(hidden.locks && query && !is("EXPLAIN"), Relaxed);
     }
 
     /// May a write, or a read that locks rows, call functions that write?
@@ -79,13 +82,15 @@ impl Prepared {
             || match self.said() {
                 Class::Write(write) => write.calls,
                 Class::Locking(Some(locking)) => locking.calls,
+                Class::Counted(_) => true,
                 _ => self.text.contains('('),
             }
     }
 
-    /// Is it a CALL or DO with a read in it that locks rows?
-    pub fn is_locking_procedure(&self) -> bool {
-        self.locks.load(Relaxed) && *self.said() == Class::Counted(Counted::Procedure)
+    /// Is it a write, a call or a DO with a read in it that locks other rows?
+    pub fn locks_within(&self) -> bool {
+        matches!(self.said(), Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure))
+            && (self.locks.load(Relaxed) || *self.locks_beside.get_or_init(|| says_lock(&self.text)))
     }
 
     /// What it does.
@@ -93,6 +98,7 @@ impl Prepared {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);
         match self.said() {
+            Class::Write(_) if self.locks_within() => &WRITES,
             Class::Read | Class::Locking(_) | Class::Counted(Counted::Plain) if self.locks.load(Relaxed) => {
                 &LOCKS
             }
@@ -109,4 +115,8 @@ impl Prepared {
             Strings::Unsure => classify_either_way(text),
         })
     }
+}
+
+fn says_lock(text: &str) -> bool {
+    mentions(text.as_bytes(), b"FOR") && mentions(text.as_bytes(), b"SELECT") && locks_beside_write(text)
 }

@@ -251,7 +251,9 @@ impl Statements {
 
     /// May EXECUTE of this name lock the rows that it gives?
     pub fn locks(&self, name: &str) -> bool {
-        let locking = |prepared: &Arc<Prepared>| matches!(prepared.class(), Class::Locking(_));
+        let locking = |prepared: &Arc<Prepared>| {
+            matches!(prepared.class(), Class::Locking(_)) || prepared.locks_within()
+        };
         self.lockers.contains(name) || self.prepared.get(name.as_bytes()).is_some_and(locking)
     }
 

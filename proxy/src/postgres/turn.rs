@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A read whose locks cannot be told.
 const UNCLEAR: &str = "a read that locks rows (FOR UPDATE, FOR SHARE) of other things than plain tables in its own FROM, or by several \
-    such clauses, a cursor, COPY or the text of a view or routine,";
+    such clauses, a cursor, COPY or the text of a view, routine or write,";
 /// A message inside a global transaction may not be larger.
 const MESSAGE_LIMIT: usize = 64 << 20;
 /// Messages gathered are run when they are so many bytes, though the client goes on.
@@ -436,7 +436,7 @@ impl Session {
                     branch.release_nested(name);
                 }
             }
-            Class::Counted(_) if prepared.is_locking_procedure() && !self.guarding() => {
+            Class::Counted(_) if prepared.locks_within() && !self.guarding() => {
                 return self.refuse(&Failure::unsupported(&Unsupported(UNCLEAR.into()))).await;
             }
             Class::Counted(how) => return self.counted(how, frame).await,

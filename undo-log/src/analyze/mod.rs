@@ -15,6 +15,7 @@ mod names;
 mod pinned;
 mod second_reader;
 mod upsert;
+mod within;
 mod write;
 mod wrong;
 

@@ -4,7 +4,13 @@
 //! spliced into image queries. Modifiers that change what a statement does (IGNORE, QUICK, PARTITION …) are
 //! refused here, before any parser can take them for a table's name.
 
-use super::{Unsupported, names, names::TableName, pinned::pinned, second_reader};
+use super::{
+    Unsupported, names,
+    names::TableName,
+    pinned::pinned,
+    second_reader,
+    within::{refuse_locks_beside, refuse_session_counters},
+};
 use crate::sql::{Kind, SqlMode, Token, tokens};
 use std::ops::Range;
 
@@ -107,17 +113,8 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
         return Err(Unsupported::new("a write with SET_VAR in a hint"));
     }
     second_reader::confirm(text, &all, &write)?;
+    refuse_locks_beside(sql, &all, &write)?;
     Ok(write)
-}
-
-/// The image query that runs first would change what these functions return.
-fn refuse_session_counters(sql: &[u8], tokens: &[Token]) -> Result<(), Unsupported> {
-    for name in ["ROW_COUNT", "FOUND_ROWS"] {
-        if tokens.windows(2).any(|w| w[0].is_word(sql, name) && w[1].is_punct(sql, b'(')) {
-            return Err(Unsupported::new(format!("{name}() inside a write")));
-        }
-    }
-    Ok(())
 }
 
 struct Reader<'a> {

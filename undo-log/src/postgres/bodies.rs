@@ -1,6 +1,7 @@
 //! What the words in the body of a routine tell. It may be in any language, so that nothing is parsed.
 
 use super::lexer::tokens;
+use crate::sql::Kind;
 
 /// Whether it has FOR UPDATE or FOR SHARE in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,12 +32,23 @@ pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
 
 /// Strings count, which it may execute; comments do not.
 pub(super) fn locks(body: &str) -> Locks {
+    locks_by(body, true)
+}
+
+/// Does a write have a read in it that locks rows, and names not the table that is written?
+pub fn locks_beside_write(sql: &str) -> bool {
+    locks_by(sql, false) != Locks::Nothing
+}
+
+fn locks_by(body: &str, strings: bool) -> Locks {
     let mut text = String::new();
     match tokens(body.as_bytes(), true) {
-        Ok(all) => {
-            all.iter().for_each(|token| text.extend([body.get(token.span()).unwrap_or_default(), " "]))
-        }
-        Err(_) => text.push_str(body),
+        Ok(all) => all
+            .iter()
+            .filter(|token| strings || token.kind != Kind::String)
+            .for_each(|token| text.extend([body.get(token.span()).unwrap_or_default(), " "])),
+        Err(_) if strings => text.push_str(body),
+        Err(_) => {}
     }
     let text = text.to_ascii_lowercase().replace('"', "").replace(" . ", ".");
     let statements: Vec<Statement<'_>> = text.split(';').map(Statement::read).collect();
@@ -84,6 +96,12 @@ impl<'t> Statement<'t> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_strings_of_a_write_are_values() {
+        assert!(locks_beside_write("INSERT INTO o SELECT v FROM t FOR SHARE"));
+        assert!(!locks_beside_write("INSERT INTO o VALUES ('SELECT v FROM t FOR SHARE')"));
+    }
 
     #[test]
     fn a_lock_is_for_a_write_if_its_table_is_written() {

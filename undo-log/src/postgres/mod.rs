@@ -25,6 +25,7 @@ mod wide;
 
 pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
+pub use bodies::locks_beside_write;
 pub use disguises::{Disguises, Hidden, Object, Role};
 pub use folds::{Folds, IndexNames};
 pub use form::Form;
