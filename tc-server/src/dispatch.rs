@@ -104,7 +104,9 @@ impl Leader {
     pub fn applied(&self) -> u64 {
         let applied = self.node.applied_in(self.proposer.term());
         // A node may lead twice in one term.
-        applied.filter(|_| self.term.has_changed().is_ok()).unwrap_or(self.since)
+        let applied = applied.filter(|_| self.term.has_changed().is_ok()).unwrap_or(self.since);
+        // Raft tells of an entry a moment after it has answered.
+        applied.max(self.proposer.answered())
     }
 
     /// How far its log has come.

@@ -122,3 +122,18 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
     begin(&proxy.client).await;
     running.stop().await;
 }
+
+/// By which a backup is told that lacks only the last of them. Raft's own account of what is applied comes a moment later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn an_answer_tells_that_the_log_has_come_as_far_as_its_entry() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
+    let mut before = 0;
+    for _ in 0..2000 {
+        begin(&proxy.client).await;
+        let now = proxy.client.reached().unwrap().entry;
+        assert!(now > before, "{now} behind {before}");
+        before = now;
+    }
+}

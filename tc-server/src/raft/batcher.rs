@@ -38,7 +38,8 @@ pub(super) struct Proposal {
     /// Closed when the leader who has decided it is in office no more.
     office: watch::Receiver<()>,
     entries: Vec<Entry>,
-    replies: oneshot::Sender<Result<Vec<Reply>, ProposeError>>,
+    /// With the place of their command in the log.
+    replies: oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>,
 }
 
 /// Proposes entries as the leader of one term; cheap to clone.
@@ -48,6 +49,7 @@ pub struct Proposer {
     office: watch::Receiver<()>,
     queue: mpsc::Sender<Proposal>,
     measured: Arc<Measured>,
+    answered: Arc<AtomicU64>,
 }
 
 impl Proposer {
@@ -56,13 +58,18 @@ impl Proposer {
         self.term
     }
 
+    /// The last place in the log for which it has had replies.
+    pub fn answered(&self) -> u64 {
+        self.answered.load(Ordering::Relaxed)
+    }
+
     pub(super) fn new(
         term: u64,
         office: watch::Receiver<()>,
         queue: mpsc::Sender<Proposal>,
         measured: Arc<Measured>,
     ) -> Self {
-        Self { term, office, queue, measured }
+        Self { term, office, queue, measured, answered: Arc::default() }
     }
 
     /// Proposes entries that are applied one after another, and waits for the replies.
@@ -74,7 +81,8 @@ impl Proposer {
             .send(Proposal { term: self.term, office: self.office.clone(), entries, replies })
             .await
             .map_err(|_| stopped())?;
-        let replies = answer.await.map_err(|_| stopped())??;
+        let (index, replies) = answer.await.map_err(|_| stopped())??;
+        self.answered.fetch_max(index, Ordering::Relaxed);
         self.measured.applied.note(begun.elapsed());
         Ok(replies)
     }
@@ -165,17 +173,17 @@ impl Batcher {
         let replies = tokio::select! {
             biased;
             written = self.raft.client_write(command) => match written {
-                Ok(response) => self.applied(response.data.0),
+                Ok(response) => self.applied(response.data.0).map(|replies| (response.log_id.index, replies)),
                 Err(error) => Err(understand(error)),
             },
             // Whoever leads now is asked again, and knows what became of it.
             () = overthrown(&self.raft, term) => Err(deposed()),
         };
         match replies {
-            Ok(replies) => {
+            Ok((index, replies)) => {
                 let mut replies = replies.into_iter().skip(1);
                 for (count, asker) in askers {
-                    let _ = asker.send(Ok(replies.by_ref().take(count).collect()));
+                    let _ = asker.send(Ok((index, replies.by_ref().take(count).collect())));
                 }
             }
             Err(error) => {
