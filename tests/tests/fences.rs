@@ -114,6 +114,9 @@ impl Place {
             assert_eq!(self.value().await, "5", "{script}");
             says(told, "is locked by global transaction");
         }
+        if !self.postgres {
+            self.what_is_prepared_is_not_mistaken().await;
+        }
         let mut app = self.app("CALL elsewhere()").await;
         says(app.execute("CALL commits()").await, "is locked by global transaction");
         if self.postgres {
@@ -137,6 +140,20 @@ impl Place {
         app.execute("CALL commits()").await.unwrap();
         run(&mut app, "CALL calls() | SELECT 1").await.unwrap();
         assert_eq!(self.value().await, "12");
+    }
+
+    /// MariaDB prepares all of an expression. What is no statement at all leaves the name to what had it before.
+    async fn what_is_prepared_is_not_mistaken(&self) {
+        for (mode, second) in
+            [("", "'UPDATE ' 't SET v = 0'"), ("", "'SELECT 1' and so on"), ("ANSI_QUOTES", "\"SELECT 1\"")]
+        {
+            let first = format!("PREPARE a FROM 'UPDATE t SET v = 0' | SET sql_mode = '{mode}'");
+            let mut app = self.app(&first).await;
+            let prepared = app.ask(&format!("PREPARE a FROM {second}")).await;
+            let told = run(&mut app, "EXECUTE a").await;
+            assert_eq!(self.value().await, "5", "{second}: {prepared:?}");
+            says(told, "is locked by global transaction");
+        }
     }
 
     /// What is too large to be looked at in passing, or is no text at all. Each adds one.

@@ -92,7 +92,7 @@ impl Session {
                 return self.fail(&Failure::private()).await;
             }
         }
-        self.note_prepared(&text);
+        self.note_prepared(&text).await?;
         if matches!(execution, Execution::Text)
             && may_be_several(&text)
             && self.backside.multi_statements

@@ -26,22 +26,28 @@ async fn what_a_procedure_sets_is_known_behind_it() {
     }
 }
 
-/// EXECUTE runs in the schema in which its text was prepared.
+/// EXECUTE runs in the schema in which its text was prepared, and waits for no other tables than that names.
 #[tokio::test]
 async fn what_is_prepared_in_a_text_keeps_its_schema() {
+    let room = room("local_prepared_in_text", TABLES).await;
     for kind in Kind::ALL {
-        let room = room("local_prepared_in_text", TABLES).await;
-        let mut holder = holding(&room, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
-        let mut writer = room.app(kind).await;
-        for statement in [
-            "SET @atone_lock_wait_ms = 0",
-            "PREPARE one FROM 'UPDATE t SET v = 0 WHERE id = 1'",
-            "USE information_schema",
+        for script in [
+            "PREPARE one FROM 'UPDATE t SET v = 0 WHERE id = 1' | USE information_schema",
+            "PREPARE one FROM 'UPDATE t SET v = ''0'' WHERE id = 1'",
+            "PREPARE one FROM 'UPDATE t SET v = \\'0\\' WHERE id = 1'",
+            "PREPARE one FROM \"UPDATE t SET v = '0' WHERE id = 1\"",
         ] {
-            writer.query_drop(statement).await.unwrap();
+            let mut writer = room.app(kind).await;
+            let script = format!("SET @atone_lock_wait_ms = 0 | {script}");
+            assert_eq!(error_of(&mut writer, &script).await, Default::default(), "{kind:?}: {script}");
+            for (table, expected) in [("t", 1205), ("u", 0)] {
+                let mut holder =
+                    holding(&room, kind, &format!("UPDATE {table} SET v = 5 WHERE id = 1")).await;
+                let (code, message) = error_of(&mut writer, "EXECUTE one").await;
+                assert_eq!(code, expected, "{kind:?}, {table} is held: {script}: {message}");
+                assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            }
         }
-        assert_eq!(error_of(&mut writer, "EXECUTE one").await.0, 1205, "{kind:?}");
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
 

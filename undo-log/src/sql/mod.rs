@@ -6,4 +6,4 @@ mod utf8;
 
 pub use lexer::{Kind, LexError, SqlMode, Token, tokens};
 pub use literal::{hex, identifier, quoted};
-pub use utf8::{in_utf8, without_escapes};
+pub use utf8::{content, in_utf8, without_escapes};

@@ -69,8 +69,8 @@ fn calls(sql: &[u8], before: &Token) -> bool {
     matches!(before.kind, Kind::Word | Kind::Quoted) && !KEYWORDS.iter().any(|word| before.is_word(sql, word))
 }
 
-/// What a string in quotes holds.
-fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
+/// What a string in quotes holds; None when it is none.
+pub fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let quote = *literal.first().filter(|quote| matches!(quote, b'\'' | b'"'))?;
     let mut inner = literal.get(1..literal.len().checked_sub(1)?)?.iter().copied();
     let mut bytes = Vec::with_capacity(inner.len());

@@ -6,7 +6,7 @@ use crate::{
 };
 use atone_undo_log::{
     analyze::{Class, Taken, classify, names_in, split, taken},
-    sql::{Kind as TokenKind, SqlMode, Token, tokens},
+    sql::{Kind as TokenKind, SqlMode, Token, content, tokens},
 };
 use std::ops::Range;
 
@@ -282,8 +282,8 @@ pub(super) fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     ends && one || !all.iter().any(|t| t.is_word(text, "PREPARE"))
 }
 
-/// Which name PREPARE gives, and to what, if that is a string; None: it is not known what is prepared.
-pub(super) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Range<usize>>)> {
+/// Which name PREPARE gives, and to what, if that is one string; None: it is not known what is prepared.
+pub(super) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)> {
     let mut all = tokens(text, mode).ok()?;
     while all.last().is_some_and(|t| t.is_punct(text, b';')) {
         all.pop();
@@ -293,8 +293,14 @@ pub(super) fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Ran
         return None;
     }
     let name = prepared_name(text, all.get(1)?)?;
-    let what = all.get(3).filter(|t| t.kind == TokenKind::String && all[2].is_word(text, "FROM"));
-    Some((name, what.map(|t| t.start + 1..t.end - 1)))
+    // MariaDB takes any expression, of which a string may be the beginning.
+    let what = match &all[2..] {
+        [from, what] if from.is_word(text, "FROM") && what.kind == TokenKind::String => {
+            content(what.text(text), mode)
+        }
+        _ => None,
+    };
+    Some((name, what))
 }
 
 /// Which name EXECUTE runs.
@@ -389,7 +395,11 @@ mod tests {
         };
         assert_eq!(of("PREPARE `S` FROM 'SELECT 1'"), Some(("s".into(), true)));
         assert_eq!(of("-- c\nPREPARE s FROM 'SELECT 1';"), Some(("s".into(), true)));
-        assert_eq!(of("prepare s from @a"), Some(("s".into(), false)));
+        for sql in
+            ["prepare s from @a", "PREPARE s FROM 'DO ' 'f()'", "PREPARE s FROM 'DO ' || @a", "PREPARE s"]
+        {
+            assert_eq!(of(sql), Some(("s".into(), false)), "{sql}");
+        }
         for sql in [
             "SELECT 1; PREPARE s FROM 'SELECT 1'",
             "PREPARE é FROM 'SELECT 1'",

@@ -8,6 +8,7 @@ pub(super) mod begun;
 mod behind;
 mod defining;
 mod end;
+mod executed;
 mod fenced;
 mod foreseen;
 pub(super) mod kind;
@@ -48,8 +49,6 @@ pub(super) use touched::{Mark, Touched};
 pub(super) use unread::ended_outside;
 pub(super) use write::{LOCKED, TOO_LARGE};
 
-/// Statements prepared in text that are remembered.
-const PREPARED: usize = 1000;
 /// The setting by which a client is told of every step of its local transactions.
 const TRACKING: &[u8] = b"session_track_transaction_info";
 
@@ -84,7 +83,7 @@ impl Session {
         if self.status & IN_TRANS == 0 && self.status & AUTOCOMMIT != 0 {
             self.touched.clear();
         }
-        self.note_prepared(text);
+        self.note_prepared(text).await?;
         let look = match look {
             Look::None if kind::is_read(text) && self.mysql.catalogue.had_writing_views() => Look::Calls,
             look => look,
@@ -224,21 +223,6 @@ impl Session {
             self.statements.forget_long_data(&payload);
         }
         Ok(left)
-    }
-
-    /// What PREPARE gives a name to.
-    pub(super) fn note_prepared(&mut self, text: &Bytes) {
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |s| s.mode);
-        if kind::prepares_nothing(text, mode) {
-            return;
-        }
-        match kind::prepares(text, mode) {
-            Some((name, Some(what))) if self.prepared_in_text.len() < PREPARED => {
-                self.prepared_in_text.insert(name, (self.reading, text.slice(what)));
-            }
-            Some((name, _)) => drop(self.prepared_in_text.remove(&name)),
-            None => self.prepared_in_text.clear(),
-        }
     }
 
     /// Several statements, or what the server may take for several, none of which writes or ends anything.

@@ -48,24 +48,6 @@ impl Session {
         self.run_reaching(reach, presumed.as_deref(), text, command).await
     }
 
-    /// The text that EXECUTE runs, if it was seen to be prepared as it would be now.
-    pub(in crate::session) fn executed(&self, text: &[u8]) -> Option<&Bytes> {
-        let (then, text) = self.named_by(text)?;
-        // In another schema or sql_mode it means what it meant then.
-        let same = self.readings.get(then).is_some_and(|then| self.readings.get(&self.reading) == Some(then));
-        let plain = !text.iter().any(|b| matches!(b, b'\\' | b'\'' | b'"'));
-        (plain && (*then == self.reading || same)).then_some(text)
-    }
-
-    /// When that was prepared, and what stood between its quotes.
-    pub(super) fn named_by(&self, text: &[u8]) -> Option<&(u64, Bytes)> {
-        if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_several(text.trim_ascii_end()) {
-            return None;
-        }
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-        self.prepared_in_text.get(&kind::executes(text, mode)?)
-    }
-
     /// Does it give rows that it locks?
     pub(super) async fn gives_locked(&mut self, text: &Bytes) -> Result<bool, End> {
         let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
@@ -309,9 +291,9 @@ impl Session {
         let is_query = command.code() == crate::wire::command::QUERY;
         let word = first_word(text);
         let executes = word.eq_ignore_ascii_case(b"EXECUTE");
-        let prepared = self.executed(text);
+        let prepared = self.executed_in(text, settings);
         let dynamic = executes && prepared.is_none() || word.eq_ignore_ascii_case(b"BINLOG");
-        let text = prepared.unwrap_or(text);
+        let (text, schema) = prepared.unwrap_or((text, &settings.schema));
         let known =
             settings.readable(text) && (is_query || self.reads_as_prepared(&command.payload, settings));
         if dynamic || !known {
@@ -324,7 +306,7 @@ impl Session {
         let names = names_in(text, settings.mode);
         let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
         let Some(names) = names else { return Reach::Everything };
-        let schema = settings.schema.as_ref().map(|schema| schema.to_lowercase());
+        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
         self.mysql.reach(&names, schema.as_deref(), only_deletes(text)).await
     }
 }
