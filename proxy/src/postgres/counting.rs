@@ -3,7 +3,9 @@
 use super::{
     End, FAILED, Failure, Session,
     counters::{Counters, Counts, Question, Unseen},
+    first_words::first_word,
     pipeline::{Ask, Fate},
+    prepared::Prepared,
     write::{NOT_KEPT, UNCOUNTED},
 };
 use crate::{backend::Entry, branch::Branch, lock_wait, wire::postgres::Bind};
@@ -26,6 +28,23 @@ impl Session {
             self.ask_counters(Question::Baseline);
             self.counters.before = self.writes.len();
         }
+    }
+
+    /// A statement is about to be bound. The planner runs functions that say they are IMMUTABLE or STABLE, whatever they call.
+    pub(super) fn count_planning(&mut self, prepared: Option<&Prepared>) {
+        let counted = |one: &Prepared| match one.class() {
+            Class::Counted(Counted::Plain) => true,
+            _ => self.proves_read(one),
+        };
+        if self.captures() && prepared.is_some_and(counted) {
+            self.begin_counting();
+        }
+    }
+
+    /// Must the counts prove this to be a read? SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
+    pub(super) fn proves_read(&self, prepared: &Prepared) -> bool {
+        let shows = || first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
+        !self.guarding() && *prepared.class() == Class::Read && !shows()
     }
 
     /// Only the counts will tell what the next statement has written.

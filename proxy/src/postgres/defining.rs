@@ -3,8 +3,8 @@
 //! asked whether a global transaction holds a row of these tables; nobody can come to write one meanwhile.
 
 use super::{
-    IDLE, Session,
-    first_words::{counts, first_word},
+    End, IDLE, Session,
+    first_words::{counts, first_word, sets_savepoint},
     local::Ending,
     pipeline::Ask,
     statements::may_define,
@@ -83,12 +83,22 @@ fn named(text: &str) -> Option<String> {
 impl Session {
     /// A statement outside global transactions that our reading does not understand, or that defines things. Never refused;
     /// if it may write rows, the counts tell which tables to ask about.
-    pub(super) fn unread(&mut self, text: &str, frame: &[u8]) {
-        if counts(text) {
+    pub(super) async fn unread(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
+        if sets_savepoint(text) {
+            self.mark(frame).await?;
+            self.send().await?;
+            if let Some(branch) = &mut self.branch {
+                // No ROLLBACK TO tells any more which of their rows it takes back.
+                branch.unseen.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+            }
+            return Ok(());
+        }
+        let (takes, links) = (takes_tables(text), links(text));
+        // The triggers of a TRUNCATE may write, and so may what fills or checks a column.
+        if counts(text) || takes {
             let word = first_word(text.as_bytes());
             self.rely_on_counts(word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
         }
-        let (takes, links) = (takes_tables(text), links(text));
         if takes || links {
             let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
             branch.takes_tables |= takes;
@@ -98,6 +108,7 @@ impl Session {
         self.defines |= may_define(text.as_bytes());
         self.targets.forget(text.as_bytes());
         self.pipeline.pass(frame, Ask::Execute);
+        Ok(())
     }
 
     /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.

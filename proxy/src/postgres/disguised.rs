@@ -2,7 +2,7 @@
 //! each time they are about to run: a view may be another than when they were prepared.
 
 use super::{Session, first_words::first_word, prepared::Prepared, statements::may_define};
-use crate::wire::scan::fields;
+use crate::wire::scan::{fields, places};
 use atone_undo_log::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
 
@@ -35,6 +35,14 @@ impl Session {
     fn unmask_executed(&mut self, prepared: &Prepared, defines: bool) {
         if let Class::Counted(Counted::Execute(name)) = prepared.class() {
             self.unmask(name.as_bytes(), defines);
+            let text = prepared.text.as_bytes();
+            // Its arguments stand in one bracket, and may call anything by another.
+            let calls = self.guarding() && places(text, b"(").nth(1).is_some();
+            if calls || self.hidden_in(text, false).writes {
+                let of_name = self.statements.text(name.as_bytes()).map(|text| self.hidden_in(text, defines));
+                self.statements
+                    .hides(name.as_bytes(), Hidden { writes: true, ..of_name.unwrap_or_default() });
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, functions that
-//! the protocol calls by their number, and DDL that changes tables without locking them. They run behind a fence (`crate::fence`), up
+//! the protocol calls by their number or the COMMIT runs for a cursor, and DDL that changes tables without locking them. They run behind a fence (`crate::fence`), up
 //! to the end of their local transaction.
 //!
 //! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
@@ -40,14 +40,16 @@ enum Need {
     Fence(Follow),
     /// A fence, whether it commits or not.
     Call,
+    /// The same if it is known to write: the query of a cursor WITH HOLD is run within the COMMIT.
+    Cursor,
     Wait,
 }
 
 /// What each statement of a text needs; a procedure only if it commits.
 fn needs(text: &[u8]) -> Vec<Need> {
     let begins = |word: &&str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
-    let alters = || mentions(text, b"ALTER");
-    if !["CALL", "DO", "CREATE", "DROP"].iter().any(begins) && !alters() {
+    let anywhere = || mentions(text, b"ALTER") || mentions(text, b"DECLARE");
+    if !["CALL", "DO", "CREATE", "DROP"].iter().any(begins) && !anywhere() {
         return Vec::new();
     }
     let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
@@ -77,6 +79,7 @@ fn need(sql: &[u8]) -> Option<Need> {
     let says = |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
     Some(match (word(0).as_slice(), word(1).as_slice()) {
         (b"CALL" | b"DO", _) => Need::Fence(Follow::Writes),
+        (b"DECLARE", _) if says("HOLD") => Need::Cursor,
         (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
         (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
         (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
@@ -155,7 +158,8 @@ impl Session {
         let Some(backend) = resource.backend.postgres().filter(|_| !self.failed()) else { return Ok(Ok(())) };
         let how = match need {
             Need::Fence(how) => how,
-            Need::Call => Follow::Writes,
+            Need::Cursor if !backend.disguises().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
+            Need::Call | Need::Cursor => Follow::Writes,
             Need::Wait => Follow::Parts,
         };
         let procedure = need == Need::Fence(Follow::Writes);
@@ -192,7 +196,7 @@ impl Session {
         let site = Site { resource: resource.clone(), reach: reach.clone(), session: self.number };
         let free = match need {
             Need::Wait => site.await_free(self.lock_wait()).await,
-            Need::Fence(_) | Need::Call => {
+            Need::Fence(_) | Need::Call | Need::Cursor => {
                 let fence = site.fence(self.lock_wait(), self.cancellable.interrupt()).await;
                 fence.map(|fence| self.fences.standing.push((reach, fence)))
             }

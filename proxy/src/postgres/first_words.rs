@@ -3,7 +3,7 @@
 
 use crate::wire::scan::{fields, mentions, places};
 use atone_undo_log::{
-    postgres::{Class, Counted, classify, tokens},
+    postgres::{Class, Counted, classify_either_way, tokens},
     sql::Token,
 };
 
@@ -36,8 +36,7 @@ const READS: [&[u8]; 24] = [
 ];
 
 /// First words of texts of which the counts tell what they wrote, where our reading does not.
-const WRITES: [&str; 11] =
-    ["WITH", "INSERT", "UPDATE", "DELETE", "MERGE", "SELECT", "EXPLAIN", "DECLARE", "CALL", "DO", "EXECUTE"];
+const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
 
 /// The first word behind blanks and comments; empty when something else comes first.
 pub(super) fn first_word(text: &[u8]) -> &[u8] {
@@ -45,11 +44,13 @@ pub(super) fn first_word(text: &[u8]) -> &[u8] {
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
-/// Without the blanks and comments, which nest, at its beginning; empty when one is not closed.
+/// Without the blanks, semicolons and comments, which nest, at its beginning; empty when one is not closed.
 fn behind_comments(text: &[u8]) -> &[u8] {
     let mut rest = text.trim_ascii_start();
     loop {
-        if rest.starts_with(b"--") {
+        if let Some(behind) = rest.strip_prefix(b";") {
+            rest = behind.trim_ascii_start();
+        } else if rest.starts_with(b"--") {
             let end = rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
             rest = rest[end..].trim_ascii_start();
         } else if rest.starts_with(b"/*") {
@@ -82,7 +83,7 @@ pub(super) fn may_write(text: &[u8]) -> bool {
 /// Calls of functions that are not surely the server's own: the counts tell whether they write.
 fn may_call(text: &[u8]) -> bool {
     let calls = |class| matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
-    text.contains(&b'(') && calls(classify(text, true))
+    text.contains(&b'(') && calls(classify_either_way(text))
 }
 
 /// Does a text begin or end a block? Within a pipeline nothing else says so before its Sync.
@@ -108,14 +109,21 @@ pub(super) fn counts(text: &str) -> bool {
         rest = behind_comments(inside);
     }
     let word = String::from_utf8_lossy(first_word(rest)).to_ascii_uppercase();
-    WRITES.contains(&word.as_str()) || word == "CREATE" && fills_table(rest)
+    WRITES.split(' ').any(|verb| verb == word) || word == "CREATE" && fills_table(rest)
 }
 
-/// CREATE TABLE … AS, whose query may write.
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write.
 fn fills_table(sql: &[u8]) -> bool {
-    let all = tokens(sql, true).unwrap_or_default();
-    let runs = |token: &Token| ["SELECT", "RETURNING", "EXECUTE"].iter().any(|word| token.is_word(sql, word));
-    all.iter().take(4).any(|token| token.is_word(sql, "TABLE")) && all.iter().any(runs)
+    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).unwrap_or_default();
+    let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+    let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
+    let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
+    made.is_some_and(|at| all[at..].windows(2).any(runs))
+}
+
+/// SAVEPOINT, where its name is not understood.
+pub(super) fn sets_savepoint(text: &str) -> bool {
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"SAVEPOINT")
 }
 
 /// May it change how text is encoded?
@@ -193,7 +201,12 @@ mod tests {
 
     #[test]
     fn comments_hide_no_word() {
-        for text in ["-- name: x :exec\nUPDATE t", "--\r\n/* a /* b */ -- */ update t", "  /**/UPDATE t"] {
+        for text in [
+            "-- name: x :exec\nUPDATE t",
+            "--\r\n/* a /* b */ -- */ update t",
+            "  /**/UPDATE t",
+            "; ;UPDATE t",
+        ] {
             assert!(first_word(text.as_bytes()).eq_ignore_ascii_case(b"UPDATE") && counts(text), "{text}");
         }
         for text in ["-- UPDATE", "/* x", "/*/ UPDATE", "(UPDATE", "", "-"] {

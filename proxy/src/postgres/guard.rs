@@ -8,7 +8,7 @@ use super::{
     End, Failure, Session,
     counters::Unseen,
     defining::{links, takes_tables},
-    first_words::{counts, prepares_transaction},
+    first_words::{counts, prepares_transaction, sets_savepoint},
     local::{Ending, Unsettled, told},
     pipeline::Seen,
     prepared::Prepared,
@@ -70,7 +70,8 @@ impl Session {
                 counts(&p.text)
                     || takes_tables(&p.text)
                     || self.block && links(&p.text)
-                    || up && (statements.len() > 1 || prepares_transaction(&p.text))
+                    || up
+                        && (statements.len() > 1 || prepares_transaction(&p.text) || sets_savepoint(&p.text))
             }
             Class::Empty | Class::Read | Class::Session | Class::Begin | Class::Control(_) => {
                 up && statements.len() > 1

@@ -1,6 +1,6 @@
 //! One statement, and what it does.
 
-use super::first_words::first_word;
+use super::first_words::{counts, first_word};
 use crate::wire::scan::mentions;
 use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way, locks_beside_write};
 use std::sync::{
@@ -87,10 +87,14 @@ impl Prepared {
             }
     }
 
-    /// Is it a write, a call or a DO with a read in it that locks other rows?
+    /// Is it a write, a call, a DO or what fills a new table, with a read in it that locks other rows?
     pub fn locks_within(&self) -> bool {
-        matches!(self.said(), Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure))
-            && (self.locks.load(Relaxed) || *self.locks_beside.get_or_init(|| says_lock(&self.text)))
+        let writes = match self.said() {
+            Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
+            Class::Unsupported(_) => counts(&self.text),
+            _ => false,
+        };
+        writes && (self.locks.load(Relaxed) || *self.locks_beside.get_or_init(|| says_lock(&self.text)))
     }
 
     /// What it does.

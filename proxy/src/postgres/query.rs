@@ -224,6 +224,7 @@ impl Session {
         if self.skipping {
             return Ok(());
         }
+        self.count_planning(Some(prepared));
         if self.is_checked(prepared) || self.locks_untold(prepared) {
             return self.checked_simple(prepared, &none).await;
         }

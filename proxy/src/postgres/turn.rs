@@ -155,6 +155,7 @@ impl Session {
             b'B' => {
                 let Some(bind) = Bind::read(message.body()) else { return self.malformed().await };
                 self.unmask_bound(&bind.statement);
+                self.count_planning(self.statements.statement(&bind.statement).as_deref());
                 self.statements.bind(bind, self.resource.marks.known());
                 self.pipeline.pass(&message.frame, Ask::Bind);
                 Ok(())
@@ -330,9 +331,7 @@ impl Session {
         match prepared.class() {
             Class::Empty => self.pipeline.pass(frame, Ask::Execute),
             Class::Read => {
-                // SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
-                let shows = first_words::first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
-                if !self.guarding() && !shows {
+                if self.proves_read(prepared) {
                     self.begin_counting();
                 }
                 self.pipeline.pass(frame, Ask::Execute);
@@ -447,7 +446,7 @@ impl Session {
             {
                 return self.commit(frame, false).await;
             }
-            Class::Unsupported(_) if self.guarding() => self.unread(&prepared.text, frame),
+            Class::Unsupported(_) if self.guarding() => return self.unread(&prepared.text, frame).await,
             Class::Unsupported(what) => return self.refuse(&Failure::unsupported(what)).await,
             // One that cannot be captured, outside a global transaction; others are seen to by the callers.
             Class::Write(_) => return self.counted(&Counted::Plain, frame).await,

@@ -122,6 +122,11 @@ impl Session {
                 }
             }
             Class::Read => self.read(&text, &settings, command).await,
+            Class::Set if may_lock(&text) && locks(&text, settings.mode) != Locks::None => {
+                let what =
+                    Unsupported("a SET with a read in it that locks rows (FOR UPDATE, FOR SHARE)".into());
+                self.fail(&Failure::unsupported(&what)).await
+            }
             Class::Set => {
                 self.note_effect(scan::effect(&text), Some(&text));
                 self.read(&text, &settings, command).await

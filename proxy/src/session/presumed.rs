@@ -20,7 +20,7 @@ const CAPACITY: usize = 1_000;
 
 /// The settings as the server compares them with what was presumed.
 const TOLD: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
-    @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)";
+    IFNULL(@@character_set_results, ''), @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)";
 
 /// What sessions found, by what was so before and what was said since.
 #[derive(Default)]
@@ -163,7 +163,8 @@ mod tests {
 
     fn settings(mode: &str) -> Arc<Settings> {
         let told = [mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
-        let told = told.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None]).collect();
+        let told =
+            told.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
         Arc::new(Settings::understand(Answer::Rows(vec![told])).unwrap())
     }
 

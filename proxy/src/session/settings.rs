@@ -45,11 +45,15 @@ pub struct Settings {
     select_limit: String,
     /// The character set of literals.
     connection: String,
+    /// That of results; empty: each as it is stored.
+    results: String,
 }
 
-/// The question that they answer.
-pub const QUERY: &str = "SELECT @@sql_mode, @@character_set_client, @@character_set_connection, \
-    @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), DATABASE(), @atone_lock_wait_ms";
+/// The question that they answer, in bytes that are the same whatever character set the client wants its results in.
+pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
+    CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
+    CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
+    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY)";
 
 /// Changes of schema and sql_mode that are remembered.
 const READINGS: usize = 64;
@@ -61,7 +65,7 @@ const UNREADABLE: [&str; 5] = ["big5", "cp932", "gbk", "sjis", "gb18030"];
 
 impl Settings {
     /// How many the answer to [`QUERY`] has.
-    pub const COLUMNS: usize = 9;
+    pub const COLUMNS: usize = 10;
 
     /// All that decides how statements are read and what they do, as the server tells it.
     pub fn told(&self) -> Vec<u8> {
@@ -69,7 +73,7 @@ impl Settings {
         let schema = self.schema.as_deref().unwrap_or_default();
         let (modes, charset, connection) = (&self.sql_mode, &self.charset, &self.connection);
         let rest = format!("{}|{}|{}|{}|{schema}", numbers.0, numbers.1, self.select_limit, self.account);
-        format!("{modes}|{charset}|{connection}|{rest}").into_bytes()
+        format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
     }
 
     /// Is the client's text UTF-8?
@@ -119,12 +123,13 @@ impl Settings {
             || io::Error::new(io::ErrorKind::InvalidData, "the server does not tell its settings");
         let Answer::Rows(rows) = answer else { return Err(malformed()) };
         let row = rows.into_iter().next().ok_or_else(malformed)?;
-        let text = |at: usize| row[at].as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
+        let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
         let known = |at: usize| text(at).ok_or_else(malformed);
         let modes = known(0)?.to_ascii_uppercase();
         let has = |mode: &str| modes.split(',').any(|m| m == mode);
         let (charset, connection) = (known(1)?, known(2)?);
-        let mut unreadable = unreadable(&modes, [&charset, &connection], &known(5)?);
+        let results = text(9).unwrap_or_default();
+        let mut unreadable = unreadable(&modes, [&charset, &connection], &results, &known(5)?);
         let lock_wait = lock_wait::read(WAIT, text(8).as_deref());
         if let Err(why) = &lock_wait {
             unreadable = Some(Unsupported(format!("a session whose {why},")));
@@ -145,6 +150,7 @@ impl Settings {
             unreadable,
             select_limit: known(5)?,
             connection,
+            results,
         })
     }
 }
@@ -247,9 +253,10 @@ async fn ask(backside: &mut Backside, queries: &[&str]) -> io::Result<Vec<Answer
 }
 
 /// Settings under which our own queries would not mean what they say.
-fn unreadable(modes: &str, charsets: [&String; 2], select_limit: &str) -> Option<Unsupported> {
+fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
-    if let Some(charset) = charsets.into_iter().find(|c| UNREADABLE.contains(&c.as_str()) || wide(c)) {
+    let said = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));
+    if let Some(charset) = said.or(wide(results).then_some(results)) {
         return Some(Unsupported(format!("a session whose character set is {charset} (use utf8mb4)")));
     }
     if let Some(mode) = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL")) {

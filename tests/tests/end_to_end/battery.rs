@@ -5,18 +5,19 @@ use crate::battery_binary::BINARY;
 use crate::battery_guard::{GUARDED, WAITING};
 use crate::battery_text::TEXT;
 use crate::battery_transactions::{TRACKED, TRANSACTIONS};
-use crate::case::room;
 use atone_tests::Result;
 use atone_tests::mysql::Raw;
 use atone_tests::mysql::answer::Answer;
 use atone_tests::mysql::raw::Abilities;
 use atone_tests::mysql::script::play;
-use atone_tests::servers::Kind;
+use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
+use atone_tests::servers::{Durability, Kind};
 use atone_tests::sql;
-use atone_tests::world::Room;
+use atone_tests::world::{Room, World};
 use futures_util::future::join_all;
 use std::fmt::Write;
+use std::sync::LazyLock;
 
 /// What the optimizer does, and tells in the status, is not to depend on when the server counts rows.
 pub const TABLES: &str = "CREATE TABLE t (id INT AUTO_INCREMENT PRIMARY KEY, v INT, s VARCHAR(20), UNIQUE KEY vs (v, s)) STATS_AUTO_RECALC=0;
@@ -38,6 +39,13 @@ CREATE PROCEDURE sums(IN a INT, INOUT b INT, OUT s VARCHAR(20)) BEGIN SET b = a 
 CREATE PROCEDURE fails() BEGIN SELECT 1; UPDATE t SET v = 5 WHERE id = 1; SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'no', MYSQL_ERRNO = 4711; END;
 CREATE VIEW w AS SELECT id, s FROM t;
 ";
+
+/// Servers on which no other test holds a global lock: what the proxy cannot read waits for all of a database.
+fn without_locks() -> &'static World {
+    static OWN: LazyLock<World> =
+        LazyLock::new(|| World::start(Profile::Debug, Durability::Lazy).expect("the servers start"));
+    &OWN
+}
 
 /// A connection whose statuses do not say that a statement was slow: machines that run tests are busy.
 pub async fn connect(room: &Room<'_>, port: u16, able: Abilities) -> Result<Raw> {
@@ -83,13 +91,13 @@ const LANES: usize = 3;
 /// Plays a collection of sessions, in some rooms at once, to the end even if some fail; gives what `play` says of them.
 /// The room's schema is in what some of them are told.
 pub async fn in_lanes(
-    kind: Kind,
+    (world, kind): (&World, Kind),
     schema: &str,
     sessions: &[(&str, &str)],
     play: impl AsyncFn(&Room<'_>, &str, &str) -> Option<String>,
 ) -> Vec<String> {
     let lane = async |lane: usize| {
-        let room = met_room(kind, &format!("{schema}_{lane}")).await;
+        let room = met_room(world, kind, &format!("{schema}_{lane}")).await;
         let mut failed = Vec::new();
         for (name, script) in sessions.iter().skip(lane).step_by(LANES) {
             failed.extend(play(&room, name, &script.replace("$SCHEMA", &room.schema)).await);
@@ -100,8 +108,8 @@ pub async fn in_lanes(
 }
 
 /// A room in which the proxy has met the account, so that its grants stay as they are.
-async fn met_room(kind: Kind, schema: &str) -> Room<'static> {
-    let room = room(schema, TABLES).await;
+async fn met_room<'w>(world: &'w World, kind: Kind, schema: &str) -> Room<'w> {
+    let room = world.room(schema, TABLES).await;
     let mut app = room.app(kind).await;
     sql::begin(&mut app).await.unwrap();
     sql::rollback(&mut app).await.unwrap();
@@ -115,7 +123,7 @@ async fn battery(kind: Kind, schema: &str, sessions: &[(&str, &str)]) {
         let old = compare(room, kind, Abilities::Old, name, script).await;
         old.and(compare(room, kind, Abilities::New, name, script).await).err()
     };
-    let failed = in_lanes(kind, schema, sessions, play).await;
+    let failed = in_lanes((without_locks(), kind), schema, sessions, play).await;
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));
 }
 
@@ -166,7 +174,7 @@ async fn tracked_on_both() {
         let play = async |room: &Room<'_>, name: &str, script: &str| {
             compare(room, kind, Abilities::New, name, script).await.err()
         };
-        let failed = in_lanes(kind, "battery_tracked", TRACKED, play).await;
+        let failed = in_lanes((without_locks(), kind), "battery_tracked", TRACKED, play).await;
         assert!(failed.is_empty(), "{kind:?}:\n{}", failed.join("\n---\n"));
     }
 }

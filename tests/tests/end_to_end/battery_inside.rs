@@ -12,7 +12,7 @@ use atone_tests::Result;
 use atone_tests::mysql::raw::Abilities;
 use atone_tests::mysql::script::play;
 use atone_tests::servers::Kind;
-use atone_tests::world::Room;
+use atone_tests::world::{Room, World};
 use std::cell::RefCell;
 
 /// A line of the client and what answered it.
@@ -131,7 +131,7 @@ async fn battery_of(
             Err(why) => Some(why),
         }
     };
-    let failed = in_lanes(kind, schema, sessions, play).await;
+    let failed = in_lanes((World::shared(), kind), schema, sessions, play).await;
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));
 }
 

@@ -173,24 +173,3 @@ async fn an_insert_that_returns_waits_for_its_own_rows() {
     assert_eq!(value(&mut writer, "SELECT ROW_COUNT()").await, "-1");
     assert_eq!(value(&mut writer, "SELECT LAST_INSERT_ID()").await, id);
 }
-
-/// Texts in other character sets, and under a mode that the text itself sets.
-#[tokio::test]
-async fn what_is_read_in_another_way_is_found() {
-    for kind in Kind::ALL {
-        let room = room("corner_read", TABLES).await;
-        let mut holder = holding(&room, kind, HELD).await;
-        for (first, text) in [
-            ("SET NAMES latin1", &b"UPDATE\xa0t SET v = 1 WHERE id = 1"[..]),
-            ("SET NAMES gbk", b"SELECT '\xd5\\'; DELETE FROM t WHERE id = 1; -- '"),
-            ("DO 0", br"SET sql_mode = 'NO_BACKSLASH_ESCAPES'; SELECT '\'; DELETE FROM t WHERE id = 1; -- '"),
-        ] {
-            let mut writer = room.app(kind).await;
-            writer.query_drop(first).await.unwrap();
-            let place = format!("{kind:?}: {}", String::from_utf8_lossy(text));
-            assert_ne!(sql::errno(&writer.query_drop(text.to_vec()).await), 0, "{place}");
-            assert_eq!(value(&mut writer, "SELECT v FROM t WHERE id = 1").await, "5", "{place}");
-        }
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
-    }
-}

@@ -265,6 +265,7 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
             "SELECT * FROM t WHERE id IN (SELECT t_id FROM c) FOR UPDATE",
             "SELECT v FROM t GROUP BY v FOR UPDATE",
             "SELECT * FROM tv FOR UPDATE",
+            "SET @v = (SELECT v FROM t WHERE id = 1 FOR UPDATE)",
         ] {
             let (code, told) = error_of(&mut inside, read).await;
             assert!(code == 1235 && told.starts_with("atone: "), "{kind:?}: {read}: {code} {told}");

@@ -1,6 +1,7 @@
 //! What an application sees of Atone, on MySQL 9 and on MariaDB, through the proxy and the coordinator as processes.
 //!
-//! One binary, so that all of it shares one set of servers; each test has its own schema in them.
+//! One binary, so that all of it shares one set of servers; each test has its own schema in them. Nothing may run there
+//! that waits for all locks of a database, or puts a fence around it: that belongs to `side_ways.rs` or `fences.rs`.
 
 mod atomic;
 mod battery;

@@ -49,9 +49,12 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     }
     if words.takes("CREATE") {
         let replaces = words.takes("OR") && words.takes("REPLACE");
-        if replaces && words.takes("TABLE") {
+        if replaces && (words.takes("TABLE") || words.takes("SEQUENCE")) {
             words.if_exists();
             return Some(Taken::Tables(vec![words.table()?]));
+        }
+        if replaces && (words.takes("DATABASE") || words.takes("SCHEMA")) {
+            return Some(Taken::Schema(words.name()?));
         }
         if words.takes("UNIQUE") && words.takes("INDEX") {
             return words.on_table();
@@ -204,6 +207,8 @@ mod tests {
             ("ALTER TABLE t CONVERT TABLE old TO PARTITION p VALUES LESS THAN (9)", "t old"),
             ("ALTER TABLE t CONVERT PARTITION p TO TABLE new", "t"),
             ("CREATE OR REPLACE TABLE t (id INT)", "t"),
+            ("CREATE OR REPLACE SEQUENCE t", "t"),
+            ("CREATE OR REPLACE DATABASE s", "all of s"),
             ("CREATE UNIQUE INDEX i USING BTREE ON s.t (v)", "s.t"),
         ] {
             assert_eq!(of(sql).as_deref(), Some(tables), "{sql}");

@@ -7,6 +7,7 @@ use super::{
     functions::passes_for_builtin,
     lexer::tokens,
 };
+use crate::sql::Kind;
 use std::collections::{HashMap, HashSet};
 
 /// Words by which the body of a routine, in whatever language, may change rows or run what does.
@@ -66,13 +67,15 @@ pub struct Hidden {
 #[derive(Debug, Default)]
 pub struct Disguises {
     writing: Ways,
+    /// With the calls that hide nothing.
+    all_writing: Ways,
     locking: Ways,
     /// Of these, what does not lock for a write of its own.
     only_locking: Ways,
 }
 
 /// By what in its text a statement comes to some objects.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Ways {
     relations: HashSet<String>,
     /// Before a bracket.
@@ -103,14 +106,15 @@ impl Disguises {
             }
         }
         let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
-        let mut writing = Ways::to(with_users(writers.collect(), objects, &saying, &saying));
+        let all_writing = Ways::to(with_users(writers.collect(), objects, &saying, &saying));
+        let mut writing = all_writing.clone();
         // Other calls are known to write.
         writing.called.retain(|name| passes_for_builtin(name));
         let lockers = |least| {
             let first = locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, object)| *object);
             Ways::to(with_users(first.collect(), objects, &saying, &calling))
         };
-        Self { writing, locking: lockers(Locks::ToWrite), only_locking: lockers(Locks::ToRead) }
+        Self { writing, all_writing, locking: lockers(Locks::ToWrite), only_locking: lockers(Locks::ToRead) }
     }
 
     /// What may be hidden in this text. `inside` a global transaction what is written is locked anyway, and its locks do not count.
@@ -118,7 +122,12 @@ impl Disguises {
         Hidden { writes: self.writing.within(sql), locks: self.lockers(inside).0.within(sql) }
     }
 
-    /// The same of a DO, whose body is a string.
+    /// Does a text lead to a routine that is known to write, openly or not?
+    pub fn lead_to_a_write(&self, sql: &[u8]) -> bool {
+        self.all_writing.within(sql)
+    }
+
+    /// What may be hidden in a DO, whose body is a string.
     pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
         let (ways, least) = self.lockers(inside);
         let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
@@ -167,6 +176,10 @@ impl Ways {
         [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))).any(|standard| {
             let all = tokens(sql, standard).unwrap_or_default();
             let words = Words { sql, tokens: &all };
+            // `U&"…"` may spell any name.
+            if (0..all.len()).any(|at| all[at].kind == Kind::Quoted && words.name(at).is_none()) {
+                return true;
+            }
             // No relation is named before the first of these.
             let mut from = false;
             (0..all.len()).filter_map(|at| Some((at, words.name(at)?))).any(|(at, name)| {

@@ -7,7 +7,8 @@ use crate::sql::{Kind, Token};
 /// Why a text cannot be cut.
 pub type Open = &'static str;
 
-/// Cuts `sql` into tokens. `standard` is `standard_conforming_strings`: a backslash in a plain string is just one.
+/// Cuts `sql` into tokens. `standard` is `standard_conforming_strings`: a backslash in a plain string is just one. Semicolons before
+/// the first word are left out, as the server leaves out the empty statements that they end.
 pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, Open> {
     let mut lexer = Lexer { sql, standard, at: 0, tokens: Vec::with_capacity(sql.len() / 5 + 4) };
     while lexer.skip_blank()? {
@@ -38,6 +39,7 @@ impl Lexer<'_> {
         while self.at < self.sql.len() {
             match (self.peek(0), self.peek(1)) {
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, _) => self.at += 1,
+                (b';', _) if self.tokens.is_empty() => self.at += 1,
                 (b'-', b'-') => {
                     let rest = &self.sql[self.at..];
                     self.at += rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());

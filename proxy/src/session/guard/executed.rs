@@ -2,6 +2,7 @@
 
 use super::kind;
 use crate::{
+    backend::Reach,
     session::{End, Session, Settings, several::may_be_several},
     wire::scan::first_word,
 };
@@ -28,6 +29,13 @@ impl Session {
             None => self.prepared_in_text.clear(),
         }
         Ok(())
+    }
+
+    /// A statement runs that may call procedures, and these may prepare others. Behind an EXECUTE only such do as reach everywhere.
+    pub(super) fn doubt_prepared(&mut self, text: &[u8], reach: &Reach) {
+        if *reach == Reach::Everything || !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
+            self.prepared_in_text.clear();
+        }
     }
 
     /// The text that EXECUTE runs, if it was seen to be prepared as it would be now.

@@ -44,14 +44,11 @@ impl Session {
     /// Runs such a statement.
     pub(super) async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         let reach = self.reach_of(text, &command).await?;
-        let fence = match self.fence_behind_check(reach).await? {
+        let fence = match self.fence_behind_check(reach.clone()).await? {
             Ok(fence) => fence,
             Err(failure) => return self.fail(&failure).await,
         };
-        if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
-            // A procedure may prepare others.
-            self.prepared_in_text.clear();
-        }
+        self.doubt_prepared(text, &reach);
         // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
         self.relay_behind(fence, command).await?;
         if !self.last_relayed {

@@ -29,6 +29,8 @@ pub(super) enum Kind {
     Rollback,
     /// SAVEPOINT.
     Savepoint(String),
+    /// One of which it is not sure which other it replaces.
+    UnnamedSavepoint,
     /// ROLLBACK TO.
     RollbackTo(String),
     /// RELEASE SAVEPOINT.
@@ -113,13 +115,24 @@ pub(super) fn writes(text: &[u8]) -> bool {
 
 /// Does it begin as CREATE does, with a read in it?
 fn creates_by_read(text: &[u8]) -> bool {
-    first_word(text).eq_ignore_ascii_case(b"CREATE") && mentions(text, b"SELECT")
+    first_word(text).eq_ignore_ascii_case(b"CREATE") && has_read(text)
 }
 
-/// Is that read run, to fill a table?
-pub(super) fn fills_table(text: &[u8], mode: SqlMode) -> bool {
-    creates_by_read(text)
-        && tokens(text, mode).is_ok_and(|all| all.iter().take(5).any(|t| t.is_word(text, "TABLE")))
+fn has_read(text: &[u8]) -> bool {
+    mentions(text, b"SELECT") || mentions(text, b"VALUES")
+}
+
+/// Does a statement that may commit run the reads and calls in it? Definitions do not, but to fill a table.
+pub(super) fn computes(text: &[u8], mode: SqlMode) -> bool {
+    if !has_read(text) && !text.contains(&b'(') {
+        return false;
+    }
+    let all = tokens(text, mode).unwrap_or_default();
+    let begins = |word: &str| all.first().is_some_and(|t| t.is_word(text, word));
+    match begins("CREATE") {
+        true => has_read(text) && all.iter().take(5).any(|t| t.is_word(text, "TABLE")),
+        false => !["ALTER", "DROP", "GRANT", "REVOKE"].into_iter().any(begins),
+    }
 }
 
 /// A cheap look. `open`: something was written before, or is known of savepoints or locked tables.
@@ -224,7 +237,8 @@ fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
         // Several statements, or none that begins with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unread,
         "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
-        "ROLLBACK" | "SAVEPOINT" | "RELEASE" => Kind::Pass,
+        "SAVEPOINT" => Kind::UnnamedSavepoint,
+        "ROLLBACK" | "RELEASE" => Kind::Pass,
         _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unread,
         // A blank of another character set may stand within it.
         other if UNREAD.contains(&other) || !other.is_ascii() => Kind::Unread,

@@ -133,11 +133,15 @@ impl Session {
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
         let mode = self.settings.as_ref().map_or_else(SqlMode::default, |s| s.mode);
-        if kind::fills_table(text, mode)
-            && !self.tables_locked
+        if matches!(kind, Kind::Commits { .. } | Kind::Defines(_))
+            && kind::computes(text, mode)
             && (locking::may_lock(text) && !surely_free(text) || self.behind(text).await? != Behind::Nothing)
         {
-            return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
+            match self.tables_locked {
+                true => self.run_unread(text, command).await?,
+                false => Box::pin(self.run_fenced(text, command)).await?,
+            }
+            return Ok(None);
         }
         match kind {
             Kind::Pass => return Ok(Some(command)),
@@ -178,6 +182,10 @@ impl Session {
                 if self.relay_free(command).await? {
                     self.touched.savepoint(name);
                 }
+            }
+            Kind::UnnamedSavepoint => {
+                self.touched.forget_savepoints();
+                return Ok(Some(command));
             }
             Kind::RollbackTo(name) => {
                 if self.relay_free(command).await? {

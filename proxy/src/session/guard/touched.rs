@@ -82,6 +82,11 @@ impl Touched {
         self.savepoints.push((name, self.marks.len()));
     }
 
+    /// Any of them may have been set anew, unseen.
+    pub(super) fn forget_savepoints(&mut self) {
+        self.savepoints.clear();
+    }
+
     /// ROLLBACK TO. Of a savepoint that was not seen to be set nothing is known, and everything is kept.
     pub(super) fn rollback_to(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };

@@ -66,9 +66,9 @@ impl Session {
     ) -> Result<(), End> {
         let executes = first_word(text).eq_ignore_ascii_case(b"EXECUTE");
         let unclear = may_be_several(text) || !self.stays_within(text);
-        if unclear && !executes {
-            // A procedure may have prepared others.
-            self.prepared_in_text.clear();
+        if unclear {
+            self.touched.forget_savepoints();
+            self.doubt_prepared(text, &reach);
         }
         if self.tables_locked {
             // Among several there may be one that unlocks.
