@@ -46,6 +46,7 @@ const POSTGRES: &[&str] = &[
     "BEGIN | # | ;COMMIT",
     "SELECT folded()",
     "EXPLAIN SELECT * FROM o WHERE id = steady()",
+    "EXPLAIN SELECT folded() FROM o FOR UPDATE",
     "TABLE U&\"\\0073ly\"",
     "PREPARE s (int) AS SELECT $1 | EXECUTE s (z())",
     "DECLARE c CURSOR WITH HOLD FOR SELECT z()",
@@ -165,9 +166,12 @@ impl Place {
 
     /// As the first statement of a local transaction inside a global one. What a plain read writes is refused.
     async fn what_the_planner_writes_is_undone(&self, prepared: bool) {
-        for (read, passes) in
-            [("SELECT folded()", true), ("EXPLAIN SELECT folded()", true), ("TABLE planned", false)]
-        {
+        for (read, passes) in [
+            ("SELECT folded()", true),
+            ("EXPLAIN SELECT folded()", true),
+            ("EXPLAIN SELECT folded() FROM o FOR UPDATE", true),
+            ("TABLE planned", false),
+        ] {
             let mut app = self.afresh().await;
             app.ask("SELECT atone_begin()").await.unwrap();
             let told = run(&mut app, read, prepared).await;

@@ -79,7 +79,9 @@ fn need(sql: &[u8]) -> Option<Need> {
     let says = |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
     Some(match (word(0).as_slice(), word(1).as_slice()) {
         (b"CALL" | b"DO", _) => Need::Fence(Follow::Writes),
-        (b"DECLARE", _) if says("HOLD") => Need::Cursor,
+        (b"DECLARE", _) if (1..all.len()).any(|at| word(at - 1) == b"WITH" && word(at) == b"HOLD") => {
+            Need::Cursor
+        }
         (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
         (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
         (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
@@ -268,6 +270,8 @@ mod tests {
         for (text, need) in [
             ("DO $$BEGIN COMMIT; END$$;", Some(Need::Fence(Follow::Writes))),
             ("CALL p(); CALL p()", None),
+            ("BEGIN; DECLARE c CURSOR with hold FOR SELECT f()", Some(Need::Cursor)),
+            ("DECLARE c NO SCROLL CURSOR WITHOUT HOLD FOR SELECT f(), hold FROM t", None),
             ("BEGIN; alter schema a rename to b; COMMIT", Some(Need::Fence(Follow::Schemas))),
             ("ALTER TYPE mood RENAME VALUE 'a' TO 'b'", Some(Need::Fence(Follow::Parts))),
             ("ALTER TYPE mood ADD VALUE 'b'", None),

@@ -122,5 +122,8 @@ impl Prepared {
 }
 
 fn says_lock(text: &str) -> bool {
-    mentions(text.as_bytes(), b"FOR") && mentions(text.as_bytes(), b"SELECT") && locks_beside_write(text)
+    let says = |word: &[u8]| mentions(text.as_bytes(), word);
+    // ANALYZE or ANALYSE.
+    let only_planned = first_word(text.as_bytes()).eq_ignore_ascii_case(b"EXPLAIN") && !says(b"ANALY");
+    !only_planned && says(b"FOR") && says(b"SELECT") && locks_beside_write(text)
 }

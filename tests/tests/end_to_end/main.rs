@@ -1,7 +1,8 @@
 //! What an application sees of Atone, on MySQL 9 and on MariaDB, through the proxy and the coordinator as processes.
 //!
 //! One binary, so that all of it shares one set of servers; each test has its own schema in them. Nothing may run there
-//! that waits for all locks of a database, or puts a fence around it: that belongs to `side_ways.rs` or `fences.rs`.
+//! that waits for all locks of a database, or puts a fence around it: that belongs to `side_ways.rs` or `fences.rs`. The battery
+//! outside global transactions has a second set for that reason.
 
 mod atomic;
 mod battery;

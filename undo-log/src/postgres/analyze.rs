@@ -311,8 +311,7 @@ impl Words<'_> {
             |t: &Token| t.kind == Kind::Quoted && t.text(self.sql).eq_ignore_ascii_case(b"\"analyze\"");
         if !self.has("ANALYZE") && !self.has("ANALYSE") && !self.tokens.iter().any(quoted) {
             // The planner calls some functions.
-            let plans = matches!(self.locks(), Locks::None) && self.may_call_writer();
-            return if plans { COUNTED } else { Class::Read };
+            return self.counted_if_it_may_call(Class::Read);
         }
         let has = |words: &[&str]| words.iter().any(|w| self.has(w));
         match () {

@@ -34,7 +34,7 @@ fn first_words_tell() {
         "SELECT 'f(' || $$f($$, $1, \"f\" FROM t JOIN u USING (a) /* f( */",
         "SELECT rank() OVER (ORDER BY a), sum(a) FILTER (WHERE a > 1) FROM t LIMIT (1) OFFSET (2)",
         "SELECT nextval('s'), pg_advisory_xact_lock(1)",
-        "EXPLAIN SELECT f() FROM t FOR UPDATE",
+        "EXPLAIN SELECT 1 FROM t FOR UPDATE",
         "; SELECT 1",
     ] {
         assert_eq!(class(sql), Class::Read, "{sql}");
@@ -66,6 +66,7 @@ fn first_words_tell() {
         "WITH x AS (DELETE FROM t RETURNING *) SELECT * FROM x",
         "WITH x AS (DELETE FROM t RETURNING *) INSERT INTO u SELECT * FROM x",
         "EXPLAIN SELECT f()",
+        "EXPLAIN SELECT f() FROM t FOR UPDATE",
         "EXPLAIN ANALYZE DELETE FROM t",
         "EXPLAIN (ANALYZE, FORMAT JSON) WITH x AS (SELECT 1) INSERT INTO t SELECT * FROM x",
         "MERGE INTO t USING u ON a=b WHEN MATCHED THEN DELETE",
