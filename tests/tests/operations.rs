@@ -21,6 +21,8 @@ async fn begin() -> (Vec<Database>, Proxy) {
     service.query_drop("CREATE DATABASE shop").await.unwrap();
     service.query_drop("CREATE TABLE shop.t (id INT PRIMARY KEY, v INT)").await.unwrap();
     service.query_drop("INSERT INTO shop.t VALUES (1, 10)").await.unwrap();
+    // One that is only dropped goes later, and without a word: the server would count it while a test looks for such.
+    service.disconnect().await.unwrap();
     let all: Vec<&Database> = databases.iter().collect();
     let proxy = Proxy::start(Profile::Debug, None, &all).unwrap();
     (databases, proxy)

@@ -47,8 +47,9 @@ async fn ask(database: &Database, sql: &str) -> Result<Rows> {
     session.ask(sql).await.map_err(|(_, message)| message).or_fail(sql)
 }
 
-/// How many undo records are left, and open transactions, those of the proxies too. Only the service account may look.
-async fn left(database: &Database) -> Result<[String; 2]> {
+/// How many undo records are left, open transactions, those of the proxies too, and sessions of the clients. Only the service
+/// account may look.
+async fn left(database: &Database) -> Result<[String; 3]> {
     let mut session = Session::open_as(SERVICE, database.kind(), database.port(), SCHEMA).await?;
     let open = match database.kind() {
         Kind::Maria | Kind::MySql => {
@@ -59,11 +60,16 @@ async fn left(database: &Database) -> Result<[String; 2]> {
             "SELECT count(*) FROM pg_stat_activity WHERE state LIKE 'idle in transaction%'"
         }
     };
+    let sessions = match database.kind() {
+        Kind::Maria | Kind::MySql => "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE USER",
+        Kind::Pg15 | Kind::Pg18 => "SELECT count(*) FROM pg_stat_activity WHERE usename",
+    };
+    let sessions = format!("{sessions} = '{}'", APP.0);
     let mut count = async |sql: &str| {
         let rows = session.ask(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
         rows.into_iter().flatten().next().or_fail(sql)
     };
-    Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?])
+    Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
 /// Waits until nothing is under way any more.
@@ -81,11 +87,19 @@ async fn calm(city: &City) {
             return Err(Failure::new(format!("{locks:?}")));
         }
         for database in &city.databases {
-            let [records, open] = left(database).await?;
-            if (records.as_str(), open.as_str()) != ("0", "0") {
-                let what =
-                    format!("{records} undo records, {open} open transactions in {:?}", database.kind());
-                return Err(Failure::new(what));
+            let left = left(database).await?;
+            if left != ["0"; 3] {
+                let ([records, open, sessions], kind) = (left, database.kind());
+                return Err(Failure::new(format!(
+                    "{records} undo records, {open} open transactions, {sessions} sessions in {kind:?}"
+                )));
+            }
+        }
+        for proxy in &city.proxies {
+            let (_, numbers) = proxy.http().get_text("/metrics")?;
+            let open = numbers.lines().find_map(|line| line.strip_prefix("atone_proxy_sessions_open "));
+            if open != Some("0") {
+                return Err(Failure::new(format!("{open:?} sessions in a proxy")));
             }
         }
         Ok(())

@@ -9,7 +9,7 @@
 //! `ATONE_SEED` repeats the choices, not their timing. Every few minutes, and in the end, everything is well again, and then
 //! must be true: the ledgers of all databases hold the same transactions, those that were answered "committed" are there, those
 //! that were answered "rolled back" are not, no money was made or lost, and nothing is left: no lock, no undo record, no open
-//! transaction. Before all, a coordinator's disk is looked at as a power cut would leave it. Networks that lose packets and slow disks are real ones, for which one must be root; else there are fewer faults.
+//! transaction or session. Before all, a coordinator's disk is looked at as a power cut would leave it. Networks that lose packets and slow disks are real ones, for which one must be root; else there are fewer faults.
 
 mod city;
 mod client;
