@@ -8,13 +8,21 @@ use super::{
 };
 use crate::{
     backend::Entry,
-    wire::{command, packet, reply::Expect, scan::mentions},
+    wire::{command, packet, reply::Expect},
 };
-use atone_undo_log::{
-    analyze::Locking,
-    capture::{self, Captured},
-};
+use atone_undo_log::capture::{self, Captured};
 use std::{collections::BTreeSet, sync::Arc};
+
+/// How a read was run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Run {
+    /// As the client has said it: it finds what was locked, and what has come since.
+    AsItCame,
+    /// On the rows that were locked.
+    OnItsRows,
+    /// As it came, although it may have found any rows.
+    Unsure,
+}
 
 impl Session {
     /// Did it return other rows than were locked? Where their number does not tell, they are asked for once more: others may have
@@ -24,12 +32,13 @@ impl Session {
         read: &Read<'_>,
         relayed: &relay::Relayed,
         taken: &Taken,
+        run: Run,
     ) -> Result<Result<bool, ServerError>, End> {
-        if read.locking.plain && relayed.rows != taken.count {
+        if run == Run::Unsure || read.locking.plain && relayed.rows != taken.count {
             return Ok(Ok(true));
         }
         // Of more rows than are kept the whole table was asked about.
-        if read.locking.plain && !read.outer() || taken.count == u64::MAX {
+        if run == Run::OnItsRows || read.locking.plain && !read.locking.outer || taken.count == u64::MAX {
             return Ok(Ok(false));
         }
         let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
@@ -51,66 +60,75 @@ impl Session {
         read: &Read<'_>,
         taken: &Taken,
         alone: bool,
-    ) -> Result<(relay::Relayed, crate::net::Packet), End> {
+    ) -> Result<(relay::Relayed, crate::net::Packet, Run), End> {
         let mut command = read.command.clone();
-        let limited = read.locking.limit.is_some() || read.locking.skips;
-        let table = read.tables.as_ref().ok().and_then(|tables| tables.first());
-        if let (true, true, Some((_, table))) = (limited, read.locking.single, table) {
-            let rows: Vec<Captured> = taken.rows.iter().map(|(_, row)| row.clone()).collect();
-            let sql = std::str::from_utf8(&read.sql).unwrap_or_default();
-            let sql = capture::read_of_captured_rows(table, sql, &read.locking, &read.literals, &rows);
-            if let Some(sql) = sql.filter(|_| taken.whole.is_empty()) {
-                if read.prepared {
-                    return self.give_prepared(&sql, &command, alone).await;
-                }
+        let mut run = if read.may_find_others(taken) { Run::Unsure } else { Run::AsItCame };
+        let mut executed = None;
+        if let Some(sql) = (run == Run::Unsure).then(|| read.on_rows(taken)).flatten() {
+            if !read.prepared {
                 let head = &command.payload[..command.payload.len() - read.text.len()];
                 let payload = [head, sql.as_bytes()].concat();
                 command = Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() };
+                run = Run::OnItsRows;
+            } else if let Some(ours) = self.prepare_once(&sql).await? {
+                (command, run, executed) = (ours, Run::OnItsRows, Some(self.backside.executed));
             }
         }
-        relay::relay_but_end(&mut self.client, &mut self.backside, &command, alone).await
+        let given = relay::relay_but_end(&mut self.client, &mut self.backside, &command, alone).await;
+        if let Some(executed) = executed {
+            self.backside.executed = executed;
+        }
+        given.map(|(relayed, end)| (relayed, end, run))
     }
 
-    /// Runs this in place of a prepared statement, whose rows come in binary form.
-    async fn give_prepared(
-        &mut self,
-        sql: &str,
-        command: &Command,
-        alone: bool,
-    ) -> Result<(relay::Relayed, crate::net::Packet), End> {
+    /// Prepares this, to stand in for a prepared statement, whose rows come in binary form; the command that executes and closes it.
+    /// None: the server does not. The client's own will mostly meet the same mistake.
+    async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
         let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
         self.backside.packets.write(&packet::frames(&prepare, 0).0).await?;
         let answer = whole_answer(&mut self.backside, Expect::Prepared).await?;
         let prepared = answer.get(packet::HEADER..).filter(|answer| answer.first() == Some(&0));
-        let Some(number) = prepared.and_then(|answer| answer.get(1..5)) else {
-            // The client's own meets the same mistake.
-            return relay::relay_but_end(&mut self.client, &mut self.backside, command, alone).await;
-        };
-        let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
-        let close = [&[command::STMT_CLOSE], number].concat();
-        let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
-        let (command, executed) =
-            (Command { frames: frames.into(), payload: payload.into() }, self.backside.executed);
-        let given = relay::relay_but_end(&mut self.client, &mut self.backside, &command, alone).await;
-        self.backside.executed = executed;
-        given
+        Ok(prepared.and_then(|answer| answer.get(1..5)).map(|number| {
+            let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
+            let close = [&[command::STMT_CLOSE], number].concat();
+            let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
+            Command { frames: frames.into(), payload: payload.into() }
+        }))
     }
 }
 
 impl Read<'_> {
-    /// May it join a row to none?
-    fn outer(&self) -> bool {
-        let from = self.sql.get(self.locking.from.clone()).unwrap_or_default();
-        let says = |word: &[u8]| mentions(from, word);
-        !self.locking.single && (says(b"LEFT") || says(b"RIGHT"))
+    /// Would it be told its rows for the time alone? They may be very many, and come in another order then.
+    pub(super) fn is_only_timed(&self) -> bool {
+        let locking = &self.locking;
+        locking.timed && !locking.skips && locking.limit.is_none()
     }
-}
 
-/// The number behind LIMIT, if there is only one.
-pub(super) fn most_of(sql: &[u8], locking: &Locking, literals: &[String]) -> Option<u64> {
-    let limit = locking.limit.as_ref()?;
-    let number = std::str::from_utf8(sql.get(limit.clone())?.get(b"LIMIT".len()..)?).ok()?.trim();
-    let param = || literals.get(locking.params.iter().position(|at| limit.contains(at))?).map(String::as_str);
-    let number = if number == "?" { param()? } else { number };
-    number.trim().parse().ok()
+    /// Run as it came, may it find as many rows as were locked, and others?
+    fn may_find_others(&self, taken: &Taken) -> bool {
+        let locking = &self.locking;
+        let all_fit = !locking.single && self.most().is_some_and(|most| taken.count < most);
+        locking.skips || locking.timed || locking.limit.is_some() && !all_fit
+    }
+
+    /// The number behind LIMIT, if there is only one.
+    fn most(&self) -> Option<u64> {
+        let limit = self.locking.limit.as_ref()?;
+        let number = std::str::from_utf8(self.sql.get(limit.clone())?.get(b"LIMIT".len()..)?).ok()?.trim();
+        let param = self.locking.params.iter().position(|at| limit.contains(at));
+        let number = if number == "?" { self.literals.get(param?)? } else { number };
+        number.trim().parse().ok()
+    }
+
+    /// Its text for the rows that were locked, and no others. None: not all of them are known.
+    fn on_rows(&self, taken: &Taken) -> Option<String> {
+        let tables = self.tables.as_ref().ok().filter(|_| taken.whole.is_empty())?;
+        let rows_of = |entry: &Entry| {
+            let own = taken.rows.iter().filter(|(of, _)| of.name == entry.name);
+            own.map(|(_, row)| row).collect()
+        };
+        let captured: Vec<_> = tables.iter().map(|(entry, table)| (table, rows_of(entry))).collect();
+        let sql = std::str::from_utf8(&self.sql).ok()?;
+        capture::read_of_captured_rows(&captured, sql, &self.locking, &self.literals)
+    }
 }

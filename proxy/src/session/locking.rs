@@ -6,7 +6,6 @@
 use super::{
     Answer, Command, Echo, End, Failure, Session, Settings,
     echo::NO_ROWS,
-    given::most_of,
     guard::{LOCKED, Mark, Touched, Wanted, ended_outside, outside},
     reading_words::{reads_more, surely_free},
     relay,
@@ -63,8 +62,6 @@ pub(super) struct Read<'a> {
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
     /// Those of which no row is ever locked globally.
     keyless: BTreeSet<String>,
-    /// Of a join with a LIMIT all rows must have been fewer: otherwise it may give others when it runs again.
-    fewer_than: Option<u64>,
 }
 
 /// What was locked.
@@ -103,7 +100,7 @@ impl Session {
             return Ok(Some(command));
         }
         let read = match self.read_of(text, &command, execution.as_ref(), &settings).await? {
-            Ok(Some(read)) if read.tables.is_ok() => read,
+            Ok(Some(read)) if read.tables.is_ok() && !read.is_only_timed() => read,
             Ok(None) => return Ok(Some(command)),
             Ok(Some(_)) | Err(_) => return self.read_untold(text, command).await.map(|()| None),
         };
@@ -125,7 +122,7 @@ impl Session {
             }
         };
         self.backside.found = None;
-        let (relayed, end) = self.give(&read, &taken, alone).await?;
+        let (relayed, end, run) = self.give(&read, &taken, alone).await?;
         let failed = relayed.outcome.error.is_some();
         let mut more = Touched::default();
         let warned = has_warnings(&end.payload, self.backside.capabilities & DEPRECATE_EOF != 0);
@@ -133,7 +130,7 @@ impl Session {
             true => Ok(false),
             // Asked again, the server would forget what it has warned of.
             false if warned && !read.locking.plain => Ok(true),
-            false => self.found_others(&read, &relayed, &taken).await?,
+            false => self.found_others(&read, &relayed, &taken, run).await?,
         };
         let others = match others {
             Ok(others) => others,
@@ -237,9 +234,9 @@ impl Session {
         self.backside.found = None;
         let given = self.give(&read, &taken, alone).await;
         let held = if alone { self.client.release() } else { Vec::new() };
-        let (relayed, end) = given?;
+        let (relayed, end, run) = given?;
         if relayed.outcome.error.is_none()
-            && self.found_others(&read, &relayed, &taken).await?.unwrap_or(true)
+            && self.found_others(&read, &relayed, &taken, run).await?.unwrap_or(true)
         {
             let failure = Failure::moved(&read.first(), taken.count, relayed.rows);
             if !alone {
@@ -331,17 +328,11 @@ impl Session {
             Some(Execution::Text) => &[],
             None => return Ok(Err(unclear())),
         };
-        // Run again it may find others, unless it is told which.
-        let again = locking.skips || locking.limit.is_some() && !locking.single;
-        if given.len() != locking.params.len() || again && !locking.plain {
+        if given.len() != locking.params.len() {
             return Ok(Err(unclear()));
         }
         let limit = locking.limit.as_ref().map(|limit| limit.start);
         let literals = params::literals(given, &locking.params, limit, &settings.charset);
-        let fewer_than = if again && !locking.single { most_of(&sql, &locking, &literals) } else { None };
-        if again && !locking.single && (locking.skips || fewer_than.is_none()) {
-            return Ok(Err(unclear()));
-        }
         let mysql = self.mysql.clone();
         let planner = Planner { mysql: &mysql, settings, only_keys: None };
         let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
@@ -360,7 +351,7 @@ impl Session {
                 Err(_) => return Ok(Err(unclear())),
             }
         }
-        Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless, fewer_than })))
+        Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
     }
 
     /// Locks the rows, and waits until nobody else holds them globally.
@@ -439,9 +430,6 @@ impl Session {
             Some(Answer::Ok(..)) | None => return Err(End::Done),
         };
         taken.count = rows.len() as u64;
-        if read.fewer_than.is_some_and(|most| taken.count >= most) {
-            return Ok(Err(NotTaken::Unreadable("its LIMIT may leave rows of the join out".into())));
-        }
         for mut row in rows {
             for (entry, table) in tables {
                 let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));

@@ -27,6 +27,7 @@ mod local_corners;
 mod local_sessions;
 mod local_tables;
 mod local_writes;
+mod locking_joins;
 mod locking_reads;
 mod operator;
 mod ordinary;

@@ -1,9 +1,14 @@
 //! Reads that lock rows: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. Where the text shows which tables are locked
 //! and how their rows are found, the keys of these rows can be asked for first.
 
-use super::{functions::unknown_call, names, names::TableName, write::listed_unstable};
+use super::{
+    functions::unknown_call,
+    names,
+    names::TableName,
+    write::{is_clock, listed_unstable},
+};
 use crate::sql::{Kind, SqlMode, Token, tokens};
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 /// Does a read lock rows?
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,24 +30,37 @@ pub struct Locking {
     pub exclusive: bool,
     /// SKIP LOCKED: the next time it may find others.
     pub skips: bool,
+    /// Which rows it finds hangs on the time.
+    pub timed: bool,
     /// Neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
     /// It gives one row per row of its tables, or per match of a join.
     pub plain: bool,
     /// Only of one table.
     pub single: bool,
+    /// It may join a row to none.
+    pub outer: bool,
     /// From FROM to ORDER BY, LIMIT or the clause.
     pub from: Range<usize>,
     /// Where WHERE stands, or would.
     pub condition: usize,
+    /// What follows WHERE.
+    pub filter: Option<Range<usize>>,
     /// ORDER BY.
     pub order: Option<Range<usize>>,
-    /// LIMIT.
+    /// LIMIT, or MariaDB's FETCH FIRST, with their OFFSET.
     pub limit: Option<Range<usize>>,
     /// FOR UPDATE, and what goes with it.
     pub clause: Range<usize>,
     /// Where the parameters stand.
     pub params: Vec<usize>,
+}
+
+impl Locking {
+    /// May it find other rows when it is run again, although nobody has changed any? Then it must be told which to give.
+    pub fn varies(&self) -> bool {
+        self.skips || self.timed || self.limit.is_some()
+    }
 }
 
 /// A table of which rows are locked.
@@ -57,11 +75,11 @@ pub struct Locked {
 /// Words that stand between two tables of FROM.
 const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "CROSS", "NATURAL", "OUTER", "STRAIGHT_JOIN"];
 /// Words behind FROM's tables.
-const ENDS: [&str; 7] = ["WHERE", "ORDER", "LIMIT", "FOR", "LOCK", "GROUP", "HAVING"];
+const ENDS: [&str; 8] = ["WHERE", "ORDER", "LIMIT", "FETCH", "FOR", "LOCK", "GROUP", "HAVING"];
 /// Words before an index hint.
 const HINTS: [&str; 3] = ["USE", "FORCE", "IGNORE"];
 /// What makes a read something else than one row per row found.
-const OTHER: [&str; 13] = [
+const OTHER: [&str; 12] = [
     "UNION",
     "EXCEPT",
     "INTERSECT",
@@ -73,7 +91,6 @@ const OTHER: [&str; 13] = [
     "OVER",
     "WITH",
     "PARTITION",
-    "OFFSET",
     "SQL_CALC_FOUND_ROWS",
 ];
 const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
@@ -134,9 +151,18 @@ impl Words<'_> {
             return None;
         }
         let from = top("FROM")?;
-        let (order, limit) = (top("ORDER"), top("LIMIT"));
+        let (order, offset) = (top("ORDER"), top("OFFSET"));
+        let limit = top("LIMIT").or_else(|| top("FETCH").map(|fetch| offset.unwrap_or(fetch)));
+        // On MySQL it may be a name, and on MariaDB stand alone.
+        if offset.is_some_and(|offset| offset < from || limit.is_none_or(|limit| offset < limit)) {
+            return None;
+        }
         let end_of_from = order.or(limit).unwrap_or(clause);
-        let condition = top("WHERE").unwrap_or(end_of_from);
+        let filter = top("WHERE");
+        let condition = filter.unwrap_or(end_of_from);
+        if condition <= from || filter.is_some_and(|at| at + 1 >= end_of_from) {
+            return None;
+        }
         let items = self.items(from + 1, condition, &depths)?;
         let (tables, exclusive, rest) = self.clause(clause, &items)?;
         let (waits, skips) = match self.tokens.len() - rest {
@@ -148,38 +174,61 @@ impl Words<'_> {
         };
         let list = &self.tokens[1..from];
         let aggregate = |t: &Token| {
-            let text = String::from_utf8_lossy(t.text(self.sql));
+            let text = self.word(t);
             t.kind == Kind::Word && AGGREGATES.split_ascii_whitespace().any(|a| a.eq_ignore_ascii_case(&text))
         };
         let plain = !list.iter().any(aggregate);
-        // Which rows come first must not hang on what the read computes.
-        if limit.is_some() && !(plain && self.orders_by_columns(list, order, limit.unwrap_or(clause))) {
+        let joins = |word: &str| {
+            (from..condition).any(|at| self.is(at, word) && depths[at] == 0 && !self.is_punct(at + 1, b'('))
+        };
+        let outer = joins("LEFT") || joins("RIGHT");
+        let single = items.len() == 1;
+        if let Some(limit) = limit {
+            // Of an outer join by a common name, that name is of either side, as the read's list has it.
+            let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
+            // What a join has passed over is not known by its keys, so it cannot be left out the second time.
+            let passes = offset.is_some() || (limit..clause).any(|at| self.is_punct(at, b','));
+            // Which rows come first must not hang on what the read computes.
+            if !self.orders_by_columns(list, order, limit, bare) || passes && !single {
+                return None;
+            }
+        }
+        // Who skips the row that is joined finds none there, and the second time finds it.
+        if skips && outer && (joins("RIGHT") || tables != items[..1]) {
             return None;
         }
+        let clock = |t: &Token| t.kind != Kind::String && is_clock(&self.word(t));
         let start = |at: usize| self.tokens[at].start;
         let end = |at: usize| self.tokens[at - 1].end;
-        let single = items.len() == 1;
-        Some(Locking {
+        let locking = Locking {
             tables,
             exclusive,
             skips,
+            timed: self.tokens[from..end_of_from].iter().any(clock),
             waits,
             plain,
             single,
+            outer,
             from: start(from)..end(end_of_from),
             condition: end(condition),
+            filter: filter.map(|at| start(at + 1)..end(end_of_from)),
             order: order.map(|at| start(at)..end(limit.unwrap_or(clause))),
             limit: limit.map(|at| start(at)..end(clause)),
             clause: start(clause)..end(self.tokens.len()),
             params: self.tokens.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect(),
-        })
+        };
+        (plain || !locking.varies()).then_some(locking)
     }
 
-    /// May it find other rows when it is run twice in a row?
+    fn word(&self, token: &Token) -> Cow<'_, str> {
+        String::from_utf8_lossy(token.text(self.sql))
+    }
+
+    /// May it find other rows when it is run twice in a row, and not for the time alone?
     fn unstable(&self) -> bool {
         let unstable = |t: &Token| match t.kind {
             Kind::Variable => true,
-            Kind::Word | Kind::Quoted => listed_unstable(&String::from_utf8_lossy(t.text(self.sql))),
+            Kind::Word | Kind::Quoted => listed_unstable(&self.word(t)) && !is_clock(&self.word(t)),
             Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
         };
         self.tokens[1..].iter().any(unstable) || unknown_call(self.sql, self.tokens, "INDEX").is_some()
@@ -198,7 +247,7 @@ impl Words<'_> {
         loop {
             let name = self.name(at)?.to_lowercase();
             let spelt = |item: &&Locked| {
-                let token = self.tokens.iter().find(|t| t.start == item.reference.start);
+                let token = self.tokens.iter().find(|t| t.end == item.reference.end);
                 token.and_then(|t| names::name(self.sql, t)).is_some_and(|n| n.to_lowercase() == name)
             };
             named.push(items.iter().find(spelt)?.clone());
@@ -210,23 +259,36 @@ impl Words<'_> {
         }
     }
 
-    /// ORDER BY names columns that are no names of what the read computes.
-    fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize) -> bool {
+    /// ORDER BY names columns that are no names of what the read computes; without their table only if they may be `bare`.
+    fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize, bare: bool) -> bool {
         let Some(order) = order else { return true };
-        let aliased = list.iter().enumerate().any(|(at, t)| {
-            let before =
-                at > 0 && !list[at - 1].is_punct(self.sql, b',') && !list[at - 1].is_punct(self.sql, b'.');
-            t.is_word(self.sql, "AS") || before && matches!(t.kind, Kind::Word | Kind::Quoted)
-        });
-        let items = self.tokens[order + 2..end].split(|t| t.is_punct(self.sql, b','));
-        items.into_iter().all(|item| {
+        // None: the server may take it for another name than we do.
+        let spelt = |t: &Token| {
+            let name = names::name(self.sql, t)?;
+            name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_').then(|| name.to_ascii_lowercase())
+        };
+        // A string is named as it reads, even without AS.
+        let may_name = |at: usize| match list[at].kind {
+            Kind::String => true,
+            Kind::Word | Kind::Quoted => {
+                at > 0 && !list[at - 1].is_punct(self.sql, b',') && !list[at - 1].is_punct(self.sql, b'.')
+            }
+            Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => false,
+        };
+        let aliases: Vec<_> = (0..list.len()).filter(|at| may_name(*at)).map(|at| spelt(&list[at])).collect();
+        let aliased = |column: &Token| {
+            let name = spelt(column);
+            aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
+        };
+        let Some(items) = self.tokens.get(order + 2..end) else { return false };
+        items.split(|t| t.is_punct(self.sql, b',')).all(|item| {
             let item = match item {
                 [rest @ .., last] if last.is_word(self.sql, "ASC") || last.is_word(self.sql, "DESC") => rest,
                 all => all,
             };
             let names = |t: &Token| matches!(t.kind, Kind::Word | Kind::Quoted);
             match item {
-                [column] => names(column) && !aliased,
+                [column] => names(column) && bare && !aliased(column),
                 [table, dot, column] => names(table) && dot.is_punct(self.sql, b'.') && names(column),
                 _ => false,
             }
@@ -320,6 +382,10 @@ mod tests {
             ),
             ("SELECT a, b FROM t FORCE INDEX (i) ORDER BY a LIMIT 1 FOR SHARE SKIP LOCKED;", "t:t", false),
             ("SELECT a AS v FROM `t` x, u ORDER BY x.v DESC LIMIT 2 FOR UPDATE", "t:x u:u", true),
+            ("SELECT a AS v, NOW() FROM t ORDER BY a LIMIT 1 OFFSET 2 FOR UPDATE", "t:t", true),
+            ("SELECT * FROM t FETCH FIRST 1 ROWS ONLY FOR UPDATE", "t:t", true),
+            ("SELECT * FROM a.b, b.a FOR UPDATE OF a", "b.a:b.a", true),
+            ("SELECT * FROM a LEFT JOIN b ON a.x = b.x LIMIT 1 FOR UPDATE OF a SKIP LOCKED", "a:a", true),
             ("SELECT COUNT(*) FROM t WHERE a IN (1, 2) FOR UPDATE WAIT 5", "t:t", true),
         ] {
             let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
@@ -329,6 +395,21 @@ mod tests {
         }
         for sql in ["SELECT 1", "SELECT SUBSTRING('a' FOR 1)", "SELECT 'FOR UPDATE' FROM t -- FOR UPDATE"] {
             assert_eq!(of(sql), Locks::None, "{sql}");
+        }
+    }
+
+    #[test]
+    fn what_may_find_other_rows_the_second_time_varies() {
+        for (sql, varies) in [
+            ("SELECT NOW() FROM t WHERE a = 'now' FOR UPDATE", false),
+            ("SELECT * FROM t WHERE a < NOW() FOR UPDATE", true),
+            ("SELECT * FROM t JOIN u ON u.a < CURRENT_DATE FOR UPDATE", true),
+            ("SELECT * FROM t WHERE a = 1 FETCH FIRST 1 ROWS ONLY FOR UPDATE", true),
+            ("SELECT * FROM t OFFSET 1 ROWS FETCH FIRST 1 ROWS ONLY FOR UPDATE", true),
+            ("SELECT * FROM t FOR UPDATE SKIP LOCKED", true),
+        ] {
+            let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
+            assert_eq!(locking.varies(), varies, "{sql}");
         }
     }
 
@@ -344,6 +425,18 @@ mod tests {
             "SELECT * FROM t WHERE f(a) FOR UPDATE",
             "SELECT a FROM t GROUP BY a FOR UPDATE",
             "SELECT -a AS a FROM t ORDER BY a LIMIT 1 FOR UPDATE",
+            "SELECT -a `A` FROM t ORDER BY a LIMIT 1 FOR UPDATE",
+            "SELECT -a AS 'a' FROM t ORDER BY a LIMIT 1 FOR UPDATE",
+            "SELECT -a AS é FROM t ORDER BY e LIMIT 1 FOR UPDATE",
+            "SELECT b.* FROM a LEFT JOIN b USING (x) ORDER BY x LIMIT 1 FOR UPDATE",
+            "SELECT * FROM a, b LIMIT 1, 1 FOR UPDATE",
+            "SELECT * FROM a, b LIMIT 1 OFFSET 1 FOR UPDATE",
+            "SELECT * FROM t OFFSET 1 ROWS FOR UPDATE",
+            "SELECT * FROM a LEFT JOIN b ON a.x = b.x FOR UPDATE SKIP LOCKED",
+            "SELECT * FROM a RIGHT JOIN b ON a.x = b.x FOR UPDATE OF a SKIP LOCKED",
+            "SELECT COUNT(*) FROM t WHERE a < NOW() FOR UPDATE",
+            "SELECT * FROM t WHERE FOR UPDATE",
+            "SELECT * FROM t ORDER LIMIT 1 FOR UPDATE",
             "SELECT a FROM t ORDER BY 1 LIMIT 1 FOR UPDATE",
             "SELECT COUNT(*) FROM t LIMIT 1 FOR UPDATE",
             "SELECT * FROM a, b FOR UPDATE OF a FOR SHARE OF b",

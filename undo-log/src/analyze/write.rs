@@ -463,13 +463,20 @@ impl Reader<'_> {
     }
 }
 
-const UNSTABLE: &str = "SELECT RAND UUID UUID_SHORT NOW SYSDATE CURDATE CURTIME CURRENT_DATE CURRENT_TIME \
-    CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP UTC_DATE UTC_TIME UTC_TIMESTAMP UNIX_TIMESTAMP LAST_INSERT_ID SLEEP \
-    GET_LOCK RELEASE_LOCK BENCHMARK NEXTVAL NEXT LASTVAL SETVAL RANDOM_BYTES TABLE";
+const UNSTABLE: &str = "SELECT RAND UUID UUID_SHORT LAST_INSERT_ID SLEEP GET_LOCK RELEASE_LOCK BENCHMARK NEXTVAL NEXT \
+    LASTVAL SETVAL RANDOM_BYTES TABLE";
+/// So do those that tell the time, and do nothing else.
+const CLOCKS: &str = "NOW SYSDATE CURDATE CURTIME CURRENT_DATE CURRENT_TIME CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP \
+    UTC_DATE UTC_TIME UTC_TIMESTAMP UNIX_TIMESTAMP";
 
 /// Is this word one of those that make an expression give another value the second time?
 pub(super) fn listed_unstable(word: &str) -> bool {
-    UNSTABLE.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
+    is_clock(word) || UNSTABLE.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
+}
+
+/// Does it tell the time?
+pub(super) fn is_clock(word: &str) -> bool {
+    CLOCKS.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
 }
 
 fn stable_token(sql: &[u8], token: &Token) -> bool {

@@ -108,7 +108,8 @@ pub fn keys_of_read(tables: &[&Table], sql: &str, locking: &Locking, params: &[S
         let qualifier = &sql[locked.reference.clone()];
         image_of(table, &|column| format!("{qualifier}.{}", identifier(&table.columns[column].name)))
     });
-    let list: Vec<String> = list.collect();
+    // Named, so that ORDER BY cannot take a column of one table for that of another.
+    let list: Vec<String> = list.enumerate().map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
     let part = |range: &Range<usize>| splice_at(sql, range.clone(), &locking.params, params);
     let mut query = format!("SELECT {} {}", list.join(", "), part(&locking.from));
     if let Some(limit) = &locking.limit {
@@ -126,20 +127,33 @@ pub fn widths_of_keys(table: &Table) -> usize {
     table.columns.len() + key::weight_expressions(table).len()
 }
 
-/// The read again, on exactly the rows of its one table that were locked. None when a key's value is damaged.
+/// The read again, on no other rows than were locked: those of each table, in the order of [`Locking::tables`]. None when a key's
+/// value is damaged.
+///
+/// Of one table the keys say all. A join keeps its WHERE and its LIMIT, which tell which of these rows belong together.
 pub fn read_of_captured_rows(
-    table: &Table,
+    captured: &[(&Table, Vec<&Captured>)],
     sql: &str,
     locking: &Locking,
     params: &[String],
-    captured: &[Captured],
 ) -> Option<String> {
-    let keys =
-        captured.iter().map(|c| literals(table, &table.key_values(&c.row))).collect::<Option<Vec<_>>>()?;
     let part = |range: Range<usize>| splice_at(sql, range, &locking.params, params);
-    let mut text = format!("{}\nWHERE {}", part(0..locking.condition), condition(table, &keys));
-    if let Some(order) = locking.order.clone() {
-        let _ = write!(text, "\n{}", part(order));
+    let of_join = |range: &Option<Range<usize>>| range.clone().filter(|_| !locking.single);
+    let mut conditions = Vec::from_iter(of_join(&locking.filter).map(part));
+    for ((table, rows), locked) in captured.iter().zip(&locking.tables) {
+        let keys = rows.iter().map(|c| literals(table, &table.key_values(&c.row)));
+        let qualifier = format!("{}.", &sql[locked.reference.clone()]);
+        let mut one_of = condition_by(table, &table.key, &qualifier, &keys.collect::<Option<Vec<_>>>()?);
+        if locking.outer {
+            // IS NULL would find a zero date too, and with sql_auto_is_null the row that was inserted last.
+            let column = identifier(&table.columns[table.key.parts.first()?.column].name);
+            let _ = write!(one_of, " OR {qualifier}{column} <=> NULL");
+        }
+        conditions.push(one_of);
+    }
+    let mut text = format!("{}\nWHERE ({})", part(0..locking.condition), conditions.join(") AND ("));
+    for range in locking.order.clone().into_iter().chain(of_join(&locking.limit)) {
+        let _ = write!(text, "\n{}", part(range));
     }
     let _ = write!(text, "\n{}", &sql[locking.clause.clone()]);
     Some(text)
@@ -196,7 +210,7 @@ pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
             identifier(&table.schema),
             identifier(&table.name),
             identifier(&by.name),
-            condition_by(table, by, keys)
+            condition_by(table, by, "", keys)
         )
     };
     keys.chunks(ROWS_PER_QUERY).map(query).collect()
@@ -234,11 +248,12 @@ pub(crate) fn where_key(table: &Table, key: &[Vec<u8>]) -> Option<String> {
 }
 
 pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
-    condition_by(table, &table.key, keys)
+    condition_by(table, &table.key, "", keys)
 }
 
-fn condition_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> String {
-    let names: Vec<String> = by.parts.iter().map(|p| identifier(&table.columns[p.column].name)).collect();
+fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec<String>]) -> String {
+    let name = |column: usize| format!("{qualifier}{}", identifier(&table.columns[column].name));
+    let names: Vec<String> = by.parts.iter().map(|p| name(p.column)).collect();
     let storage: Vec<Storage> = by.parts.iter().map(|p| table.storage(p.column)).collect();
     if keys.is_empty() {
         return "FALSE".into();

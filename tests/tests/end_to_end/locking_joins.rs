@@ -1,0 +1,172 @@
+//! Locking reads that may find other rows when they are run twice: joins with LIMIT or SKIP LOCKED, and conditions on the time.
+//! What the server answers when it has the rows locked itself is what they must answer.
+
+use crate::case::{Mode, error_of, inside, outcome, room};
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+
+const TABLES: &str = "CREATE TABLE queues (site INT, name VARCHAR(9), open INT, PRIMARY KEY (site, name));
+INSERT INTO queues VALUES (1, 'a', 1), (1, 'b', 1), (2, 'a', 1), (2, 'b', 0);
+CREATE TABLE jobs (id INT PRIMARY KEY, site INT, queue VARCHAR(9), due DATETIME, v INT NOT NULL DEFAULT 0);
+INSERT INTO jobs (id, site, queue, due) VALUES (1, 1, 'a', '2020-01-01'), (2, 1, 'b', '2020-01-02'), (3, 2, 'a', '2020-01-03'), \
+    (4, 2, 'b', '2020-01-04'), (5, 9, 'z', '2020-01-05'), (6, 2, 'a', '2999-01-01');
+";
+
+const JOINED: &str = "jobs j JOIN queues q ON q.site = j.site AND q.name = j.queue";
+const OUTER: &str = "jobs j LEFT JOIN queues q ON q.site = j.site AND q.name = j.queue";
+const MODES: [Mode; 2] = [Mode::Autocommit, Mode::Prepared];
+
+/// Reads, and the jobs that each gives.
+fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
+    let mut reads: Vec<(String, &[u32])> = vec![
+        (format!("SELECT j.id, q.open FROM {JOINED} WHERE j.id = 2 LIMIT 1 FOR UPDATE"), &[2]),
+        (format!("SELECT * FROM {JOINED} WHERE q.open = 0 OR j.id = 1 ORDER BY j.id DESC LIMIT 1 FOR UPDATE"), &[4]),
+        (format!("SELECT j.id AS job FROM {JOINED} WHERE due < NOW() ORDER BY due DESC LIMIT 2 FOR UPDATE"), &[3, 4]),
+        (format!("SELECT j.id, q.name FROM {OUTER} WHERE j.id > 3 ORDER BY j.id LIMIT 2 FOR UPDATE"), &[4, 5]),
+        (
+            "SELECT j.id, q.* FROM jobs j, queues q WHERE q.site = j.site AND q.name = j.queue ORDER BY j.id LIMIT 3 FOR UPDATE"
+                .into(),
+            &[1, 2, 3],
+        ),
+        ("SELECT b.id FROM jobs a JOIN jobs b ON b.id = a.id + 1 ORDER BY a.id LIMIT 1 FOR UPDATE".into(), &[1, 2]),
+        ("SELECT id FROM jobs WHERE due > CURRENT_TIMESTAMP LIMIT 9 FOR UPDATE".into(), &[6]),
+        ("SELECT id, v AS value FROM jobs ORDER BY id LIMIT 2 OFFSET 1 FOR UPDATE".into(), &[2, 3]),
+        (format!("SELECT j.id FROM {JOINED} WHERE j.id > 9 LIMIT 1 FOR UPDATE SKIP LOCKED"), &[]),
+    ];
+    reads.push(match kind {
+        Kind::MySql => {
+            (format!("SELECT j.id FROM {OUTER} ORDER BY j.id DESC LIMIT 2 FOR UPDATE OF j"), &[5, 6])
+        }
+        _ => {
+            ("SELECT id FROM jobs ORDER BY id OFFSET 1 ROWS FETCH FIRST 1 ROWS ONLY FOR UPDATE".into(), &[2])
+        }
+    });
+    if kind == Kind::Maria {
+        reads.push(("SELECT id FROM jobs ORDER BY id DESC FETCH FIRST 1 ROWS ONLY FOR UPDATE".into(), &[6]));
+    }
+    reads
+}
+
+#[tokio::test]
+async fn they_hold_the_rows_that_they_give_and_wait_for_no_others() {
+    for kind in Kind::ALL {
+        let room = room("joins_hold", TABLES).await;
+        let (mut direct, mut outside) = (room.direct(kind).await, room.app(kind).await);
+        assert_eq!(error_of(&mut outside, "SET @atone_lock_wait_ms = 0").await.0, 0);
+        for (read, given) in reads(kind) {
+            for mode in MODES {
+                let right = outcome(&mut direct, &read, mode).await;
+                assert_eq!(outcome(&mut outside, &read, mode).await, right, "{kind:?}: {read}");
+                let mut reader = inside(&room, kind, "SELECT 1").await;
+                assert_eq!(outcome(&mut reader, &read, mode).await, right, "{kind:?}: inside: {read}");
+                for id in 1..=6 {
+                    let (code, _) =
+                        error_of(&mut outside, &format!("UPDATE jobs SET v = v WHERE id = {id}")).await;
+                    assert_eq!(
+                        code,
+                        if given.contains(&id) { 1205 } else { 0 },
+                        "{kind:?}: {read}: job {id}"
+                    );
+                }
+                assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+            }
+            let other = (1..=6).rev().find(|id| !given.contains(id));
+            for (held, code) in given.first().map(|id| (*id, 1205)).into_iter().chain(other.map(|id| (id, 0)))
+            {
+                let mut holder =
+                    inside(&room, kind, &format!("SELECT 1 FROM jobs WHERE id = {held} FOR UPDATE")).await;
+                assert_eq!(
+                    error_of(&mut outside, &read).await.0,
+                    code,
+                    "{kind:?}: {read}: job {held} is held"
+                );
+                assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_condition_on_the_time_holds_what_it_has_found() {
+    for kind in Kind::ALL {
+        let room = room("joins_timed", TABLES).await;
+        let read = "SELECT id FROM jobs WHERE due > NOW() FOR UPDATE";
+        let (mut reader, mut outside) = (inside(&room, kind, "SELECT 1").await, room.app(kind).await);
+        assert_eq!(sql::one(&mut reader, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
+        for (statement, code) in
+            [("DELETE FROM jobs WHERE id = 5", 0), ("DELETE FROM jobs WHERE id = 6", 1205), (read, 1205)]
+        {
+            assert_eq!(error_of(&mut outside, statement).await.0, code, "{kind:?}: {statement}");
+        }
+        assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+        assert_eq!(sql::one(&mut outside, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn they_skip_what_a_global_transaction_holds_of_either_table() {
+    for kind in Kind::ALL {
+        let room = room("joins_skip", TABLES).await;
+        let mut reads = vec![
+            format!(
+                "SELECT j.id, q.name FROM {JOINED} WHERE due < NOW() ORDER BY j.id LIMIT 1 FOR UPDATE SKIP LOCKED"
+            ),
+            format!("SELECT j.id FROM {JOINED} WHERE q.open = 1 ORDER BY j.id FOR UPDATE SKIP LOCKED"),
+            "SELECT id FROM jobs WHERE due <= NOW() ORDER BY id LIMIT 2 FOR UPDATE SKIP LOCKED".into(),
+        ];
+        if kind == Kind::MySql {
+            reads.push(format!("SELECT j.id FROM {OUTER} ORDER BY j.id LIMIT 1 FOR UPDATE OF j SKIP LOCKED"));
+        }
+        let (mut direct, mut outside) = (room.direct(kind).await, room.app(kind).await);
+        for hold in ["jobs WHERE id = 1", "queues WHERE site = 1 AND name = 'a'"] {
+            let hold = format!("SELECT 1 FROM {hold} FOR UPDATE");
+            for (read, mode) in reads.iter().flat_map(|read| MODES.map(|mode| (read, mode))) {
+                let mut locker = room.direct(kind).await;
+                assert_eq!(error_of(&mut locker, &format!("BEGIN | {hold}")).await.0, 0);
+                let right = outcome(&mut direct, read, mode).await;
+                assert_eq!(error_of(&mut locker, "ROLLBACK").await.0, 0);
+                let mut holder = inside(&room, kind, &hold).await;
+                assert_eq!(outcome(&mut outside, read, mode).await, right, "{kind:?}: {hold}: {read}");
+                let mut worker = inside(&room, kind, "SELECT 1").await;
+                assert_eq!(outcome(&mut worker, read, mode).await, right, "{kind:?}: inside: {hold}: {read}");
+                for conn in [&mut worker, &mut holder] {
+                    assert_eq!(sql::commit(conn).await.unwrap(), "committed");
+                }
+            }
+        }
+    }
+}
+
+/// The server may find other rows when it is asked for their keys alone, since another index has these.
+#[tokio::test]
+async fn they_give_no_other_rows_than_were_asked_about() {
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, k INT, v INT, KEY (k));
+INSERT INTO t VALUES (1, 9, 0), (2, 1, 0), (3, 5, 0);
+CREATE TABLE one (id INT PRIMARY KEY);
+INSERT INTO one VALUES (1);
+";
+    for kind in Kind::ALL {
+        let room = room("joins_others", tables).await;
+        let mut holder = inside(&room, kind, "UPDATE t SET v = 4321 WHERE id = 1").await;
+        let mut reads = vec!["SELECT t.v FROM one JOIN t WHERE one.id = 1 LIMIT 1 FOR UPDATE"];
+        if kind == Kind::Maria {
+            reads.push("SELECT v FROM t WHERE TRUE FETCH FIRST 1 ROWS ONLY FOR UPDATE");
+        }
+        for read in reads {
+            let alone = sql::one(&mut room.direct(kind).await, read).await.unwrap();
+            assert_eq!(
+                alone.as_deref(),
+                Some("4321"),
+                "{kind:?}: {read}: as it came it finds the row that is held"
+            );
+            for mode in MODES {
+                for mut reader in [room.app(kind).await, inside(&room, kind, "SELECT 1").await] {
+                    let told = format!("{:?}", outcome(&mut reader, read, mode).await);
+                    assert!(!told.contains("4321") && !told.contains("1235"), "{kind:?}: {read}: {told}");
+                    let _ = sql::rollback(&mut reader).await;
+                }
+            }
+        }
+        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back");
+    }
+}
