@@ -4,7 +4,7 @@
 use crate::wire::scan::{fields, mentions, places};
 use atone_undo_log::{
     postgres::{Class, Counted, classify_either_way, tokens},
-    sql::Token,
+    sql::{Kind, Token},
 };
 
 /// First words of texts that write no rows, alone.
@@ -112,13 +112,18 @@ pub(super) fn counts(text: &str) -> bool {
     WRITES.split(' ').any(|verb| verb == word) || word == "CREATE" && fills_table(rest)
 }
 
-/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write.
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write; or a partition whose bounds call a function.
 fn fills_table(sql: &[u8]) -> bool {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).unwrap_or_default();
     let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
     let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
     let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
-    made.is_some_and(|at| all[at..].windows(2).any(runs))
+    let bounds =
+        all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
+    let calls = |(name, next): (&Token, &Token)| {
+        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
+    };
+    made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
 }
 
 /// SAVEPOINT, where its name is not understood.
@@ -213,6 +218,21 @@ mod tests {
             assert_eq!(first_word(text.as_bytes()), b"", "{text}");
         }
         assert!(counts("( -- x\n(SELECT pg_notify('a', 'b')))"));
+    }
+
+    #[test]
+    fn a_partition_is_counted_only_if_its_bounds_call_something() {
+        for (bounds, calls) in [
+            ("FROM (1) TO (2) PARTITION BY LIST (lower(a))", false),
+            ("WITH (MODULUS 2, REMAINDER 0)", false),
+            ("IN (1, s.f())", true),
+        ] {
+            assert_eq!(
+                counts(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
+                calls,
+                "{bounds}"
+            );
+        }
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub enum Role {
         /// The server may use it unasked.
         implicit: bool,
     },
-    /// A domain.
+    /// A domain, or a type that holds values of one.
     Domain,
 }
 

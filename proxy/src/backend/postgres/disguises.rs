@@ -9,14 +9,23 @@ use std::{
 };
 use tokio_postgres::{Error, Row};
 
+/// Domains whose CHECK uses what users have made, and the types that are made of such, however far: arrays, ranges, domains, rows.
+/// Each with what `pg_depend` knows it by. Mostly there are none.
+const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
+    SELECT contypid, k.tableoid, k.oid FROM pg_constraint k WHERE contypid >= 16384 AND \
+        (SELECT true FROM pg_depend WHERE classid = k.tableoid AND objid = k.oid AND refobjid <> contypid LIMIT 1) \
+    UNION SELECT CASE classid WHEN 'pg_class'::regclass THEN (SELECT reltype FROM pg_class WHERE oid = objid) ELSE objid END, classid, objid \
+        FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
+            AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
+
 /// Changes with all that [`OBJECTS`] tells, and costs far less.
 const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM ( \
     SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[w.xmin, c.xmin]) FROM pg_rewrite w JOIN pg_class c ON c.oid = w.ev_class WHERE w.oid >= 16384 \
     UNION ALL SELECT unnest(ARRAY[p.xmin, c.xmin]) FROM pg_policy p JOIN pg_class c ON c.oid = p.polrelid \
-    UNION ALL SELECT unnest(ARRAY[k.xmin, y.xmin]) FROM pg_constraint k JOIN pg_type y ON y.oid = k.contypid \
-        WHERE k.contypid >= 16384) things (made)";
+    UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 \
+    UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)";
 
 /// Number, name, role, the flag of that role, body, and what it uses. Parse trees are searched as they are stored: to have them
 /// printed would wait for the locks of their tables.
@@ -31,7 +40,7 @@ const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
     UNION ALL SELECT c.oid, relname, 'relation', false, '', p.tableoid, p.oid FROM pg_policy p JOIN pg_class c ON c.oid = polrelid \
     UNION ALL SELECT oid, oprname, 'operator', false, '', tableoid, oid FROM pg_operator \
     UNION ALL SELECT oid, '', 'cast', castcontext <> 'e', '', tableoid, oid FROM pg_cast \
-    UNION ALL SELECT y.oid, typname, 'domain', false, '', k.tableoid, k.oid FROM pg_constraint k JOIN pg_type y ON y.oid = contypid \
+    UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
     ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
 
 /// What was read last.
@@ -51,13 +60,13 @@ impl Postgres {
     /// Reads them again, if anything has changed.
     pub(in crate::backend) async fn learn_disguises(&self) -> Result<(), BackendError> {
         let (mut session, _) = self.question().await?;
-        let rows = session.query(VERSION, &[]).await?;
+        let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;
         let version: String = session.answered(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
         if self.disguises.read().unwrap_or_else(PoisonError::into_inner).version == version {
             return Ok(());
         }
         let asked = Some(Instant::now());
-        let rows = session.query(OBJECTS, &[]).await?;
+        let rows = session.query(&format!("{CHECKED} {OBJECTS}"), &[]).await?;
         let objects: Vec<Object> = session.answered(rows.iter().map(object).collect())?;
         let all = Arc::new(Disguises::among(&objects));
         let mut learnt = self.disguises.write().unwrap_or_else(PoisonError::into_inner);
