@@ -89,6 +89,12 @@ impl Problem {
     fn starting() -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "no node leads at the moment; try again")
     }
+
+    /// Nothing was begun here, so that another node may be asked the same.
+    fn untried(mut self) -> Response {
+        self.1["untried"] = true.into();
+        self.into_response()
+    }
 }
 
 impl IntoResponse for Problem {
@@ -171,14 +177,14 @@ async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Re
                     "node {node} ({address}) leads, and is asked on its own machine only, at {http}; set http in its configuration \
                      to an address that others reach"
                 );
-                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, why).into_response();
+                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, why).untried();
             }
             // It is about to lead, or has just ceased to.
             Ok(_) => Problem::starting(),
             Err(error) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error),
         };
         if Instant::now() >= deadline {
-            return error.into_response();
+            return error.untried();
         }
         tokio::time::sleep(AGAIN).await;
     }

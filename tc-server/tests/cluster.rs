@@ -200,11 +200,13 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     nodes.start(2);
     let lost = nodes.status().unwrap();
     assert_eq!(lost["nodes"][2]["state"], "lost its data", "{lost}");
+    // It knows no leader: who names it first is served by the next.
+    let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
     assert_eq!(
-        printed(&atone(&nodes.http(), &["cluster", "remove", "3"])).split(';').next(),
+        printed(&atone(&emptied_first, &["cluster", "remove", "3"])).split(';').next(),
         Some("node 3 is removed")
     );
-    let added = printed(&atone(&nodes.http(), &["cluster", "add", &nodes.grpc[2]]));
+    let added = printed(&atone(&emptied_first, &["cluster", "add", &nodes.grpc[2]]));
     assert_eq!(added, format!("{} is node 4\n", nodes.grpc[2]));
     nodes.whole().await;
     let again = atone(&nodes.http(), &["cluster", "add", &nodes.grpc[2]]);

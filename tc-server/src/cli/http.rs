@@ -57,6 +57,9 @@ pub enum CallError {
     /// The coordinator cannot say now.
     #[error("{0}")]
     NotNow(String),
+    /// This node knows no way to one that leads, and has done nothing.
+    #[error("{0}")]
+    Untried(String),
     /// Something else lives there.
     #[error("{url} answered {status} with something that is no answer of a coordinator's")]
     Strange {
@@ -135,6 +138,7 @@ impl Server {
                 }
                 // Another one may know, and asking changes nothing.
                 Err(error @ CallError::NotNow(_)) if body.is_none() => silent = Some(error),
+                Err(error @ CallError::Untried(_)) => silent = Some(error),
                 answer => return answer,
             }
         }
@@ -207,6 +211,7 @@ fn read(url: &str, mut answer: ureq::http::Response<ureq::Body>) -> Result<Value
         return Ok(body);
     }
     match (body["error"].as_str(), body["status"].as_str()) {
+        (Some(error), _) if body["untried"] == true => Err(CallError::Untried(error.to_owned())),
         (Some(error), _) if status.as_u16() == 503 => Err(CallError::NotNow(error.to_owned())),
         (Some(error), _) => Err(CallError::Refused(error.to_owned())),
         (None, Some(state)) => Err(CallError::Refused(format!("the coordinator at {url} is {state}"))),
