@@ -9,8 +9,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-const MAKE: &str =
-    "truncate --size 64M image && mkfs.ext4 -q -m 0 image && mkdir disk && mount -o loop image disk";
+/// As large as a coordinator may ever need, so that it is full only when it is meant to be. What is not written takes no room.
+const MAKE: &str = "truncate --size 1G image && mkfs.ext4 -q -m 0 -N 1024 -J size=4 image \
+    && mkdir disk && mount -o loop image disk";
+
+/// Both fail when there is no more room, and that is the point.
+const FILL: &str = "fallocate --length 1G disk/filler; ! cat /dev/zero >> disk/filler";
 
 /// For so many milliseconds nothing is written, each time.
 const STALL_MS: u128 = 300;
@@ -67,20 +71,13 @@ impl Disk {
         self.0.join("disk/data")
     }
 
-    fn filler(&self) -> PathBuf {
-        self.0.join("disk/filler")
-    }
-
     /// Leaves no room on it.
     pub fn fill(&self) -> Result<()> {
-        let zeros = vec![0; 64 << 20];
-        // It fails when the disk is full, and that is the point.
-        let _ = std::fs::write(self.filler(), zeros);
-        Ok(())
+        self.run(FILL)
     }
 
     pub fn clear(&self) -> Result<()> {
-        std::fs::remove_file(self.filler()).or_fail("the filler")
+        std::fs::remove_file(self.0.join("disk/filler")).or_fail("the filler")
     }
 
     /// For so long each flush takes as long as a stall does.

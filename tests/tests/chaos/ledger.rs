@@ -72,10 +72,15 @@ async fn left(database: &Database) -> Result<[String; 3]> {
     Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
-/// Waits until nothing is under way any more.
+/// Waits until all coordinators are there, and nothing is under way any more.
 async fn calm(city: &City) {
     wait::until("nothing is left of any transaction", async || {
         let api = city.api().or_fail("no node leads")?;
+        let (_, cluster) = api.get("/v1/cluster")?;
+        let up = cluster["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "up");
+        if up.count() != city.coordinators.len() {
+            return Err(Failure::new(format!("not all nodes are up: {cluster}")));
+        }
         for status in ["active", "rolling_back", "blocked"] {
             let (_, body) = api.get(&format!("/v1/transactions?status={status}&limit=5"))?;
             if body["transactions"].as_array().is_none_or(|open| !open.is_empty()) {
