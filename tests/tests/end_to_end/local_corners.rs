@@ -108,7 +108,7 @@ async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
 
 /// As Django asks for one row and what belongs to it.
 #[tokio::test]
-async fn a_limit_that_cuts_nothing_off_a_join_is_none() {
+async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
     for kind in Kind::ALL {
         let room = room("corner_join", TABLES).await;
         let read =
@@ -118,8 +118,12 @@ async fn a_limit_that_cuts_nothing_off_a_join_is_none() {
         other.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         assert_eq!(error_of(&mut other, "UPDATE k SET v = 1 WHERE id = 1").await.0, 1205, "{kind:?}");
         assert_eq!(error_of(&mut other, "UPDATE k SET v = 1 WHERE id = 2").await, Default::default());
-        let cut = "SELECT k.id, p.id FROM k INNER JOIN p ON k.p_id = p.id LIMIT 1 FOR UPDATE";
-        assert_eq!(error_of(&mut reader, cut).await.0, 1235, "{kind:?}");
+        let cut =
+            "SELECT k.id, p.id FROM k INNER JOIN p ON k.p_id = p.id ORDER BY k.id DESC LIMIT 1 FOR UPDATE";
+        let last = sql::one(&mut reader, cut).await.unwrap().unwrap();
+        assert_ne!(last, "1", "{kind:?}");
+        let write = format!("UPDATE k SET v = 2 WHERE id = {last}");
+        assert_eq!(error_of(&mut other, &write).await.0, 1205, "{kind:?}");
         assert_eq!(sql::rollback(&mut reader).await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
