@@ -104,6 +104,12 @@ impl Read<'_> {
         locking.timed && !locking.skips && locking.limit.is_none()
     }
 
+    /// Is it a join of which the server may choose any rows for its LIMIT? Asked for the keys, it may have chosen others.
+    pub(super) fn is_left_to_the_server(&self, taken: &Taken) -> bool {
+        let locking = &self.locking;
+        !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
+    }
+
     /// Run as it came, may it find as many rows as were locked, and others?
     fn may_find_others(&self, taken: &Taken) -> bool {
         let locking = &self.locking;

@@ -106,7 +106,7 @@ impl Session {
         };
         let alone = self.autocommits();
         let taken = match self.take_free(&read, alone, usize::MAX).await? {
-            Ok(taken) => taken,
+            Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
             Err(NotTaken::Server(error)) => return self.failed(error, alone).await.map(|()| None),
             Err(NotTaken::Refused(failure)) => {
                 self.roll_back_locally().await?;
@@ -114,7 +114,7 @@ impl Session {
                 let failure = if alone { failure } else { failure.of_all() };
                 return self.fail(&failure).await.map(|()| None);
             }
-            Err(NotTaken::Unreadable(_)) => {
+            Ok(_) | Err(NotTaken::Unreadable(_)) => {
                 if alone {
                     self.roll_back_locally().await?;
                 }

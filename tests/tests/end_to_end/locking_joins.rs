@@ -19,7 +19,7 @@ const MODES: [Mode; 2] = [Mode::Autocommit, Mode::Prepared];
 /// Reads, and the jobs that each gives.
 fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
     let mut reads: Vec<(String, &[u32])> = vec![
-        (format!("SELECT j.id, q.open FROM {JOINED} WHERE j.id = 2 LIMIT 1 FOR UPDATE"), &[2]),
+        (format!("SELECT j.id, q.open FROM {JOINED} WHERE j.id = 2 ORDER BY j.id LIMIT 1 FOR UPDATE"), &[2]),
         (format!("SELECT * FROM {JOINED} WHERE q.open = 0 OR j.id = 1 ORDER BY j.id DESC LIMIT 1 FOR UPDATE"), &[4]),
         (format!("SELECT j.id AS job FROM {JOINED} WHERE due < NOW() ORDER BY due DESC LIMIT 2 FOR UPDATE"), &[3, 4]),
         (format!("SELECT j.id, q.name FROM {OUTER} WHERE j.id > 3 ORDER BY j.id LIMIT 2 FOR UPDATE"), &[4, 5]),
@@ -148,7 +148,8 @@ INSERT INTO one VALUES (1);
     for kind in Kind::ALL {
         let room = room("joins_others", tables).await;
         let mut holder = inside(&room, kind, "UPDATE t SET v = 4321 WHERE id = 1").await;
-        let mut reads = vec!["SELECT t.v FROM one JOIN t WHERE one.id = 1 LIMIT 1 FOR UPDATE"];
+        let join = "SELECT t.v FROM one JOIN t WHERE one.id = 1 LIMIT 1 FOR UPDATE";
+        let mut reads = vec![join];
         if kind == Kind::Maria {
             reads.push("SELECT v FROM t WHERE TRUE FETCH FIRST 1 ROWS ONLY FOR UPDATE");
         }
@@ -167,6 +168,11 @@ INSERT INTO one VALUES (1);
                 }
             }
         }
-        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back");
+        assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed");
+        for mode in MODES {
+            let right = outcome(&mut room.direct(kind).await, join, mode).await;
+            let outside = outcome(&mut room.app(kind).await, join, mode).await;
+            assert_eq!(outside, right, "{kind:?}: outside it is the server that chooses");
+        }
     }
 }
