@@ -3,11 +3,12 @@
 mod common;
 
 use atone_protocol::wire::{self, peers_client::PeersClient};
-use atone_tc_server::raft::{Ask, Directory, Letter, encode};
+use atone_tc_server::raft::{Ask, Directory, Letter, Said, decode, encode};
 use common::load::Load;
 use common::process::{Coordinator, atone, printed, refused};
 use common::*;
-use openraft::{Vote, raft::AppendEntriesRequest};
+use openraft::Vote;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -64,6 +65,19 @@ impl Nodes {
         until("a leader", look).await
     }
 
+    /// A node tells its term to whom claims to lead in an earlier one.
+    async fn term(&self, index: usize) -> u64 {
+        let me = Directory::whose(&self.directories[index].path().join("data")).unwrap().unwrap();
+        let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
+        let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+        let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
+        let mut peer = PeersClient::connect(format!("http://{}", self.grpc[index])).await.unwrap();
+        match decode(&peer.ask(wire::Letter { body }).await.unwrap().into_inner().body).unwrap() {
+            Said::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
+            other => panic!("{other:?}"),
+        }
+    }
+
     fn kill(&mut self, index: usize) {
         self.running[index].take().unwrap().kill();
     }
@@ -103,6 +117,23 @@ async fn leaders_die_under_load_and_nothing_that_was_answered_is_lost() {
     }
     let told = load.end();
     let leader = nodes.leader().await;
+    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+}
+
+/// It has its log to apply first, for however long, and its signs of life would keep the others from electing one who is ready.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_started_again_at_once_does_not_keep_the_lead_unelected() {
+    let mut nodes = Nodes::begin(3);
+    let load = Load::begin(&nodes.grpc);
+    load.until(100).await;
+    let leader = nodes.leader().await;
+    let term = nodes.term(leader).await;
+    nodes.kill(leader);
+    nodes.start(leader);
+    load.until(load.count() + 100).await;
+    let told = load.end();
+    let leader = nodes.leader().await;
+    assert!(nodes.term(leader).await > term);
     told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 

@@ -126,7 +126,7 @@ impl Node {
     /// Runs what was read from `directory`. The future is the batcher, to be driven by the caller; `absorb` learns what
     /// applied entries mean.
     pub async fn start(
-        prepared: Prepared,
+        mut prepared: Prepared,
         directory: &Directory,
         options: Options,
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
@@ -135,6 +135,7 @@ impl Node {
         let (clock, peers) = (Arc::clone(&outside.clock), Arc::clone(&outside.peers));
         let path = directory.path().to_owned();
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
+        prepared.resign(identity.node);
         let (writer, jobs) = Writer::new(prepared.segments);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
         outside.disk.write(writer).map_err(failed)?;
@@ -241,7 +242,7 @@ impl Node {
 
     /// Waits until this node leads, has a majority behind it and has applied all of its log; its term.
     ///
-    /// All, not only what a linearizable read waits for: a leader that is started again goes on in its old term, in which
+    /// All, not only what a linearizable read waits for: a lone leader that is started again goes on in its old term, in which
     /// openraft knows of no later entry than the term's first and the snapshot's. What is applied behind its back would have
     /// no effect on its memory.
     pub async fn elected(&self) -> u64 {

@@ -57,6 +57,21 @@ impl Prepared {
         nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
+    /// Forgets that this node has won its last election, if others can lead; that it has voted for itself stays.
+    ///
+    /// It would else go on in its old term, and its signs of life keep the others from electing one of them, while it applies its
+    /// log and answers nobody.
+    pub(super) fn resign(&mut self, me: u64) {
+        let voters = self.voters();
+        if let Some(vote) = &mut self.recovered.vote
+            && vote.leader_id.node_id == me
+            && voters.contains_key(&me)
+            && voters.len() > 1
+        {
+            vote.committed = false;
+        }
+    }
+
     /// The last entry that is here, in the log or in the snapshot.
     fn last(&self) -> u64 {
         let logged = self.recovered.entries.keys().next_back().copied();
