@@ -55,6 +55,10 @@ impl Place {
                 app.ask(&format!("CREATE PROCEDURE {name}() {open}BEGIN {body} END{close}")).await.unwrap();
             }
         }
+        if postgres {
+            let compiled = "CREATE PROCEDURE shop.compiled() LANGUAGE internal AS 'pg_backend_pid'";
+            dba.ask(compiled).await.unwrap();
+        }
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
         let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
         Self { kind, postgres, database, coordinator, proxy }
@@ -89,6 +93,9 @@ impl Place {
         let mut holder = self.app("SELECT atone_begin('holder', 600000) | UPDATE t SET v = 5").await;
         let own: &[&str] = match self.postgres {
             true => &[
+                // Nobody can read what it does.
+                "CALL compiled()",
+                "DO $$BEGIN CALL compiled(); END$$",
                 "DO $$BEGIN UPDATE t SET v = 0; COMMIT; END$$",
                 "DO $$BEGIN EXECUTE 'UPDATE ' || chr(116) || ' SET v = 0'; COMMIT; END$$",
                 "DO $$BEGIN EXECUTE format('ALTER INDEX %s_pkey RENAME TO k', chr(116)); END$$",

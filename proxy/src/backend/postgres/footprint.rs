@@ -7,19 +7,22 @@ use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
 
 /// `rel`: relations of users, with the name under which their rows are locked. `named`: these and routines, as a text would name them.
+/// `routine`: with their bodies; a compiled procedure has none to read, and may write and commit anything.
 const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
         CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
         FROM pg_class c JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
         JOIN pg_namespace n ON n.oid = r.relnamespace \
         WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p', 'v') AND c.relpersistence <> 't'), \
-    named AS (SELECT oid, space, name FROM rel UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384)";
+    named AS (SELECT oid, space, name FROM rel UNION ALL SELECT oid, pronamespace, proname FROM pg_proc WHERE oid >= 16384), \
+    routine AS (SELECT p.*, CASE WHEN p.prokind = 'p' AND l.lanname IN ('c', 'internal') THEN 'EXECUTE COMMIT' ELSE p.prosrc END AS body \
+        FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang)";
 
 /// Each of these tells of things: schema, name, the table that it stands for, one that it refers to, and a text that it leads to.
-const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, prosrc FROM pg_proc WHERE prokind = 'p'";
+const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";
 
 /// Bodies of routines; and where triggers, cascades, heirs, views, rules, defaults and bodies in SQL lead.
 const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
-    UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(prosrc, ' ', proconfig) FROM pg_proc WHERE oid >= 16384 \
+    UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
     UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
         JOIN rel p ON p.oid = k.confrelid \
     UNION ALL SELECT a.space, a.name, NULL, NULL, concat(b.space::regnamespace, ' ', b.name) FROM ( \
