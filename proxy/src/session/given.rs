@@ -10,7 +10,7 @@ use crate::{
     backend::Entry,
     wire::{command, packet, reply::Expect},
 };
-use atone_undo_log::capture::{self, Captured};
+use atone_undo_log::capture::{Captured, LockingRead};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// How a read was run.
@@ -42,7 +42,7 @@ impl Session {
             return Ok(Ok(false));
         }
         let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
-        let now = self.take(read, false).await?;
+        let now = self.take(read, false, &[]).await?;
         self.backside.found = Some(relayed.rows.cast_signed());
         Ok(match now {
             Ok(now) => {
@@ -98,10 +98,10 @@ impl Session {
 }
 
 impl Read<'_> {
-    /// Would it be told its rows for the time alone? They may be very many, and come in another order then.
-    pub(super) fn is_only_timed(&self) -> bool {
+    /// Would it be told its rows for the time or a subquery alone? They may be very many, and come in another order then.
+    pub(super) fn only_drifts(&self) -> bool {
         let locking = &self.locking;
-        locking.timed && !locking.skips && locking.limit.is_none()
+        locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
     /// Is it a join of which the server may choose any rows for its LIMIT? Asked for the keys, it may have chosen others.
@@ -114,7 +114,7 @@ impl Read<'_> {
     fn may_find_others(&self, taken: &Taken) -> bool {
         let locking = &self.locking;
         let all_fit = !locking.single && self.most().is_some_and(|most| taken.count < most);
-        locking.skips || locking.timed || locking.limit.is_some() && !all_fit
+        locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
     }
 
     /// The number behind LIMIT, if there is only one.
@@ -128,13 +128,23 @@ impl Read<'_> {
 
     /// Its text for the rows that were locked, and no others. None: not all of them are known.
     fn on_rows(&self, taken: &Taken) -> Option<String> {
-        let tables = self.tables.as_ref().ok().filter(|_| taken.whole.is_empty())?;
+        let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
+        let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
+        self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
+    }
+
+    /// The query for the keys of its rows, without those that are `passed` over.
+    pub(super) fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
         let rows_of = |entry: &Entry| {
-            let own = taken.rows.iter().filter(|(of, _)| of.name == entry.name);
-            own.map(|(_, row)| row).collect()
+            passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()
         };
-        let captured: Vec<_> = tables.iter().map(|(entry, table)| (table, rows_of(entry))).collect();
+        let passed: Vec<_> = self.tables.iter().flatten().map(|(entry, _)| rows_of(entry)).collect();
+        self.queries()?.keys(&passed)
+    }
+
+    fn queries(&self) -> Option<LockingRead<'_>> {
+        let tables = self.tables.as_ref().ok()?.iter().map(|(_, table)| table).collect();
         let sql = std::str::from_utf8(&self.sql).ok()?;
-        capture::read_of_captured_rows(&captured, sql, &self.locking, &self.literals)
+        Some(LockingRead { sql, locking: &self.locking, params: &self.literals, tables })
     }
 }

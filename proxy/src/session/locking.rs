@@ -65,8 +65,11 @@ pub(super) struct Read<'a> {
 }
 
 /// What was locked.
+#[derive(Default)]
 pub(super) struct Taken {
     pub rows: Vec<(Arc<Entry>, Captured)>,
+    /// For each row of the answer, where its row of each table is among these.
+    pub matches: Vec<Vec<Option<usize>>>,
     /// Rows of the answer.
     pub count: u64,
     /// Too many to be told apart, or not to be told.
@@ -100,7 +103,7 @@ impl Session {
             return Ok(Some(command));
         }
         let read = match self.read_of(text, &command, execution.as_ref(), &settings).await? {
-            Ok(Some(read)) if read.tables.is_ok() && !read.is_only_timed() => read,
+            Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
             Ok(None) => return Ok(Some(command)),
             Ok(Some(_)) | Err(_) => return self.read_untold(text, command).await.map(|()| None),
         };
@@ -364,7 +367,7 @@ impl Session {
         if read.locking.skips {
             return Box::pin(self.skip_locked(read, alone, most)).await;
         }
-        Ok(match self.take_few(read, alone, most).await? {
+        Ok(match self.take_few(read, alone, most, &[]).await? {
             Ok(taken) => {
                 let free = self.await_free(wanted(read, &taken), read.patience(self.lock_wait())).await;
                 free.map(|()| taken).map_err(NotTaken::Refused)
@@ -379,8 +382,9 @@ impl Session {
         read: &Read<'_>,
         alone: bool,
         most: usize,
+        passed: &[(Arc<Entry>, Captured)],
     ) -> Result<Result<Taken, NotTaken>, End> {
-        let taken = self.take(read, alone).await?;
+        let taken = self.take(read, alone, passed).await?;
         let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
         Ok(match taken {
             Ok(taken) if !few(&taken) => {
@@ -392,19 +396,19 @@ impl Session {
         })
     }
 
-    /// Locks the rows and reads their keys, in a local transaction of its own if the read stands alone.
+    /// Locks the rows but those that are `passed` over, and reads their keys, in a local transaction of its own if the read stands
+    /// alone.
     pub(super) async fn take(
         &mut self,
         read: &Read<'_>,
         alone: bool,
+        passed: &[(Arc<Entry>, Captured)],
     ) -> Result<Result<Taken, NotTaken>, End> {
-        let empty = Vec::new();
-        let tables = read.tables.as_ref().unwrap_or(&empty);
-        let described: Vec<&Table> = tables.iter().map(|(_, table)| table).collect();
-        let Ok(sql) = std::str::from_utf8(&read.sql) else {
-            return Ok(Err(NotTaken::Unreadable("it is not UTF-8".into())));
+        let tables = read.tables.as_deref().unwrap_or_default();
+        let Some(query) = read.keys(passed) else {
+            return Ok(Err(NotTaken::Unreadable("it is not UTF-8, or a key is damaged".into())));
         };
-        let mut queries = vec![capture::keys_of_read(&described, sql, &read.locking, &read.literals)];
+        let mut queries = vec![query];
         if alone {
             queries.insert(0, "BEGIN".into());
         }
@@ -415,7 +419,7 @@ impl Session {
             Some(Answer::Ok(ok, _)) => self.status = ok.status,
             _ => {}
         }
-        let mut taken = Taken { rows: Vec::new(), count: 0, whole: BTreeSet::new() };
+        let mut taken = Taken::default();
         let rows = match keys {
             Some(Answer::Rows(rows)) => rows,
             Some(Answer::Error(error)) if LOCKED.contains(&error.code) => {
@@ -431,7 +435,8 @@ impl Session {
         };
         taken.count = rows.len() as u64;
         for mut row in rows {
-            for (entry, table) in tables {
+            let mut places = vec![None; tables.len()];
+            for ((entry, table), place) in tables.iter().zip(&mut places) {
                 let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
                 let own = std::mem::replace(&mut row, behind);
                 // An outer join found none.
@@ -439,10 +444,14 @@ impl Session {
                     continue;
                 }
                 match capture::decode(table, own) {
-                    Some(captured) => taken.rows.push((entry.clone(), captured)),
+                    Some(captured) => {
+                        *place = Some(taken.rows.len());
+                        taken.rows.push((entry.clone(), captured));
+                    }
                     None => drop(taken.whole.insert(entry.name.clone())),
                 }
             }
+            taken.matches.push(places);
         }
         Ok(Ok(taken))
     }

@@ -4,14 +4,15 @@
 //! what they should; and what comes now is asked about as before.
 //!
 //! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT. They are let go of with the local transaction, which can be only where the
-//! read is all of it. To keep them would keep the undo of those who hold the rows waiting for as long as the client likes.
+//! read is all of it. Elsewhere they are kept, as are those of any row that InnoDB has looked at, and the rows are left out by their
+//! keys. That is the second choice: the undo of those who hold the rows waits for the end of the local transaction then.
 
 use super::{
     Answer, Command, End, Failure, Session,
     locking::{NotTaken, Read, Taken, wanted},
 };
 use crate::{
-    backend::Hold,
+    backend::{Entry, Hold},
     branch::{Encounters, lock_key},
     wire::{
         capability::{AUTOCOMMIT, IN_TRANS},
@@ -21,7 +22,7 @@ use crate::{
 };
 use atone_protocol::{CallError, LockKey, Refusal};
 use atone_undo_log::capture::{self, Captured};
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// So many rows that others hold are looked for among those of one answer.
 const MET_AT_ONCE: usize = 64;
@@ -63,6 +64,7 @@ impl Opened {
 }
 
 /// How row locks are let go of.
+#[derive(Clone, Copy)]
 enum LetGo {
     /// By a ROLLBACK; what comes next opens a local transaction by itself.
     RollBack,
@@ -118,7 +120,7 @@ impl Session {
     ) -> Result<Result<Taken, NotTaken>, End> {
         let how = self.how_to_let_go(alone).await?;
         let mut hold = None;
-        let taken = self.take_others(read, (alone, most), &how, &mut hold).await;
+        let taken = self.take_others(read, (alone, most), how, &mut hold).await;
         if let Some(hold) = hold {
             hold.end().await;
         }
@@ -129,27 +131,31 @@ impl Session {
         &mut self,
         read: &Read<'_>,
         (alone, most): (bool, usize),
-        how: &Result<LetGo, &str>,
+        mut how: Option<LetGo>,
         hold: &mut Option<Hold>,
     ) -> Result<Result<Taken, NotTaken>, End> {
-        let mut encounters = Encounters::default();
+        let (mut encounters, mut passed, mut begins) = (Encounters::default(), Vec::new(), alone);
         loop {
-            let (taken, met) = match Hold::during(hold, self.take_and_ask(read, alone, most)).await? {
-                Ok((taken, None)) => return Ok(Ok(taken)),
-                Ok((taken, Some(met))) => (taken, met),
-                Err(not) => return Ok(Err(not)),
-            };
+            let (taken, met) =
+                match Hold::during(hold, self.take_and_ask(read, begins, most, &passed)).await? {
+                    Ok((taken, None)) => return Ok(Ok(taken)),
+                    Ok((taken, Some(met))) => (taken, met),
+                    Err(not) => return Ok(Err(not)),
+                };
             let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
-            let few = encounters.with(met.rows.iter().map(key));
-            let again = match how {
-                Err(why) => Err((*why).to_owned()),
-                Ok(_) if few.is_err() => few,
-                Ok(how) => match Hold::during(hold, self.let_go(how)).await? {
-                    Ok(()) => self.hold_rows(read, &taken, &met, hold).await,
-                    Err(why) => Err(why),
-                },
-            };
-            if let Err(why) = again {
+            if let Some(way) = how.filter(|_| encounters.with(met.rows.iter().map(key)).is_ok()) {
+                if let Err(why) = Hold::during(hold, self.let_go(way)).await? {
+                    return Ok(Err(NotTaken::Refused(met.failure.because(&why))));
+                }
+                if !self.hold_rows(read, &taken, &met, hold).await {
+                    how = None;
+                }
+                continue;
+            }
+            (how, begins) = (None, false);
+            passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
+            if passed.len() > self.resource.max_rows {
+                let why = format!("SKIP LOCKED met over {} such rows (max_rows)", self.resource.max_rows);
                 return Ok(Err(NotTaken::Refused(met.failure.because(&why))));
             }
         }
@@ -160,8 +166,9 @@ impl Session {
         read: &Read<'_>,
         alone: bool,
         most: usize,
+        passed: &[(Arc<Entry>, Captured)],
     ) -> Result<Result<(Taken, Option<Met>), NotTaken>, End> {
-        let taken = match self.take_few(read, alone, most).await? {
+        let taken = match self.take_few(read, alone, most, passed).await? {
             Ok(taken) => taken,
             Err(not) => return Ok(Err(not)),
         };
@@ -169,32 +176,27 @@ impl Session {
         Ok(met.map(|met| (taken, met)).map_err(NotTaken::Refused))
     }
 
-    /// Asked before the read, which may open a local transaction. Err: why they cannot be let go of.
-    async fn how_to_let_go(&mut self, alone: bool) -> Result<Result<LetGo, &'static str>, End> {
-        const NOT_ALL: &str = "SKIP LOCKED cannot pass over it, since the local transaction has done more than this read, and InnoDB \
-            lets go of row locks at its end alone. Let the read be its first statement, behind a plain BEGIN, or run it in \
-            autocommit";
+    /// Asked before the read, which may open a local transaction. None: they cannot be let go of, since it has done more than this
+    /// read, or would not be the same if it were opened again.
+    async fn how_to_let_go(&mut self, alone: bool) -> Result<Option<LetGo>, End> {
         if self.opened.characterized || self.tracked {
-            return Ok(Err(
-                "SKIP LOCKED cannot pass over it after SET TRANSACTION for the next local transaction alone, nor with \
-                 session_track_transaction_info; SET SESSION TRANSACTION is no hindrance",
-            ));
+            return Ok(None);
         }
         if alone {
-            return Ok(Ok(LetGo::RollBack));
+            return Ok(Some(LetGo::RollBack));
         }
         let nothing = self.branch.is_none() && self.touched.is_clear() && self.dead.is_none();
         if self.status & IN_TRANS != 0 {
-            return Ok(self.opened.by.filter(|_| nothing).map(LetGo::Reopen).ok_or(NOT_ALL));
+            return Ok(self.opened.by.filter(|_| nothing).map(LetGo::Reopen));
         }
         // Without autocommit. An error would not have told that something is open.
         let ping = packet::frames(&[command::PING], 0).0;
         let Answer::Ok(ok, _) = self.backside.run_raw(&ping).await? else { return Err(End::Done) };
         let none = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !self.opened.saved;
-        Ok(if none && nothing { Ok(LetGo::RollBack) } else { Err(NOT_ALL) })
+        Ok((none && nothing).then_some(LetGo::RollBack))
     }
 
-    async fn let_go(&mut self, how: &LetGo) -> Result<Result<(), String>, End> {
+    async fn let_go(&mut self, how: LetGo) -> Result<Result<(), String>, End> {
         let mut statements = vec!["ROLLBACK AND NO CHAIN NO RELEASE"];
         if let LetGo::Reopen(by) = how {
             statements.push(by);
@@ -234,28 +236,27 @@ impl Session {
         Ok(first.map(|failure| Met { rows, failure }))
     }
 
-    /// Our own account locks these rows, those that nobody else has locked.
+    /// Our own account locks these rows, those that nobody else has locked. False: it cannot, or not any longer.
     async fn hold_rows(
         &mut self,
         read: &Read<'_>,
         taken: &Taken,
         met: &Met,
         hold: &mut Option<Hold>,
-    ) -> Result<(), String> {
-        let failed = |error| format!("SKIP LOCKED could not pass over it: {error}");
-        let held = match hold {
-            Some(held) => held,
-            None => hold.insert(Hold::begin(&self.resource.backend).await.map_err(failed)?),
-        };
+    ) -> bool {
+        if hold.is_none() {
+            *hold = Hold::begin(&self.resource.backend).await.ok();
+        }
+        let Some(held) = hold else { return false };
         for (entry, table) in read.tables.iter().flatten() {
             let own = met.rows.iter().map(|at| &taken.rows[*at]).filter(|(of, _)| of.name == entry.name);
             let rows: Vec<&Captured> = own.map(|(_, row)| row).collect();
             let keys = capture::keys_of(table, rows);
-            if !keys.is_empty() && !held.take((entry, table), &keys, false).await.map_err(failed)? {
-                return Err("SKIP LOCKED met other such rows for too long".to_owned());
+            if !keys.is_empty() && !held.take((entry, table), &keys, false).await.unwrap_or(false) {
+                return false;
             }
         }
-        Ok(())
+        true
     }
 }
 

@@ -32,6 +32,13 @@ fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
         ("SELECT id FROM jobs WHERE due > CURRENT_TIMESTAMP LIMIT 9 FOR UPDATE".into(), &[6]),
         ("SELECT id, v AS value FROM jobs ORDER BY id LIMIT 2 OFFSET 1 FOR UPDATE".into(), &[2, 3]),
         (format!("SELECT j.id FROM {JOINED} WHERE j.id > 9 LIMIT 1 FOR UPDATE SKIP LOCKED"), &[]),
+        (format!("SELECT j.id, q.name FROM {OUTER} ORDER BY j.id LIMIT 2 OFFSET 3 FOR UPDATE"), &[4, 5]),
+        (format!("SELECT j.id, q.name FROM {JOINED} ORDER BY j.id LIMIT 9, 1 FOR UPDATE"), &[]),
+        ("SELECT id FROM jobs WHERE site IN (SELECT site FROM queues WHERE open = 0) ORDER BY id DESC LIMIT 2 FOR UPDATE".into(), &[4, 6]),
+        ("SELECT id FROM jobs ORDER BY FIELD(queue, 'z', 'b') DESC, jobs.id % 4 LIMIT 1 FOR UPDATE".into(), &[4]),
+        // Job 1 with the last queue and job 2 with the first: these rows make two more matches.
+        ("SELECT j.id, q.* FROM jobs j, queues q ORDER BY j.id, q.site, q.name LIMIT 3, 2 FOR UPDATE".into(), &[1, 2]),
+        (format!("SELECT j.id, q.name FROM {OUTER} WHERE j.id > 3 ORDER BY j.id LIMIT 2 FOR UPDATE SKIP LOCKED"), &[4, 5]),
     ];
     reads.push(match kind {
         Kind::MySql => {
@@ -71,7 +78,8 @@ async fn they_hold_the_rows_that_they_give_and_wait_for_no_others() {
                 assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
             }
             let other = (1..=6).rev().find(|id| !given.contains(id));
-            for (held, code) in given.first().map(|id| (*id, 1205)).into_iter().chain(other.map(|id| (id, 0)))
+            let met = if read.ends_with("SKIP LOCKED") { 0 } else { 1205 };
+            for (held, code) in given.first().map(|id| (*id, met)).into_iter().chain(other.map(|id| (id, 0)))
             {
                 let mut holder =
                     inside(&room, kind, &format!("SELECT 1 FROM jobs WHERE id = {held} FOR UPDATE")).await;
@@ -87,19 +95,26 @@ async fn they_hold_the_rows_that_they_give_and_wait_for_no_others() {
 }
 
 #[tokio::test]
-async fn a_condition_on_the_time_holds_what_it_has_found() {
+async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
     for kind in Kind::ALL {
         let room = room("joins_timed", TABLES).await;
-        let read = "SELECT id FROM jobs WHERE due > NOW() FOR UPDATE";
-        let (mut reader, mut outside) = (inside(&room, kind, "SELECT 1").await, room.app(kind).await);
-        assert_eq!(sql::one(&mut reader, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
-        for (statement, code) in
-            [("DELETE FROM jobs WHERE id = 5", 0), ("DELETE FROM jobs WHERE id = 6", 1205), (read, 1205)]
-        {
-            assert_eq!(error_of(&mut outside, statement).await.0, code, "{kind:?}: {statement}");
+        for read in [
+            "SELECT id FROM jobs WHERE due > NOW() FOR UPDATE",
+            "SELECT id FROM jobs WHERE id > (SELECT COUNT(*) + 1 FROM queues) FOR UPDATE",
+        ] {
+            let (mut reader, mut outside) = (inside(&room, kind, "SELECT 1").await, room.app(kind).await);
+            assert_eq!(sql::one(&mut reader, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
+            for (statement, code) in [
+                ("DELETE FROM jobs WHERE id = 5", 0),
+                ("UPDATE queues SET open = 2", 0),
+                ("DELETE FROM jobs WHERE id = 6", 1205),
+                (read, 1205),
+            ] {
+                assert_eq!(error_of(&mut outside, statement).await.0, code, "{kind:?}: {statement}");
+            }
+            assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
+            assert_eq!(sql::one(&mut outside, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
         }
-        assert_eq!(sql::commit(&mut reader).await.unwrap(), "committed");
-        assert_eq!(sql::one(&mut outside, read).await.unwrap().as_deref(), Some("6"), "{kind:?}");
     }
 }
 
@@ -112,6 +127,15 @@ async fn they_skip_what_a_global_transaction_holds_of_either_table() {
                 "SELECT j.id, q.name FROM {JOINED} WHERE due < NOW() ORDER BY j.id LIMIT 1 FOR UPDATE SKIP LOCKED"
             ),
             format!("SELECT j.id FROM {JOINED} WHERE q.open = 1 ORDER BY j.id FOR UPDATE SKIP LOCKED"),
+            format!("SELECT j.id, q.name FROM {OUTER} ORDER BY j.id LIMIT 2 FOR UPDATE SKIP LOCKED"),
+            format!(
+                "SELECT j.id FROM {OUTER} WHERE j.id < 3 OR q.name IS NULL ORDER BY j.id FOR UPDATE SKIP LOCKED"
+            ),
+            format!(
+                "SELECT j.id, q.name, n.id FROM {OUTER} LEFT OUTER JOIN jobs n ON n.id = j.id - 1 OR q.open = 0 \
+                 ORDER BY j.id, n.id LIMIT 6 FOR UPDATE SKIP LOCKED"
+            ),
+            "SELECT id FROM jobs j WHERE EXISTS (SELECT 1 FROM queues q WHERE q.site = j.site) ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED".into(),
             "SELECT id FROM jobs WHERE due <= NOW() ORDER BY id LIMIT 2 FOR UPDATE SKIP LOCKED".into(),
         ];
         if kind == Kind::MySql {
@@ -129,6 +153,12 @@ async fn they_skip_what_a_global_transaction_holds_of_either_table() {
                 assert_eq!(outcome(&mut outside, read, mode).await, right, "{kind:?}: {hold}: {read}");
                 let mut worker = inside(&room, kind, "SELECT 1").await;
                 assert_eq!(outcome(&mut worker, read, mode).await, right, "{kind:?}: inside: {hold}: {read}");
+                assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
+                // Here it cannot let go of what it has met.
+                let mut worker = inside(&room, kind, "BEGIN | SAVEPOINT a").await;
+                let behind = outcome(&mut worker, read, mode).await;
+                assert_eq!(behind, right, "{kind:?}: behind another: {hold}: {read}");
+                assert_eq!(error_of(&mut worker, "COMMIT").await.0, 0);
                 for conn in [&mut worker, &mut holder] {
                     assert_eq!(sql::commit(conn).await.unwrap(), "committed");
                 }

@@ -262,7 +262,7 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
         let mut inside = inside(&room, kind, "SELECT v FROM free FOR UPDATE").await;
         for read in [
             "SELECT * FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
-            "SELECT * FROM t WHERE id IN (SELECT t_id FROM c) FOR UPDATE",
+            "SELECT (SELECT MAX(id) FROM c) FROM t FOR UPDATE",
             "SELECT v FROM t GROUP BY v FOR UPDATE",
             "SELECT * FROM tv FOR UPDATE",
             "SET @v = (SELECT v FROM t WHERE id = 1 FOR UPDATE)",

@@ -68,14 +68,18 @@ async fn told(conn: &mut Conn, read: &str, around: (&[&str], &[&str])) -> Vec<St
 
 #[tokio::test]
 async fn it_answers_as_if_the_database_had_the_rows_locked() {
+    as_if_the_database_had_the_rows_locked("skip_answers", &AROUND).await;
+}
+
+async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str], &[&str])]) {
     for kind in Kind::ALL {
-        let room = room("skip_answers", TABLES).await;
+        let room = room(name, TABLES).await;
         let mut locker = room.direct(kind).await;
         locker.query_drop("BEGIN").await.unwrap();
         locker.query_drop("SELECT id FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
         let mut expected = Vec::new();
         for read in reads(kind) {
-            for around in AROUND {
+            for &around in arounds {
                 let mut direct = room.direct(kind).await;
                 expected.push(told(&mut direct, read, around).await);
             }
@@ -84,7 +88,7 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
         let mut holder = inside(&room, kind, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         let mut expected = expected.into_iter();
         for read in reads(kind) {
-            for around in AROUND {
+            for &around in arounds {
                 let expected = expected.next().unwrap();
                 let mut outside = room.app(kind).await;
                 let got = told(&mut outside, read, around).await;
@@ -160,48 +164,58 @@ async fn workers_of_global_transactions_take_different_jobs() {
     }
 }
 
+/// What a local transaction has done before the read, or how it was to be, is not lost.
 #[tokio::test]
-async fn where_row_locks_cannot_be_let_go_of_it_fails_and_says_why() {
+async fn where_row_locks_cannot_be_let_go_of_it_answers_all_the_same() {
+    const LOGGED: &str = "SELECT COUNT(*) FROM log";
+    // Whether the local transaction is still the same shows in what comes behind the read.
+    let arounds: [(&[&str], &[&str]); 8] = [
+        (&["BEGIN", "INSERT INTO log VALUES (9, 9)"], &["SELECT FOUND_ROWS()", LOGGED, "ROLLBACK", LOGGED]),
+        (&["BEGIN", "SELECT id FROM jobs WHERE id = 5 FOR UPDATE"], &["COMMIT"]),
+        (&["BEGIN", "SAVEPOINT a"], &["ROLLBACK TO a", "COMMIT"]),
+        (&["BEGIN", NEXT], &["COMMIT"]),
+        (&["START TRANSACTION WITH CONSISTENT SNAPSHOT"], &["COMMIT"]),
+        (&["SET autocommit = 0", "INSERT INTO log VALUES (9, 9)"], &[LOGGED, "ROLLBACK", LOGGED, "ROLLBACK"]),
+        (&["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"], &["SET TRANSACTION READ WRITE"]),
+        (&["SET TRANSACTION ISOLATION LEVEL READ COMMITTED", "START TRANSACTION"], &["COMMIT"]),
+    ];
+    as_if_the_database_had_the_rows_locked("skip_behind", &arounds).await;
+}
+
+#[tokio::test]
+async fn a_row_that_stays_locked_is_not_held_and_is_undone_when_the_local_transaction_ends() {
     for kind in Kind::ALL {
-        let room = room("skip_behind", TABLES).await;
+        let room = room("skip_kept", TABLES).await;
+        let mut holder = inside(&room, kind, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
+        let mut worker = inside(&room, kind, "BEGIN | INSERT INTO log (job) VALUES (9)").await;
+        let by_rank =
+            "SELECT id FROM jobs FORCE INDEX (by_rank) ORDER BY rank_ LIMIT 1 FOR UPDATE SKIP LOCKED";
+        assert_eq!(sql::one(&mut worker, by_rank).await.unwrap().as_deref(), Some("3"), "{kind:?}");
+        let mut other = room.app(kind).await;
+        assert_eq!(sql::one(&mut other, NEXT).await.unwrap().as_deref(), Some("4"), "{kind:?}");
+        let undone = tokio::spawn(async move { sql::rollback(&mut holder).await.unwrap() });
+        worker.query_drop("COMMIT").await.unwrap();
+        assert_eq!(undone.await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(error_of(&mut other, "UPDATE jobs SET done = 1 WHERE id IN (1, 2, 4)").await.0, 0);
+        assert_eq!(error_of(&mut other, "UPDATE jobs SET done = 1 WHERE id = 3").await.0, 1205, "{kind:?}");
+        assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
+        let held = sql::one(&mut other, "SELECT COUNT(*) FROM jobs WHERE state = 'held'").await.unwrap();
+        assert_eq!(held.as_deref(), Some("0"), "{kind:?}");
+    }
+}
+
+/// Our own account cannot lock it then, and the read could.
+#[tokio::test]
+async fn a_row_that_somebody_shares_in_the_database_is_passed_over_too() {
+    for kind in Kind::ALL {
+        let room = room("skip_shared", TABLES).await;
         let _holder = inside(&room, kind, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
-        for bound in [false, true] {
-            for before in [
-                "BEGIN | INSERT INTO log (job) VALUES (9)",
-                "BEGIN | SELECT id FROM jobs WHERE id = 5 FOR UPDATE",
-                "BEGIN | SAVEPOINT a",
-                "START TRANSACTION WITH CONSISTENT SNAPSHOT",
-                "SET autocommit = 0 | INSERT INTO log (job) VALUES (9)",
-                "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE",
-                "SET TRANSACTION ISOLATION LEVEL READ COMMITTED | BEGIN",
-            ] {
-                let mut conn = match bound {
-                    true => inside(&room, kind, before).await,
-                    false => room.app(kind).await,
-                };
-                if !bound {
-                    assert_eq!(error_of(&mut conn, before).await, Default::default(), "{kind:?}: {before}");
-                }
-                let (code, why) = error_of(&mut conn, NEXT).await;
-                // A client takes 1205 for the statement's alone.
-                let begun = !bound && before != "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE";
-                let told = code == if begun { 1213 } else { 1205 } && why.contains("SKIP LOCKED cannot");
-                assert!(told, "{kind:?}: {bound}: {before}: {code} {why}");
-                conn.query_drop("ROLLBACK").await.unwrap();
-                let left = sql::one(&mut conn, "SELECT COUNT(*) FROM log").await.unwrap();
-                assert_eq!(left.as_deref(), Some("0"), "{kind:?}: {before}");
-                // The next local transaction is another.
-                if before.contains("BEGIN") {
-                    conn.query_drop("BEGIN").await.unwrap();
-                    let next = sql::one(&mut conn, NEXT).await.unwrap();
-                    assert_eq!(next.as_deref(), Some("2"), "{kind:?}: {before}");
-                    conn.query_drop("ROLLBACK").await.unwrap();
-                }
-                if bound {
-                    sql::rollback(&mut conn).await.unwrap();
-                }
-            }
-        }
+        let share = if kind == Kind::MySql { "FOR SHARE" } else { "LOCK IN SHARE MODE" };
+        let mut sharer = room.direct(kind).await;
+        let shared = format!("BEGIN | SELECT id FROM jobs WHERE id = 1 {share}");
+        assert_eq!(error_of(&mut sharer, &shared).await.0, 0);
+        let next = sql::one(&mut room.app(kind).await, &NEXT.replace("FOR UPDATE", share)).await.unwrap();
+        assert_eq!(next.as_deref(), Some("2"), "{kind:?}");
     }
 }
 
@@ -213,8 +227,9 @@ async fn among_several_statements_of_a_text_nothing_is_lost() {
         let insert = "INSERT INTO log (job) VALUES (9)";
         let mut conn = room.app(kind).await;
         conn.query_drop("BEGIN").await.unwrap();
-        let (code, why) = sql::error_of(&mut conn, &format!("{insert}; {NEXT}")).await;
-        assert!(code == 1213 && why.contains("SKIP LOCKED cannot"), "{kind:?}: {code} {why}");
+        let mut answers = conn.query_iter(format!("{insert}; {NEXT}")).await.unwrap();
+        assert!(answers.collect::<u32>().await.unwrap().is_empty());
+        assert_eq!(answers.collect_and_drop::<u32>().await.unwrap(), [2], "{kind:?}");
         conn.query_drop("ROLLBACK").await.unwrap();
         // Each by itself, the read in the midst of them.
         conn.query_drop(format!("{insert}; {NEXT}; BEGIN; {NEXT}; {insert}; COMMIT")).await.unwrap();

@@ -2,7 +2,7 @@
 //! and how their rows are found, the keys of these rows can be asked for first.
 
 use super::{
-    functions::unknown_call,
+    functions::{listed, unknown_call},
     names,
     names::TableName,
     write::{is_clock, listed_unstable},
@@ -30,8 +30,8 @@ pub struct Locking {
     pub exclusive: bool,
     /// SKIP LOCKED: the next time it may find others.
     pub skips: bool,
-    /// Which rows it finds hangs on the time.
-    pub timed: bool,
+    /// Which rows it finds hangs on what it does not lock: the time, or a subquery.
+    pub drifts: bool,
     /// Neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
     /// It gives one row per row of its tables, or per match of a join.
@@ -40,8 +40,10 @@ pub struct Locking {
     pub single: bool,
     /// It may join a row to none.
     pub outer: bool,
-    /// From FROM to ORDER BY, LIMIT or the clause.
-    pub from: Range<usize>,
+    /// A join that finds its rows again only by the keys of all tables together; it locks them all.
+    pub by_matches: bool,
+    /// Where FROM stands.
+    pub from: usize,
     /// Where WHERE stands, or would.
     pub condition: usize,
     /// What follows WHERE.
@@ -59,7 +61,7 @@ pub struct Locking {
 impl Locking {
     /// May it find other rows when it is run again, although nobody has changed any? Then it must be told which to give.
     pub fn varies(&self) -> bool {
-        self.skips || self.timed || self.limit.is_some()
+        self.skips || self.drifts || self.limit.is_some()
     }
 }
 
@@ -70,6 +72,10 @@ pub struct Locked {
     pub name: TableName,
     /// What its columns are qualified by.
     pub reference: Range<usize>,
+    /// Its index hint, or where one would stand.
+    pub hint: Range<usize>,
+    /// What follows the ON of the LEFT JOIN that brings it.
+    pub on: Option<Range<usize>>,
 }
 
 /// Words that stand between two tables of FROM.
@@ -163,6 +169,12 @@ impl Words<'_> {
         if condition <= from || filter.is_some_and(|at| at + 1 >= end_of_from) {
             return None;
         }
+        // A subquery locks nothing, and in the WHERE gives nothing either.
+        let selects = |part: Range<usize>| part.filter(|at| self.is(*at, "SELECT")).count();
+        let subqueries = selects(condition..end_of_from);
+        if selects(1..self.tokens.len()) != subqueries {
+            return None;
+        }
         let items = self.items(from + 1, condition, &depths)?;
         let (tables, exclusive, rest) = self.clause(clause, &items)?;
         let (waits, skips) = match self.tokens.len() - rest {
@@ -173,28 +185,31 @@ impl Words<'_> {
             _ => return None,
         };
         let list = &self.tokens[1..from];
-        let aggregate = |t: &Token| {
-            let text = self.word(t);
-            t.kind == Kind::Word && AGGREGATES.split_ascii_whitespace().any(|a| a.eq_ignore_ascii_case(&text))
-        };
-        let plain = !list.iter().any(aggregate);
-        let joins = |word: &str| {
-            (from..condition).any(|at| self.is(at, word) && depths[at] == 0 && !self.is_punct(at + 1, b'('))
-        };
+        let plain = !list.iter().any(|t| self.aggregates(t));
+        let is_join =
+            |at: usize, word: &str| self.is(at, word) && depths[at] == 0 && !self.is_punct(at + 1, b'(');
+        let joins = |word: &str| (from..condition).any(|at| is_join(at, word));
         let outer = joins("LEFT") || joins("RIGHT");
         let single = items.len() == 1;
         if let Some(limit) = limit {
             // Of an outer join by a common name, that name is of either side, as the read's list has it.
             let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
-            // What a join has passed over is not known by its keys, so it cannot be left out the second time.
-            let passes = offset.is_some() || (limit..clause).any(|at| self.is_punct(at, b','));
             // Which rows come first must not hang on what the read computes.
-            if !self.orders_by_columns(list, order, limit, bare) || passes && !single {
+            if !self.orders_by_columns(list, order, limit, bare) {
                 return None;
             }
         }
-        // Who skips the row that is joined finds none there, and the second time finds it.
-        if skips && outer && (joins("RIGHT") || tables != items[..1]) {
+        // What a join has passed over cannot be left out the second time by the keys of each table: other matches have them too.
+        let passes =
+            offset.is_some() || limit.is_some_and(|limit| (limit..clause).any(|at| self.is_punct(at, b',')));
+        // Who skips the row that is joined finds none there; the second time its ON must see to that.
+        let lefts = (from..condition).filter(|at| is_join(*at, "LEFT")).count();
+        let told_by_on = lefts == items.iter().filter(|item| item.on.is_some()).count();
+        if skips && (joins("RIGHT") || !told_by_on && tables != items[..1]) {
+            return None;
+        }
+        let by_matches = passes && !single || skips && tables.iter().any(|table| table.on.is_some());
+        if by_matches && !items.iter().all(|item| tables.contains(item)) {
             return None;
         }
         let clock = |t: &Token| t.kind != Kind::String && is_clock(&self.word(t));
@@ -204,12 +219,13 @@ impl Words<'_> {
             tables,
             exclusive,
             skips,
-            timed: self.tokens[from..end_of_from].iter().any(clock),
+            drifts: subqueries > 0 || self.tokens[from..end_of_from].iter().any(clock),
             waits,
             plain,
             single,
             outer,
-            from: start(from)..end(end_of_from),
+            by_matches,
+            from: start(from),
             condition: end(condition),
             filter: filter.map(|at| start(at + 1)..end(end_of_from)),
             order: order.map(|at| start(at)..end(limit.unwrap_or(clause))),
@@ -224,10 +240,15 @@ impl Words<'_> {
         String::from_utf8_lossy(token.text(self.sql))
     }
 
-    /// May it find other rows when it is run twice in a row, and not for the time alone?
+    fn aggregates(&self, token: &Token) -> bool {
+        token.kind == Kind::Word && listed(AGGREGATES, &self.word(token))
+    }
+
+    /// May it find other rows when it is run twice in a row, and not for the time or a subquery alone?
     fn unstable(&self) -> bool {
         let unstable = |t: &Token| match t.kind {
             Kind::Variable => true,
+            Kind::Word if t.is_word(self.sql, "SELECT") => false,
             Kind::Word | Kind::Quoted => listed_unstable(&self.word(t)) && !is_clock(&self.word(t)),
             Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
         };
@@ -259,7 +280,7 @@ impl Words<'_> {
         }
     }
 
-    /// ORDER BY names columns that are no names of what the read computes; without their table only if they may be `bare`.
+    /// ORDER BY takes nothing from what the read computes, by name or by number; columns without their table only if they may be `bare`.
     fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize, bare: bool) -> bool {
         let Some(order) = order else { return true };
         // None: the server may take it for another name than we do.
@@ -281,18 +302,24 @@ impl Words<'_> {
             aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
         };
         let Some(items) = self.tokens.get(order + 2..end) else { return false };
-        items.split(|t| t.is_punct(self.sql, b',')).all(|item| {
-            let item = match item {
-                [rest @ .., last] if last.is_word(self.sql, "ASC") || last.is_word(self.sql, "DESC") => rest,
-                all => all,
-            };
-            let names = |t: &Token| matches!(t.kind, Kind::Word | Kind::Quoted);
-            match item {
-                [column] => names(column) && bare && !aliased(column),
-                [table, dot, column] => names(table) && dot.is_punct(self.sql, b'.') && names(column),
-                _ => false,
+        let names = |t: &Token| matches!(t.kind, Kind::Word | Kind::Quoted);
+        let is = |at: usize, sign: u8| items.get(at).is_some_and(|t| t.is_punct(self.sql, sign));
+        let direction = |t: &Token| t.is_word(self.sql, "ASC") || t.is_word(self.sql, "DESC");
+        let (mut depth, mut named) = (0, false);
+        for (at, token) in items.iter().enumerate() {
+            depth += i32::from(is(at, b'(')) - i32::from(is(at, b')'));
+            if depth == 0 && is(at, b',') && !std::mem::take(&mut named) || self.aggregates(token) {
+                return false;
             }
-        })
+            if names(token) && !direction(token) && !is(at + 1, b'(') {
+                named = true;
+                let qualified = is(at + 1, b'.') || at > 0 && is(at - 1, b'.');
+                if !qualified && (!bare || aliased(token)) {
+                    return false;
+                }
+            }
+        }
+        named
     }
 
     /// How many parentheses are open before each token.
@@ -312,7 +339,7 @@ impl Words<'_> {
 
     /// The tables between FROM and `end`. None where there is anything but plain tables.
     fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<Locked>> {
-        let mut items = Vec::new();
+        let (mut items, mut left) = (Vec::new(), false);
         let free = |at: usize| at >= end || self.any(at, &JOINS) || self.any(at, &ENDS);
         loop {
             let first = self.name(at).filter(|_| !free(at))?;
@@ -330,23 +357,31 @@ impl Words<'_> {
                 reference = at..at + 1;
                 at += 1;
             }
+            let unhinted = self.tokens[at - 1].end;
             if self.any(at, &HINTS) {
                 while at < end && !self.is_punct(at, b')') {
                     at += 1;
                 }
-                at += 1;
+                at = Some(at + 1).filter(|_| at < end)?;
             }
+            let hint = unhinted..self.tokens[at - 1].end;
             let span = self.tokens[reference.start].start..self.tokens[reference.end - 1].end;
-            items.push(Locked { name: TableName { schema, name: table }, reference: span });
             // A join's condition.
+            let begins = at;
             if self.any(at, &["ON", "USING"]) {
                 while at < end && !(depths[at] == 0 && (self.is_punct(at, b',') || self.any(at, &JOINS))) {
                     at += 1;
                 }
             }
+            // A second one is of a join around this.
+            let own = |at: usize| depths[at] > 0 || !self.any(at, &["ON", "USING"]);
+            let on = (left && self.is(begins, "ON") && at > begins + 1 && (begins + 1..at).all(own))
+                .then(|| self.tokens[begins + 1].start..self.tokens[at - 1].end);
+            items.push(Locked { name: TableName { schema, name: table }, reference: span, hint, on });
             if at >= end {
                 return Some(items);
             }
+            left = self.is(at, "LEFT");
             if self.is_punct(at, b',') {
                 at += 1;
                 continue;
@@ -363,87 +398,4 @@ impl Words<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn of(sql: &str) -> Locks {
-        locks(sql.as_bytes(), SqlMode::default())
-    }
-
-    #[test]
-    fn tables_that_are_locked_are_told() {
-        for (sql, tables, exclusive) in [
-            ("SELECT * FROM t FOR UPDATE", "t:t", true),
-            ("select a from s.t as x where a = ? lock in share mode", "s.t:x", false),
-            (
-                "SELECT 1 FROM a LEFT JOIN b ON a.x = b.x JOIN c USING (y) FOR UPDATE OF a, C NOWAIT",
-                "a:a c:c",
-                true,
-            ),
-            ("SELECT a, b FROM t FORCE INDEX (i) ORDER BY a LIMIT 1 FOR SHARE SKIP LOCKED;", "t:t", false),
-            ("SELECT a AS v FROM `t` x, u ORDER BY x.v DESC LIMIT 2 FOR UPDATE", "t:x u:u", true),
-            ("SELECT a AS v, NOW() FROM t ORDER BY a LIMIT 1 OFFSET 2 FOR UPDATE", "t:t", true),
-            ("SELECT * FROM t FETCH FIRST 1 ROWS ONLY FOR UPDATE", "t:t", true),
-            ("SELECT * FROM a.b, b.a FOR UPDATE OF a", "b.a:b.a", true),
-            ("SELECT * FROM a LEFT JOIN b ON a.x = b.x LIMIT 1 FOR UPDATE OF a SKIP LOCKED", "a:a", true),
-            ("SELECT COUNT(*) FROM t WHERE a IN (1, 2) FOR UPDATE WAIT 5", "t:t", true),
-        ] {
-            let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
-            let told = locking.tables.iter().map(|t| format!("{}:{}", t.name, &sql[t.reference.clone()]));
-            assert_eq!(told.collect::<Vec<_>>().join(" "), tables, "{sql}");
-            assert_eq!(locking.exclusive, exclusive, "{sql}");
-        }
-        for sql in ["SELECT 1", "SELECT SUBSTRING('a' FOR 1)", "SELECT 'FOR UPDATE' FROM t -- FOR UPDATE"] {
-            assert_eq!(of(sql), Locks::None, "{sql}");
-        }
-    }
-
-    #[test]
-    fn what_may_find_other_rows_the_second_time_varies() {
-        for (sql, varies) in [
-            ("SELECT NOW() FROM t WHERE a = 'now' FOR UPDATE", false),
-            ("SELECT * FROM t WHERE a < NOW() FOR UPDATE", true),
-            ("SELECT * FROM t JOIN u ON u.a < CURRENT_DATE FOR UPDATE", true),
-            ("SELECT * FROM t WHERE a = 1 FETCH FIRST 1 ROWS ONLY FOR UPDATE", true),
-            ("SELECT * FROM t OFFSET 1 ROWS FETCH FIRST 1 ROWS ONLY FOR UPDATE", true),
-            ("SELECT * FROM t FOR UPDATE SKIP LOCKED", true),
-        ] {
-            let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
-            assert_eq!(locking.varies(), varies, "{sql}");
-        }
-    }
-
-    #[test]
-    fn what_is_not_sure_is_said() {
-        for sql in [
-            "SELECT * FROM (SELECT * FROM t) x FOR UPDATE",
-            "SELECT * FROM (SELECT * FROM t FOR UPDATE) x",
-            "(SELECT * FROM t FOR UPDATE)",
-            "WITH x AS (SELECT 1) SELECT * FROM x FOR UPDATE",
-            "SELECT * FROM t WHERE a IN (SELECT 1) FOR UPDATE",
-            "SELECT * FROM t WHERE a = @x FOR UPDATE",
-            "SELECT * FROM t WHERE f(a) FOR UPDATE",
-            "SELECT a FROM t GROUP BY a FOR UPDATE",
-            "SELECT -a AS a FROM t ORDER BY a LIMIT 1 FOR UPDATE",
-            "SELECT -a `A` FROM t ORDER BY a LIMIT 1 FOR UPDATE",
-            "SELECT -a AS 'a' FROM t ORDER BY a LIMIT 1 FOR UPDATE",
-            "SELECT -a AS é FROM t ORDER BY e LIMIT 1 FOR UPDATE",
-            "SELECT b.* FROM a LEFT JOIN b USING (x) ORDER BY x LIMIT 1 FOR UPDATE",
-            "SELECT * FROM a, b LIMIT 1, 1 FOR UPDATE",
-            "SELECT * FROM a, b LIMIT 1 OFFSET 1 FOR UPDATE",
-            "SELECT * FROM t OFFSET 1 ROWS FOR UPDATE",
-            "SELECT * FROM a LEFT JOIN b ON a.x = b.x FOR UPDATE SKIP LOCKED",
-            "SELECT * FROM a RIGHT JOIN b ON a.x = b.x FOR UPDATE OF a SKIP LOCKED",
-            "SELECT COUNT(*) FROM t WHERE a < NOW() FOR UPDATE",
-            "SELECT * FROM t WHERE FOR UPDATE",
-            "SELECT * FROM t ORDER LIMIT 1 FOR UPDATE",
-            "SELECT a FROM t ORDER BY 1 LIMIT 1 FOR UPDATE",
-            "SELECT COUNT(*) FROM t LIMIT 1 FOR UPDATE",
-            "SELECT * FROM a, b FOR UPDATE OF a FOR SHARE OF b",
-            "SELECT a FROM t FOR UPDATE INTO @x",
-            "SELECT a FROM t PARTITION (p) FOR UPDATE",
-        ] {
-            assert_eq!(of(sql), Locks::Unclear, "{sql}");
-        }
-    }
-}
+mod tests;

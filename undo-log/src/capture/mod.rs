@@ -10,6 +10,7 @@ mod key;
 mod moves;
 mod query;
 pub(crate) use query::where_key;
+mod read;
 mod table;
 
 pub use column::ColumnKind;
@@ -19,8 +20,9 @@ pub use key::{Canonical, KeyValue, key_literal, key_of_numbers, naming_literal, 
 pub use moves::{Computed, KeyChange, NewPart};
 pub use query::{
     computed, decode, generated_keys, hold_rows, image_by, image_of_inserts, image_of_rows, image_of_write,
-    keys_of, keys_of_read, look_at_rows, on_captured_rows, read_of_captured_rows, widths_of_keys,
+    keys_of, look_at_rows, on_captured_rows,
 };
+pub use read::{LockingRead, widths_of_keys};
 pub use table::{
     Captured, Column, Key, KeyPart, Moment, Parent, References, Row, Storage, Table, referenced_key,
 };

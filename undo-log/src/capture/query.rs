@@ -2,7 +2,7 @@
 
 use super::{Captured, ColumnKind, Key, Row, Storage, Table, key};
 use crate::{
-    analyze::{Locking, Verb, Write},
+    analyze::{Verb, Write},
     sql::identifier,
 };
 use std::fmt::Write as _;
@@ -26,7 +26,7 @@ pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[Str
     splice_at(sql, part, &write.params, params)
 }
 
-fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[String]) -> String {
+pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[String]) -> String {
     let mut text = String::with_capacity(part.len() + 32);
     let mut at = part.start;
     for (place, literal) in places.iter().zip(params).filter(|(p, _)| part.contains(p)) {
@@ -99,64 +99,6 @@ pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String]
     }
     let _ = write!(query, " ORDER BY {name} LIMIT {}", expected + 1);
     query
-}
-
-/// The keys of the rows that a read locks, a row of them per row of its own; in the same order if it has a LIMIT. Each of
-/// its tables is given with only the columns of its keys, in the order of [`Locking::tables`].
-pub fn keys_of_read(tables: &[&Table], sql: &str, locking: &Locking, params: &[String]) -> String {
-    let list = tables.iter().zip(&locking.tables).flat_map(|(table, locked)| {
-        let qualifier = &sql[locked.reference.clone()];
-        image_of(table, &|column| format!("{qualifier}.{}", identifier(&table.columns[column].name)))
-    });
-    // Named, so that ORDER BY cannot take a column of one table for that of another.
-    let list: Vec<String> = list.enumerate().map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
-    let part = |range: &Range<usize>| splice_at(sql, range.clone(), &locking.params, params);
-    let mut query = format!("SELECT {} {}", list.join(", "), part(&locking.from));
-    if let Some(limit) = &locking.limit {
-        for range in locking.order.iter().chain([limit]) {
-            query.push('\n');
-            query.push_str(&part(range));
-        }
-    }
-    let _ = write!(query, "\n{}", &sql[locking.clause.clone()]);
-    query
-}
-
-/// How many columns the keys of each table take in [`keys_of_read`].
-pub fn widths_of_keys(table: &Table) -> usize {
-    table.columns.len() + key::weight_expressions(table).len()
-}
-
-/// The read again, on no other rows than were locked: those of each table, in the order of [`Locking::tables`]. None when a key's
-/// value is damaged.
-///
-/// Of one table the keys say all. A join keeps its WHERE and its LIMIT, which tell which of these rows belong together.
-pub fn read_of_captured_rows(
-    captured: &[(&Table, Vec<&Captured>)],
-    sql: &str,
-    locking: &Locking,
-    params: &[String],
-) -> Option<String> {
-    let part = |range: Range<usize>| splice_at(sql, range, &locking.params, params);
-    let of_join = |range: &Option<Range<usize>>| range.clone().filter(|_| !locking.single);
-    let mut conditions = Vec::from_iter(of_join(&locking.filter).map(part));
-    for ((table, rows), locked) in captured.iter().zip(&locking.tables) {
-        let keys = rows.iter().map(|c| literals(table, &table.key_values(&c.row)));
-        let qualifier = format!("{}.", &sql[locked.reference.clone()]);
-        let mut one_of = condition_by(table, &table.key, &qualifier, &keys.collect::<Option<Vec<_>>>()?);
-        if locking.outer {
-            // IS NULL would find a zero date too, and with sql_auto_is_null the row that was inserted last.
-            let column = identifier(&table.columns[table.key.parts.first()?.column].name);
-            let _ = write!(one_of, " OR {qualifier}{column} <=> NULL");
-        }
-        conditions.push(one_of);
-    }
-    let mut text = format!("{}\nWHERE ({})", part(0..locking.condition), conditions.join(") AND ("));
-    for range in locking.order.clone().into_iter().chain(of_join(&locking.limit)) {
-        let _ = write!(text, "\n{}", part(range));
-    }
-    let _ = write!(text, "\n{}", &sql[locking.clause.clone()]);
-    Some(text)
 }
 
 /// The UPDATE or DELETE again, on exactly the rows that were captured: for tails that might pick others the
@@ -251,7 +193,7 @@ pub(super) fn condition(table: &Table, keys: &[Vec<String>]) -> String {
     condition_by(table, &table.key, "", keys)
 }
 
-fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec<String>]) -> String {
+pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec<String>]) -> String {
     let name = |column: usize| format!("{qualifier}{}", identifier(&table.columns[column].name));
     let names: Vec<String> = by.parts.iter().map(|p| name(p.column)).collect();
     let storage: Vec<Storage> = by.parts.iter().map(|p| table.storage(p.column)).collect();
