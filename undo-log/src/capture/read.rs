@@ -64,9 +64,11 @@ impl LockingRead<'_> {
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter().filter(|_| !told)));
         for (at, locked) in locking.tables.iter().enumerate() {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
-            // By another index than that of the keys the server would look at all rows, and lock them.
-            let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
-            edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
+            // By an index that a hint has chosen the server would look at all rows, and lock them.
+            if !locked.hint.is_empty() {
+                let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
+                edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
+            }
             match locked.on.as_ref().filter(|_| locking.skips) {
                 // Who has passed over the row that is joined found none there, and must find none again.
                 Some(on) => edits.push(self.joined_if(on, &one_of)),
