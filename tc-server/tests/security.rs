@@ -165,8 +165,11 @@ async fn guarded(place: &Place) -> (Running, PathBuf, PathBuf) {
 async fn metrics_of(url: &str, authority: &str, token: &Path) -> (u16, String) {
     let pem = std::fs::read(authority).unwrap();
     let root = ureq::tls::Certificate::from_pem(&pem).unwrap();
-    let tls =
-        ureq::tls::TlsConfig::builder().root_certs(ureq::tls::RootCerts::new_with_certs(&[root])).build();
+    let provider = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().into();
+    let tls = ureq::tls::TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider)
+        .root_certs(ureq::tls::RootCerts::new_with_certs(&[root]))
+        .build();
     let (url, token) = (format!("{url}/metrics"), std::fs::read_to_string(token).unwrap());
     let ask = move || {
         let agent: ureq::Agent = ureq::Agent::config_builder().tls_config(tls).build().into();

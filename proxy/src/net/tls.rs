@@ -10,7 +10,7 @@ use tokio_rustls::{
     rustls::{
         self, ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme,
         client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        crypto::{CryptoProvider, ring},
+        crypto::{CryptoProvider, aws_lc_rs},
         pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
         server::{ClientHello, ResolvesServerCert},
         sign::CertifiedKey,
@@ -56,13 +56,13 @@ fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
         return Err(format!("{}: holds no certificate", certificate.display()));
     }
     let private = PrivateKeyDer::from_pem_file(key).map_err(|e| wrong(key, &e))?;
-    let both = CertifiedKey::from_der(chain, private, &ring::default_provider());
+    let both = CertifiedKey::from_der(chain, private, &aws_lc_rs::default_provider());
     both.map(Arc::new).map_err(|e| wrong(certificate, &e))
 }
 
 /// An acceptor for clients, and the protocols that may be agreed on inside (ALPN).
 pub fn acceptor(own: Arc<Own>, protocols: &[&[u8]]) -> Result<TlsAcceptor, String> {
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|e| e.to_string())?;
     let mut config = config.with_no_client_auth().with_cert_resolver(own);
@@ -73,7 +73,7 @@ pub fn acceptor(own: Arc<Own>, protocols: &[&[u8]]) -> Result<TlsAcceptor, Strin
 /// A connector for databases. Like the databases' own clients by default, it encrypts without asking who the
 /// other side is: a private server's certificate is its own.
 pub fn connector() -> io::Result<TlsConnector> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?

@@ -5,6 +5,7 @@ use clap::Args;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 
 /// Holds a token, for those who have it in no file. Read here and not by clap, which would know its value.
@@ -51,7 +52,9 @@ impl Trust {
 
     /// Whose certificates we believe.
     pub(super) fn tls(&self) -> Result<TlsConfig, CallError> {
-        let Some(path) = &self.authority else { return Ok(TlsConfig::default()) };
+        let provider = Arc::new(aws_lc_rs::default_provider());
+        let config = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
+        let Some(path) = &self.authority else { return Ok(config.build()) };
         let wrong = |why: String| CallError::File { what: "--authority", path: path.clone(), why };
         let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
         let certificate = |item| match item {
@@ -62,7 +65,7 @@ impl Trust {
         if roots.is_empty() {
             return Err(wrong("it holds no certificate in PEM".to_owned()));
         }
-        Ok(TlsConfig::builder().root_certs(RootCerts::Specific(Arc::new(roots))).build())
+        Ok(config.root_certs(RootCerts::Specific(Arc::new(roots))).build())
     }
 }
 

@@ -9,7 +9,7 @@ use mysql_async::{Conn, prelude::Queryable};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
-use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, crypto::ring};
+use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, crypto::aws_lc_rs};
 
 /// MySQL makes itself a certificate.
 fn certificate(of: &Database) -> (String, String) {
@@ -167,7 +167,7 @@ async fn a_client_that_does_not_pause_before_the_handshake() {
     let tls = with_tls(&world.orders);
     let proxy =
         Proxy::start_with(Profile::Debug, Some(&world.coordinator.grpc()), &[&world.orders], &tls).unwrap();
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(RootCertStore::empty())
