@@ -134,8 +134,8 @@ const TYPES: &str = "
         'a:1 b:2', '12.34', 'odd'); INSERT INTO kinds DEFAULT VALUES;";
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn rows_of_all_types_come_back_as_they_were() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_rows_of_all_types_come_back_as_they_were() {
     let world = World::new("types", TYPES).await;
     let before = world.content("kinds").await;
     let update = "UPDATE kinds SET b = NULL, i2 = 9, f4 = 0, f8 = '-0', n = 'NaN', t = '', c = 'z', v = '', by = '', d = 'now', ti = '1:00', \
@@ -160,8 +160,8 @@ async fn rows_of_all_types_come_back_as_they_were() {
 }
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn keys_that_stand_in_one_anothers_way_find_an_order() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_keys_that_stand_in_one_anothers_way_find_an_order() {
     let world = World::new(
         "orders",
         "CREATE TABLE p (id int PRIMARY KEY, u int UNIQUE);
@@ -203,8 +203,8 @@ async fn keys_that_stand_in_one_anothers_way_find_an_order() {
 }
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn what_is_in_the_way_blocks_and_changes_nothing() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_what_is_in_the_way_blocks_and_changes_nothing() {
     let world = World::new(
         "blocked",
         "CREATE TABLE p (id int PRIMARY KEY, u int UNIQUE); CREATE TABLE c (id int PRIMARY KEY, p int REFERENCES p ON DELETE CASCADE);
@@ -241,8 +241,8 @@ async fn what_is_in_the_way_blocks_and_changes_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn a_guard_waits_for_an_open_branch_and_ends_a_dead_one() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_a_guard_waits_for_an_open_branch_and_ends_a_dead_one() {
     let world = World::new(
         "guards",
         "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 1);

@@ -106,8 +106,8 @@ const TABLES: &str = "
     CREATE TRIGGER t BEFORE INSERT ON dependent FOR EACH ROW EXECUTE FUNCTION f();";
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn tables_are_described_or_refused_with_the_reason() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_tables_are_described_or_refused_with_the_reason() {
     let scratch = Scratch::new("catalogue").await;
     scratch.run(TABLES).await;
     let postgres = Postgres::open("shop", &scratch.account).await.unwrap();
@@ -165,8 +165,8 @@ async fn tables_are_described_or_refused_with_the_reason() {
 }
 
 #[tokio::test]
-#[ignore = "tests/tests/service_account.rs starts a server and runs it"]
-async fn the_start_creates_once_and_names_what_is_wrong() {
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_the_start_creates_once_and_names_what_is_wrong() {
     let scratch = Scratch::new("start").await;
     let open = |name| Postgres::open(name, &scratch.account);
     let create = format!("CREATE ON DATABASE {}", scratch.account.database);
