@@ -7,6 +7,7 @@ use crate::{
     stuck::Statements,
 };
 use atone_protocol::{CallError, Client, Refusal, TxStatus, Xid};
+use atone_undo_log::control::Function;
 use std::{sync::Arc, time::Duration};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,16 +45,16 @@ pub enum Wish {
 }
 
 impl Wish {
-    /// From the function's name and its first argument.
-    pub fn of(function: &str, first: Option<&str>) -> Self {
+    /// From the function and its first argument.
+    pub fn of(function: Function, first: Option<&str>) -> Self {
         match function {
-            "atone_begin" => Self::Begin,
-            "atone_xid" => Self::Xid,
-            "atone_join" => Self::Join,
-            "set" if first.is_some_and(|x| !x.is_empty()) => Self::Join,
-            "atone_leave" | "set" => Self::Leave,
-            "atone_commit" => Self::Commit,
-            _ => Self::Rollback,
+            Function::Begin => Self::Begin,
+            Function::Xid => Self::Xid,
+            Function::Join => Self::Join,
+            Function::SetXid if first.is_some_and(|x| !x.is_empty()) => Self::Join,
+            Function::Leave | Function::SetXid => Self::Leave,
+            Function::Commit => Self::Commit,
+            Function::Rollback => Self::Rollback,
         }
     }
 }

@@ -8,8 +8,12 @@
 
 pub mod analyze;
 pub mod capture;
+pub mod control;
 pub mod postgres;
 pub mod record;
 pub mod reverse;
 pub mod sql;
+mod unsupported;
 pub mod words;
+
+pub use unsupported::Unsupported;

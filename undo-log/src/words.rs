@@ -1,7 +1,6 @@
 //! Values of images as people read them: text in quotes, bytes in hexadecimal, everything short and on one line.
 
-use crate::capture::ColumnKind;
-use crate::sql::hex;
+use crate::{capture::ColumnKind, sql::hex};
 
 /// Characters of a text that are told.
 const CHARACTERS: usize = 120;

@@ -13,6 +13,8 @@ pub struct Entry {
     pub name: String,
     /// How to capture it; or why it cannot be captured.
     pub table: Result<Table, String>,
+    /// MySQL: its storage engine has no transactions.
+    pub non_transactional: bool,
     /// MySQL: how the server would create it.
     pub created: String,
     /// Its triggers that an undo would fire: on MySQL their events, on PostgreSQL their names.

@@ -4,7 +4,8 @@
 use super::plan::{Asked, Inserted, KeyGiven, NoPlan, Planner};
 use crate::wire::params::Param;
 use atone_undo_log::{
-    analyze::{Unsupported, Value, ValueKind, Write, assigns_itself, refuse_unaskable, refuse_uncomputable},
+    Unsupported,
+    analyze::{Value, ValueKind, Write, assigns_itself, refuse_unaskable, refuse_uncomputable},
     capture::{self, KeyChange, KeyPart, KeyValue, NewPart, Storage, Table, key_literal, naming_literal},
 };
 
@@ -35,7 +36,7 @@ impl Planner<'_> {
         let (mut rows, mut asked) = (Vec::with_capacity(text.write.rows.rows.len()), Vec::new());
         for row in &text.write.rows.rows {
             if !row.is_empty() && row.len() != names.len() {
-                return Err(Unsupported(format!(
+                return Err(Unsupported::new(format!(
                     "an INSERT of {} values into {} columns",
                     row.len(),
                     names.len()

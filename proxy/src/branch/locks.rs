@@ -182,6 +182,7 @@ mod tests {
     fn locks(changes: Vec<Change>, after: Option<Vec<Captured>>) -> (Vec<String>, Vec<String>) {
         let mut branch = Branch::new(BranchId::new(1));
         branch.tables.push(Arc::new(backend::Entry {
+            non_transactional: false,
             created: String::new(),
             name: "c".into(),
             table: Err(String::new()),

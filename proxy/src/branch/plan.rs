@@ -7,7 +7,8 @@ use crate::{
     wire::params::{self, Param},
 };
 use atone_undo_log::{
-    analyze::{TableName, Unsupported, Verb, Write, assigns_itself, names_in},
+    Unsupported,
+    analyze::{TableName, Verb, Write, assigns_itself, names_in},
     capture::{self, KeyChange, Table},
     postgres::IndexValues,
     sql::SqlMode,
@@ -95,6 +96,8 @@ pub enum NoPlan {
     Unsupported(Unsupported),
     /// The table cannot be protected.
     Table(String, String),
+    /// The table's storage engine has no transactions: its name and the reason.
+    NonTransactional(String, String),
     /// The catalogue knows no such table.
     NoTable(TableName),
     /// The catalogue could not be asked.
@@ -137,11 +140,11 @@ impl Planner<'_> {
     pub async fn plan(&self, statement: Statement<'_>) -> Result<Plan, NoPlan> {
         let Statement { sql, write, params } = statement;
         if params.len() != write.params.len() {
-            return Err(Unsupported("a statement whose parameters are not given".into()).into());
+            return Err(Unsupported::new("a statement whose parameters are not given").into());
         }
         if self.settings.converts() && params.iter().any(Param::is_foreign_text) {
             let what = "text of a client whose character set is not the connection's";
-            return Err(Unsupported(what.into()).into());
+            return Err(Unsupported::new(what).into());
         }
         let entry = self.entry(&write.table).await?;
         let table = protectable(&entry)?;
@@ -202,8 +205,8 @@ impl Planner<'_> {
 
     async fn entry(&self, name: &TableName) -> Result<Arc<Entry>, NoPlan> {
         let schema = name.schema.as_ref().or(self.settings.schema.as_ref());
-        let schema =
-            schema.ok_or_else(|| Unsupported(format!("table {name} without a schema (none is selected)")))?;
+        let schema = schema
+            .ok_or_else(|| Unsupported::new(format!("table {name} without a schema (none is selected)")))?;
         if schema.eq_ignore_ascii_case("atone") {
             return Err(NoPlan::Table(name.to_string(), "it is kept by the proxy".into()));
         }
@@ -212,6 +215,7 @@ impl Planner<'_> {
         })?;
         Ok(match (&entry.table, self.only_keys) {
             (Ok(table), Some(_)) => Arc::new(Entry {
+                non_transactional: false,
                 created: String::new(),
                 name: entry.name.clone(),
                 table: Ok(table.keys_only()),
@@ -231,23 +235,23 @@ impl Planner<'_> {
     /// Stored functions, and views that call them, may write rows that nobody captures.
     pub async fn refuse_writers(&self, sql: &[u8]) -> Result<(), NoPlan> {
         let names = names_in(sql, self.settings.mode);
-        let names = names.ok_or_else(|| Unsupported("a statement with names that are not UTF-8".into()))?;
+        let names = names.ok_or_else(|| Unsupported::new("a statement with names that are not UTF-8"))?;
         if !self.settings.is_utf8() && names.all.iter().any(|n| !n.is_ascii()) {
-            return Err(Unsupported("a name beyond ASCII in a session that does not use UTF-8".into()).into());
+            return Err(Unsupported::new("a name beyond ASCII in a session that does not use UTF-8").into());
         }
         // A call of what may be stored is looked up now; the views a moment ago are good enough.
         let now = self.only_keys.is_none() && !names.called.is_empty();
         let schema = self.settings.schema.as_ref().map(|s| s.to_lowercase());
         let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
         if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.only_keys) {
-            return Err(Unsupported(format!("view {view}, whose own text locks rows,")).into());
+            return Err(Unsupported::new(format!("view {view}, whose own text locks rows,")).into());
         }
         match writers.mentioned(&names, schema.as_deref()) {
             None => Ok(()),
-            Some(name) => {
-                Err(Unsupported(format!("{name}, which is or calls a stored function and may write rows,"))
-                    .into())
-            }
+            Some(name) => Err(Unsupported::new(format!(
+                "{name}, which is or calls a stored function and may write rows,"
+            ))
+            .into()),
         }
     }
 }
@@ -256,6 +260,9 @@ impl Planner<'_> {
 fn protectable(entry: &Entry) -> Result<&Table, NoPlan> {
     let table = match &entry.table {
         Ok(table) => table,
+        Err(why) if entry.non_transactional => {
+            return Err(NoPlan::NonTransactional(entry.name.clone(), why.clone()));
+        }
         Err(why) => return Err(NoPlan::Table(entry.name.clone(), why.clone())),
     };
     if let Some(event) = entry.triggers.first() {

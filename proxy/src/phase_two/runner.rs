@@ -14,8 +14,10 @@ use crate::{
 };
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
 
 /// Looks for people under way at once.
 const LOOKS: usize = 4;

@@ -7,7 +7,7 @@ use crate::{
     wire::postgres::{Bind, build},
 };
 use atone_undo_log::{
-    analyze::{Argument, Control},
+    control::{Argument, Control, Function},
     postgres::{Class, quote},
 };
 use std::sync::Arc;
@@ -18,12 +18,6 @@ const TEXT: u32 = 25;
 /// The types bigint, smallint and integer: drivers give a timeout's with its value, and may then send it in binary.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
-fn column(control: &Control) -> String {
-    let own =
-        if matches!(control.function.as_str(), "atone_commit" | "atone_rollback") { "status" } else { "xid" };
-    control.column.clone().unwrap_or_else(|| own.to_owned())
-}
-
 /// What is prepared in the database in place of one of ours: as many parameters, one column of type text. Parameters are
 /// text too, but for a number that the client gave a type.
 pub(super) fn stand_in(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
@@ -33,7 +27,8 @@ pub(super) fn stand_in(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     });
     let count = params.max().unwrap_or(0);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
-    let text = format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(&column(control)));
+    let text =
+        format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
     let kind = |at| if is_integer(types, at) { types[at] } else { TEXT };
     (text, (0..count).map(kind).collect())
 }
@@ -56,7 +51,7 @@ impl Session {
                 Argument::Param(at) => bind.text(*at),
             })
             .collect();
-        if control.function == "atone_xid" {
+        if control.function == Function::Xid {
             self.send().await?;
         } else {
             // A function that a read called may have written: nobody leaves or decides with that.
@@ -65,14 +60,14 @@ impl Session {
         if self.skipping {
             return Ok(());
         }
-        if control.function == "set" && !self.block && self.has_written() {
+        if control.function == Function::SetXid && !self.block && self.has_written() {
             // It is set in the database by a statement of its own, whose Sync would commit what was written.
             return self.refuse(&Failure::misuse(WRITTEN)).await;
         }
-        match self.act(&control.function, &arguments).await? {
+        match self.act(control.function, &arguments).await? {
             Err(failure) => self.refuse(&failure).await,
             // The setting is set in the database too, so that reading it back works.
-            Ok(_) if control.function == "set" => {
+            Ok(_) if control.function == Function::SetXid => {
                 let ran = self.ask_alone(&prepared.text).await?;
                 match ran.error {
                     Some((error, _)) => {
@@ -105,12 +100,12 @@ impl Session {
             values: Vec::new(),
             results: Vec::new(),
         };
-        if control.function == "set" {
+        if control.function == Function::SetXid {
             return self.execute_control(prepared, &none).await;
         }
         self.send().await?;
         let at = self.answer.len();
-        build::one_column(&mut self.answer, &column(control));
+        build::one_column(&mut self.answer, control.column_name());
         let described = self.answer.len();
         self.execute_control(prepared, &none).await?;
         if self.skipping {
@@ -121,7 +116,7 @@ impl Session {
 
     async fn act(
         &mut self,
-        function: &str,
+        function: Function,
         arguments: &[Option<String>],
     ) -> Result<Result<Option<String>, Failure>, End> {
         let first = arguments.first().and_then(Option::as_deref);

@@ -10,10 +10,9 @@ use super::{
 };
 use crate::{backend::Entry, branch::Branch, lock_wait, wire::postgres::Bind};
 use atone_undo_log::{
-    analyze::Unsupported,
+    Unsupported,
     postgres::{Class, Counted},
 };
-
 use std::time::Duration;
 
 impl Session {
@@ -156,7 +155,7 @@ impl Session {
             self.counters.begin(Counts::new());
             return Ok(());
         }
-        let what = Unsupported(UNCOUNTED.into());
+        let what = Unsupported::new(UNCOUNTED);
         self.answer.extend(Failure::unsupported(&what).message("ERROR"));
         self.fail_locally().await
     }
@@ -235,7 +234,7 @@ impl Session {
             },
         };
         if let Some(what) = refused {
-            return self.refuse(&Failure::unsupported(&Unsupported(what))).await;
+            return self.refuse(&Failure::unsupported(&Unsupported::new(what))).await;
         }
         if *how == Counted::Copy {
             // Whatever came before is done with before the client is asked for rows.

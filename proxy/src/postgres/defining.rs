@@ -9,10 +9,10 @@ use super::{
     pipeline::Ask,
     statements::may_define,
 };
-use crate::wire::scan::mentions;
 use crate::{
     backend::Tables,
     branch::{Branch, Locks, SettleError},
+    wire::scan::mentions,
 };
 use atone_undo_log::postgres::tokens;
 

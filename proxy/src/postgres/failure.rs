@@ -2,7 +2,7 @@
 
 use crate::{backend::BackendError, wire::postgres::build, yielding};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid};
-use atone_undo_log::analyze::Unsupported;
+use atone_undo_log::Unsupported;
 
 /// An error for the client: its SQLSTATE and a sentence.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,7 +125,7 @@ impl Failure {
     /// The proxy's own connection to the database fails.
     pub fn backend(error: &BackendError) -> Self {
         match error {
-            BackendError::Uncomputed(..) => Self::unsupported(&Unsupported(error.to_string())),
+            BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
             _ => Self::new(UNREACHABLE, error.to_string()),
         }
     }

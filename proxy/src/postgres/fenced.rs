@@ -11,11 +11,13 @@ use super::{
     guard::FIRST_OF_USERS,
     pipeline::{Fate, Ran},
 };
-use crate::wire::scan::{fields, mentions, places};
 use crate::{
     backend::{Follow, Reach},
     fence::{Fence, Site},
-    wire::postgres::message::Message,
+    wire::{
+        postgres::message::Message,
+        scan::{fields, mentions, places},
+    },
 };
 use atone_undo_log::{
     postgres::{split, tokens},

@@ -3,12 +3,14 @@
 //! behind the question: where it is all of its local transaction that begins anew, and within a block it goes back to a savepoint.
 
 use super::{End, Session, first_words::first_word, pipeline::Fate, prepared::Prepared, targets::plain};
-use crate::wire::postgres::{
-    Bind,
-    message::{Message, Reader},
-    startup::Startup,
+use crate::wire::{
+    postgres::{
+        Bind,
+        message::{Message, Reader},
+        startup::Startup,
+    },
+    scan::fields,
 };
-use crate::wire::scan::fields;
 use dashmap::DashMap;
 use std::{
     collections::BTreeMap,

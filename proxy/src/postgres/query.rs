@@ -11,11 +11,15 @@ use super::{
     texts::ends_block,
     write::Asked,
 };
-use crate::net::duplex;
-use crate::wire::postgres::{Bind, build, message::Message};
-use crate::wire::scan::mentions;
+use crate::{
+    net::duplex,
+    wire::{
+        postgres::{Bind, build, message::Message},
+        scan::mentions,
+    },
+};
 use atone_undo_log::{
-    analyze::Unsupported,
+    Unsupported,
     postgres::{Class, Counted, Wide, split},
 };
 use std::{ops::Range, sync::Arc};
@@ -29,6 +33,15 @@ const UNCLEAR: &str = "a text whose strings may be read in two ways, since it ch
 
 /// Bytes of blanks sent so that positions in errors of one of several statements are right.
 const PADDING_LIMIT: usize = 1 << 20;
+
+/// Why a query string cannot be split into statements.
+#[derive(PartialEq)]
+enum SplitError {
+    /// The split depends on settings that the string itself may change.
+    Ambiguous,
+    /// The lexer rejects it.
+    Syntax(Unsupported),
+}
 
 impl Session {
     pub(super) async fn on_query(&mut self, message: &Message) -> Result<(), End> {
@@ -47,7 +60,7 @@ impl Session {
             let failure = match outside {
                 true if !self.wants_committed().await? => return self.relay(message).await,
                 true => super::checked::uncheckable(what),
-                false => Failure::unsupported(&Unsupported(what.into())),
+                false => Failure::unsupported(&Unsupported::new(what)),
             };
             self.refuse(&failure).await?;
             return self.on_sync().await;
@@ -56,19 +69,23 @@ impl Session {
         let strings = self.reading_of_strings();
         let parts = match parts(text, strings).and_then(|parts| self.read_alike(text, parts)) {
             Ok(parts) => parts,
-            Err(what)
+            Err(error)
                 if outside
-                    && !(self.guarding() && what.0 == UNCLEAR && may_write(text))
+                    && !(self.guarding() && error == SplitError::Ambiguous && may_write(text))
                     && !self.wants_committed().await? =>
             {
                 return self.relay(message).await;
             }
-            Err(what) => {
-                if what.0 != UNCLEAR {
-                    // What the server does not understand either it says itself.
-                    self.pipeline.close(b'S', QUERY);
-                    self.pipeline.parse(QUERY, raw, &[], Fate::DropUnlessSaid);
-                }
+            Err(error) => {
+                let what = match error {
+                    SplitError::Ambiguous => Unsupported::new(UNCLEAR),
+                    SplitError::Syntax(what) => {
+                        // Let the server report its own syntax error first.
+                        self.pipeline.close(b'S', QUERY);
+                        self.pipeline.parse(QUERY, raw, &[], Fate::DropUnlessSaid);
+                        what
+                    }
+                };
                 let failure = if outside { Failure::unguarded(&what) } else { Failure::unsupported(&what) };
                 self.refuse(&failure).await?;
                 return self.on_sync().await;
@@ -88,8 +105,7 @@ impl Session {
         };
         self.unmask_all(&statements);
         let ours = |p: &Arc<Prepared>| matches!(p.class(), Class::Control(_));
-        let misnamed =
-            |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(what) if what.0.contains("atone"));
+        let misnamed = |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(Unsupported::Control(_)));
         let relayed = match self.guarding() {
             true => !self.guard_concerns(&statements),
             false => self.membership.binding.is_none(),
@@ -166,12 +182,12 @@ impl Session {
     }
 
     /// The server has read all statements of a text before it runs the first. Are they the same if each is read in its turn?
-    fn read_alike(&self, text: &[u8], parts: Vec<Range<usize>>) -> Result<Vec<Range<usize>>, Unsupported> {
+    fn read_alike(&self, text: &[u8], parts: Vec<Range<usize>>) -> Result<Vec<Range<usize>>, SplitError> {
         let now = |setting: &str| self.parameters.get(setting).map_or("", String::as_str);
         let same = parts.len() < 2
             || (!text.contains(&b'\\') || keeps(text, STRINGS, now(STRINGS)))
                 && (text.is_ascii() || keeps(text, ENCODING, now(ENCODING)));
-        if same { Ok(parts) } else { Err(Unsupported(UNCLEAR.into())) }
+        if same { Ok(parts) } else { Err(SplitError::Ambiguous) }
     }
 
     /// Does a simple Query not end the pipeline that it stands in? From PostgreSQL 18 on, behind an Execute.
@@ -288,15 +304,15 @@ pub(super) fn runs_first(prepared: &Prepared) -> bool {
 }
 
 /// The statements of a text.
-fn parts(text: &[u8], strings: Strings) -> Result<Vec<Range<usize>>, Unsupported> {
+fn parts(text: &[u8], strings: Strings) -> Result<Vec<Range<usize>>, SplitError> {
     let parts = split(text, strings != Strings::Escaped);
     if strings == Strings::Unsure {
         let escaped = split(text, false);
         if parts != escaped && (parts.is_ok() || escaped.is_ok()) {
-            return Err(Unsupported(UNCLEAR.into()));
+            return Err(SplitError::Ambiguous);
         }
     }
-    parts
+    parts.map_err(SplitError::Syntax)
 }
 
 /// Characters of a text, by which errors count; of one that is not UTF-8 only the server knows them, and each byte counts as one.

@@ -2,8 +2,7 @@
 //! name the setting?
 
 use super::{checked::SETTING, prepared::Prepared};
-use crate::wire::scan::mentions;
-use crate::{isolation, lock_wait};
+use crate::{isolation, lock_wait, wire::scan::mentions};
 use atone_undo_log::{
     postgres::{Class, Counted, tokens},
     sql::Token,

@@ -16,7 +16,8 @@ use crate::wire::postgres::{
     message::{HEADER, LIMIT, Message, Reader, parameter},
 };
 use atone_undo_log::{
-    analyze::Unsupported,
+    Unsupported,
+    control::Function,
     postgres::{Class, Counted},
 };
 use std::sync::Arc;
@@ -210,7 +211,7 @@ impl Session {
                 self.relay(&message).await
             }
             tag => {
-                let what = Unsupported(format!("message '{}' of the protocol", tag.escape_ascii()));
+                let what = Unsupported::new(format!("message '{}' of the protocol", tag.escape_ascii()));
                 self.refuse(&Failure::unsupported(&what)).await?;
                 if tag == b'F' { self.on_sync().await } else { Ok(()) }
             }
@@ -233,11 +234,11 @@ impl Session {
         self.statements.parse_sent();
         let given = prepared.as_deref().map_or(&[][..], |p| &p.types);
         match prepared.as_deref().map(Prepared::class) {
-            Some(Class::Control(control)) if control.function != "set" => {
+            Some(Class::Control(control)) if control.function != Function::SetXid => {
                 let (text, types) = super::control::stand_in(control, given);
                 self.pipeline.parse(&name, &text, &types, Fate::Pass);
             }
-            Some(Class::Unsupported(what)) if what.0.contains("atone") => {
+            Some(Class::Unsupported(what @ Unsupported::Control(_))) => {
                 let failure = Failure::unsupported(&what.clone());
                 return self.refuse(&failure).await;
             }
@@ -262,7 +263,7 @@ impl Session {
             self.unsynced = true;
             if bound && self.statements.forgetful {
                 // The server knows it or does not; what it does cannot be told here.
-                let what = Unsupported("a portal whose statement the proxy has not seen".into());
+                let what = Unsupported::new("a portal whose statement the proxy has not seen");
                 return self.refuse(&Failure::unsupported(&what)).await;
             }
             if self.captures() {
@@ -345,7 +346,7 @@ impl Session {
                 self.pipeline.pass(frame, Ask::Execute);
             }
             Class::Locking(_) => {
-                return self.refuse(&Failure::unsupported(&Unsupported(UNCLEAR.into()))).await;
+                return self.refuse(&Failure::unsupported(&Unsupported::new(UNCLEAR))).await;
             }
             Class::Session => {
                 // SET CONSTRAINTS fires what waits for the commit.
@@ -436,7 +437,7 @@ impl Session {
                 }
             }
             Class::Counted(_) if prepared.locks_within() && !self.guarding() => {
-                return self.refuse(&Failure::unsupported(&Unsupported(UNCLEAR.into()))).await;
+                return self.refuse(&Failure::unsupported(&Unsupported::new(UNCLEAR))).await;
             }
             Class::Counted(how) => return self.counted(how, frame).await,
             Class::Unsupported(_)

@@ -13,7 +13,7 @@ use super::{
 use crate::{backend::Entry, wire::postgres::Bind};
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{
-    analyze::Unsupported,
+    Unsupported,
     postgres::{Class, Write},
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -109,8 +109,8 @@ impl Session {
         let bound = self.membership.binding.is_some();
         let recoded = self.parameters.get("client_encoding").is_some_and(|e| e != "UTF8");
         if bound && (recoded || self.statements.recoded) {
-            let what = "a session whose client_encoding is not UTF8".into();
-            return self.refuse(&Failure::unsupported(&Unsupported(what))).await;
+            let what = "a session whose client_encoding is not UTF8";
+            return self.refuse(&Failure::unsupported(&Unsupported::new(what))).await;
         }
         if let Class::Write(write) = prepared.class()
             && bound
@@ -305,7 +305,7 @@ impl Session {
             };
             if own && !refused.is_empty() {
                 self.answer.truncate(self.answer.len().saturating_sub(error.frame.len()));
-                self.answer.extend(Failure::unsupported(&Unsupported(refused)).message("ERROR"));
+                self.answer.extend(Failure::unsupported(&Unsupported::new(refused)).message("ERROR"));
             }
             if !own && told {
                 // The client cancelled, or there was a deadlock, or the server is ending, or in no state to answer anybody.
@@ -319,7 +319,7 @@ impl Session {
                 }
                 if uncounted(&fault.message) {
                     self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
-                    self.answer.extend(Failure::unsupported(&Unsupported(UNCOUNTED.into())).message("ERROR"));
+                    self.answer.extend(Failure::unsupported(&Unsupported::new(UNCOUNTED)).message("ERROR"));
                     (self.skipping, self.refused) = (true, true);
                     return Ok(());
                 }

@@ -2,7 +2,7 @@
 
 use super::{Failure, Session, counters::Unseen, counting::protectable, pipeline::Seen, write::NOT_KEPT};
 use crate::branch::{BRANCH_BYTES, Branch, size};
-use atone_undo_log::{analyze::Unsupported, postgres::Verb};
+use atone_undo_log::{Unsupported, postgres::Verb};
 use std::collections::BTreeSet;
 
 impl Session {
@@ -32,7 +32,7 @@ impl Session {
             let what = format!(
                 "an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which cannot be given back,"
             );
-            return Err(Failure::unsupported(&Unsupported(what)));
+            return Err(Failure::unsupported(&Unsupported::new(what)));
         }
         let told = rows.iter().all(|row| row.old.is_some());
         let moves = assigned.iter().any(|a| key(&a) || Some(a) == always) || upsert && entry.fires;

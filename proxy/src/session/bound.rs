@@ -13,7 +13,9 @@ use crate::{
     wire::{capability, command, packet, scan},
 };
 use atone_undo_log::{
-    analyze::{self, Class, Locks, Unsupported, classify, locks},
+    Unsupported,
+    analyze::{self, Class, Locks, classify, locks},
+    control::Function,
     sql::{SqlMode, tokens},
 };
 use bytes::Bytes;
@@ -31,10 +33,8 @@ impl Session {
                     self.statement(text, command, Execution::Text).await
                 }
                 None => {
-                    self.fail(&Failure::unsupported(&Unsupported(
-                        "a query with unreadable attributes".into(),
-                    )))
-                    .await
+                    self.fail(&Failure::unsupported(&Unsupported::new("a query with unreadable attributes")))
+                        .await
                 }
             },
             command::STMT_EXECUTE => {
@@ -44,19 +44,20 @@ impl Session {
             }
             command::INIT_DB => self.relay(command).await.map(drop),
             code if command::harmless(code) => self.relay(command).await.map(drop),
-            code => self.fail(&Failure::unsupported(&Unsupported(format!("command 0x{code:02x}")))).await,
+            code => {
+                self.fail(&Failure::unsupported(&Unsupported::new(format!("command 0x{code:02x}")))).await
+            }
         }
     }
 
     async fn execute(&mut self, command: Command) -> Result<(), End> {
         if let Some(control) = self.statements.control(&command.payload) {
-            let harmless =
-                matches!(control.function.as_str(), "atone_rollback" | "atone_leave" | "atone_xid");
+            let harmless = matches!(control.function, Function::Rollback | Function::Leave | Function::Xid);
             return match &self.dead {
                 Some(why) if !harmless => self.fail(&why.clone()).await,
                 _ => {
                     // Asking is not ending.
-                    if control.function != "atone_xid" {
+                    if control.function != Function::Xid {
                         self.dead = None;
                     }
                     self.execute_control(control, command).await
@@ -69,7 +70,7 @@ impl Session {
             (Some(text), Some(params)) => self.statement(text, command, Execution::Prepared(params)).await,
             _ => {
                 let what = "a prepared statement whose text or parameters the proxy has not seen";
-                self.fail(&Failure::unsupported(&Unsupported(what.into()))).await
+                self.fail(&Failure::unsupported(&Unsupported::new(what))).await
             }
         }
     }
@@ -78,7 +79,7 @@ impl Session {
         let settings = self.settings().await?;
         if !settings.readable(&text) {
             let what = format!("text beyond ASCII in {}, which may hide quotes", settings.charset);
-            return self.fail(&Failure::unsupported(&Unsupported(what))).await;
+            return self.fail(&Failure::unsupported(&Unsupported::new(what))).await;
         }
         let class = classify(&text, settings.mode);
         if let Some(why) = self.dead.clone() {
@@ -106,7 +107,7 @@ impl Session {
             && matches!((&class, &execution), (Class::Read | Class::Set, Execution::Prepared(_)))
             && !self.reads_as_prepared(&command.payload, &settings)
         {
-            return self.fail(&Failure::unsupported(&Unsupported(PREPARED_BEFORE.into()))).await;
+            return self.fail(&Failure::unsupported(&Unsupported::new(PREPARED_BEFORE))).await;
         }
         match class {
             Class::Empty => self.relay(command).await.map(drop),
@@ -124,7 +125,7 @@ impl Session {
             Class::Read => self.read(&text, &settings, command).await,
             Class::Set if may_lock(&text) && locks(&text, settings.mode) != Locks::None => {
                 let what =
-                    Unsupported("a SET with a read in it that locks rows (FOR UPDATE, FOR SHARE)".into());
+                    Unsupported::new("a SET with a read in it that locks rows (FOR UPDATE, FOR SHARE)");
                 self.fail(&Failure::unsupported(&what)).await
             }
             Class::Set => {
@@ -139,7 +140,7 @@ impl Session {
             Class::Write => {
                 let prepared = matches!(execution, Execution::Prepared(_));
                 if prepared && !self.reads_as_prepared(&command.payload, &settings) {
-                    return self.fail(&Failure::unsupported(&Unsupported(PREPARED_BEFORE.into()))).await;
+                    return self.fail(&Failure::unsupported(&Unsupported::new(PREPARED_BEFORE))).await;
                 }
                 let (text, command) =
                     if prepared { (text, command) } else { trimmed(text, command, settings.mode) };
@@ -239,10 +240,10 @@ impl Session {
                 self.fail(why).await
             }
             Class::Control(control)
-                if matches!(control.function.as_str(), "atone_rollback" | "atone_leave" | "atone_xid") =>
+                if matches!(control.function, Function::Rollback | Function::Leave | Function::Xid) =>
             {
                 // Asking is not ending.
-                if control.function != "atone_xid" {
+                if control.function != Function::Xid {
                     self.dead = None;
                 }
                 self.control(Ok(control), &[], Reply::Text(&command)).await
@@ -267,7 +268,7 @@ impl Session {
             return self.relay(command).await.map(drop);
         };
         let Ok(commit) = std::str::from_utf8(text) else {
-            return self.fail(&Failure::unsupported(&Unsupported("a COMMIT that is not UTF-8".into()))).await;
+            return self.fail(&Failure::unsupported(&Unsupported::new("a COMMIT that is not UTF-8"))).await;
         };
         match self.settle(branch, commit).await? {
             Ok(Some(payload)) => {

@@ -13,7 +13,9 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    analyze::{Argument, Class, Control, Unsupported, classify, split},
+    Unsupported,
+    analyze::{Class, classify, split},
+    control::{Argument, Control, Function},
     sql::{SqlMode, identifier},
 };
 
@@ -31,36 +33,31 @@ pub(super) fn read(text: &[u8]) -> Option<Result<Control, Unsupported>> {
     let parts = split(text, mode).ok()?;
     let ours = |part: &[u8]| match classify(part, mode) {
         Class::Control(control) => Some(Ok(control)),
-        Class::Unsupported(what) if what.0.contains("atone_") => Some(Err(what)),
+        Class::Unsupported(what @ Unsupported::Control(_)) => Some(Err(what)),
         _ => None,
     };
     match parts.as_slice() {
         [] => None,
         [one] => ours(&text[one.clone()]),
         many => many.iter().find_map(|part| ours(&text[part.clone()])).map(|_| {
-            Err(Unsupported("one of Atone's own statements together with others in one text".into()))
+            Err(Unsupported::control("one of Atone's own statements together with others in one text"))
         }),
     }
 }
 
 /// What is prepared in the database in place of one of ours: a statement with as many parameters and one column.
 pub(super) fn prepared(control: &Control, command: &Command) -> Command {
-    if control.function == "set" {
+    if control.function == Function::SetXid {
         return command.clone();
     }
     let params = control.arguments.iter().filter(|a| matches!(a, Argument::Param(_))).count();
     let list = ", ?".repeat(params);
     let mut payload = vec![command::STMT_PREPARE];
     payload.extend(
-        format!("SELECT CAST(CONCAT(''{list}) AS CHAR(64)) AS {}", identifier(&column(control))).into_bytes(),
+        format!("SELECT CAST(CONCAT(''{list}) AS CHAR(64)) AS {}", identifier(control.column_name()))
+            .into_bytes(),
     );
     Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() }
-}
-
-fn column(control: &Control) -> String {
-    let own =
-        if matches!(control.function.as_str(), "atone_commit" | "atone_rollback") { "status" } else { "xid" };
-    control.column.clone().unwrap_or_else(|| own.to_owned())
 }
 
 impl Session {
@@ -82,29 +79,31 @@ impl Session {
     ) -> Result<(), End> {
         let control = match control {
             Ok(control) => control,
-            Err(what) => return self.fail(&Failure::misuse(what.0)).await,
+            Err(what) => return self.fail(&Failure::misuse(what.to_string())).await,
         };
         let arguments: Vec<Option<String>> = control.arguments.iter().map(|a| value(a, params)).collect();
-        let done = self.act(&control.function, &arguments).await?;
+        let done = self.act(control.function, &arguments).await?;
         match (done, reply) {
             (Err(failure), _) => self.fail(&failure).await,
             // The variable is set in the database too, so that reading it back works.
-            (Ok(_), Reply::Text(command) | Reply::Binary(command)) if control.function == "set" => {
+            (Ok(_), Reply::Text(command) | Reply::Binary(command))
+                if control.function == Function::SetXid =>
+            {
                 self.relay(command.clone()).await.map(drop)
             }
             (Ok(answer), Reply::Text(_)) => {
-                let query = query(&answer, &column(&control));
+                let query = query(&answer, control.column_name());
                 let payload = self.backside.query_payload(&query);
                 let frames = packet::frames(&payload, 0).0.into();
                 self.relay(Command { frames, payload: payload.into() }).await.map(drop)
             }
-            (Ok(answer), Reply::Binary(_)) => self.answer_binary(&answer, &column(&control)).await,
+            (Ok(answer), Reply::Binary(_)) => self.answer_binary(&answer, control.column_name()).await,
         }
     }
 
     async fn act(
         &mut self,
-        function: &str,
+        function: Function,
         arguments: &[Option<String>],
     ) -> Result<Result<Option<String>, Failure>, End> {
         let first = arguments.first().and_then(Option::as_deref);

@@ -2,7 +2,7 @@
 
 use crate::{backend::BackendError, wire::packet, yielding};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid};
-use atone_undo_log::analyze::Unsupported;
+use atone_undo_log::Unsupported;
 
 /// An error for the client: its number, its state, a sentence.
 #[derive(Debug, Clone, PartialEq, Eq)]

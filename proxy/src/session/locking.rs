@@ -22,7 +22,8 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    analyze::{Locking, Locks, Unsupported, locks},
+    Unsupported,
+    analyze::{Locking, Locks, locks},
     capture::{self, Captured, Table},
 };
 use bytes::Bytes;
@@ -202,7 +203,7 @@ impl Session {
             };
             let Some(keyless) = keyless else {
                 let what = "a locking read of a view, or of tables with keys and tables without,";
-                return self.fail(&Failure::unsupported(&Unsupported(what.into()))).await;
+                return self.fail(&Failure::unsupported(&Unsupported::new(what))).await;
             };
             // None of their rows can be locked; but somebody may hold what was locked before.
             let wanted = Wanted { tables: Tables::only(keyless.clone()), ..Wanted::default() };
@@ -221,7 +222,7 @@ impl Session {
                     self.roll_back_locally().await?;
                 }
                 let what = format!("a locking read whose rows cannot be asked for first ({why})");
-                return self.fail(&Failure::unsupported(&Unsupported(what))).await;
+                return self.fail(&Failure::unsupported(&Unsupported::new(what))).await;
             }
         };
         // Where nothing can be written there is no branch: its undo record could not be.
@@ -319,7 +320,7 @@ impl Session {
         execution: Option<&Execution>,
         settings: &Settings,
     ) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
-        let unclear = || Unsupported("a locking read of which it is not sure which rows it locks".into());
+        let unclear = || Unsupported::new("a locking read of which it is not sure which rows it locks");
         let prepared = !matches!(execution, Some(Execution::Text));
         let readable = self.can_tell_locks(text, command, settings);
         let sql = settings.in_utf8(text);

@@ -1,6 +1,10 @@
 //! Passing a client's commands on, and what the answers say of its local transaction.
 
-use super::{Answer, Command, End, Failure, Session, relay, relay::Relayed, tracked};
+use super::{
+    Answer, Command, End, Failure, Session,
+    relay::{self, Relayed},
+    tracked,
+};
 use crate::wire::{capability, changes, command, packet, scan};
 
 /// Where the data begins that is sent ahead of an execution.

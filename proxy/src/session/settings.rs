@@ -12,7 +12,7 @@ use crate::{
     wire::scan::{self, mentions},
 };
 use atone_undo_log::{
-    analyze::Unsupported,
+    Unsupported,
     sql::{SqlMode, in_utf8},
 };
 use bytes::Bytes;
@@ -132,7 +132,7 @@ impl Settings {
         let mut unreadable = unreadable(&modes, [&charset, &connection], &results, &known(5)?);
         let lock_wait = lock_wait::read(WAIT, text(8).as_deref());
         if let Err(why) = &lock_wait {
-            unreadable = Some(Unsupported(format!("a session whose {why},")));
+            unreadable = Some(Unsupported::new(format!("a session whose {why},")));
         }
         Ok(Self {
             mode: SqlMode {
@@ -257,11 +257,11 @@ fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &st
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
     let said = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));
     if let Some(charset) = said.or(wide(results).then_some(results)) {
-        return Some(Unsupported(format!("a session whose character set is {charset} (use utf8mb4)")));
+        return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
     }
     if let Some(mode) = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL")) {
-        return Some(Unsupported(format!("a session whose sql_mode has {mode}")));
+        return Some(Unsupported::new(format!("a session whose sql_mode has {mode}")));
     }
     let limited = select_limit.parse::<u64>().is_ok_and(|limit| limit < u64::from(u32::MAX));
-    limited.then(|| Unsupported("a session with sql_select_limit".into()))
+    limited.then(|| Unsupported::new("a session with sql_select_limit"))
 }

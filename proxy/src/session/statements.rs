@@ -5,7 +5,7 @@ use crate::wire::{
     capability, command, packet,
     params::{self, Param, ParamType},
 };
-use atone_undo_log::analyze::Control;
+use atone_undo_log::control::Control;
 use bytes::Bytes;
 use std::collections::HashMap;
 

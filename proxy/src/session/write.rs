@@ -14,7 +14,8 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    analyze::{TableName, Unsupported, Verb, analyze_write},
+    Unsupported,
+    analyze::{TableName, Verb, analyze_write},
     capture::{self, Captured, Computed},
     sql::identifier,
 };
@@ -88,7 +89,7 @@ impl From<Stopped> for End2 {
 pub(super) fn failure(no: NoPlan) -> Failure {
     match no {
         NoPlan::Unsupported(what) => Failure::unsupported(&what),
-        NoPlan::Table(table, why) => Failure::table(&table, &why),
+        NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => Failure::table(&table, &why),
         NoPlan::NoTable(table) => Failure::no_table(&table.to_string()),
         NoPlan::Backend(error) => Failure::backend(&error),
     }
@@ -142,7 +143,7 @@ impl Session {
         }
         let text = &settings.in_utf8(text);
         let sql = std::str::from_utf8(text)
-            .map_err(|_| Unsupported("a statement with names that are not valid UTF-8".into()))?;
+            .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
         let resource = self.resource.clone();
         let write =
             resource.analyses.get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new));

@@ -1,11 +1,12 @@
 //! The kind of a statement, from its first words. Nothing here trusts a full parse: reads must pass whatever
 //! they contain, and what is not surely a read or a write we understand is `Unsupported`.
 
-use super::{
+use super::control;
+use crate::{
     Unsupported,
-    control::{self, Control},
+    control::Control,
+    sql::{Kind, LexError, SqlMode, Token, tokens},
 };
-use crate::sql::{Kind, LexError, SqlMode, Token, tokens};
 use std::ops::Range;
 
 /// What one statement does, as far as transactions are concerned.

@@ -4,10 +4,13 @@
 //! pass could only fail there, so that it is refused with a better sentence.
 
 use super::{
-    Unsupported, Value, ValueKind, functions, names,
+    Value, ValueKind, functions, names,
     write::{Write, listed_unstable},
 };
-use crate::sql::{Kind, SqlMode, Token, tokens};
+use crate::{
+    Unsupported,
+    sql::{Kind, SqlMode, Token, tokens},
+};
 
 /// Deterministic functions that are native in one server or both. A stored function of the same name is looked up
 /// elsewhere, as for every name that is not surely native.

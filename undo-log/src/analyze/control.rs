@@ -3,48 +3,19 @@
 //! Only the plain forms are read: one function, alone in a SELECT, with literals or `?` as arguments. Anything
 //! else that names them is refused, so that a mistyped call is never silently nothing.
 
-use super::{Unsupported, names};
-use crate::sql::{Kind, Token};
-
-/// A request to the proxy itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Control {
-    /// Which function, in lower case; `set` for `SET @atone_xid`.
-    pub function: String,
-    /// Its arguments.
-    pub arguments: Vec<Argument>,
-    /// The result column's name, when AS gives one.
-    pub column: Option<String>,
-}
-
-/// An argument of a [`Control`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Argument {
-    /// A string or number literal.
-    Text(String),
-    /// NULL.
-    Null,
-    /// The n-th parameter of a prepared statement, from 0.
-    Param(usize),
-}
-
-const FUNCTIONS: [(&str, usize); 6] = [
-    ("atone_begin", 2),
-    ("atone_xid", 0),
-    ("atone_join", 1),
-    ("atone_leave", 0),
-    ("atone_commit", 1),
-    ("atone_rollback", 1),
-];
+use super::names;
+use crate::{
+    Unsupported,
+    control::{Argument, Control, Function},
+    sql::{Kind, Token},
+};
 
 /// None: the statement has nothing to do with us.
 pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Unsupported>> {
     let ours = |t: &Token| {
         let text = t.text(sql);
         match t.kind {
-            Kind::Word | Kind::Quoted => {
-                FUNCTIONS.iter().any(|(f, _)| text.eq_ignore_ascii_case(f.as_bytes()))
-            }
+            Kind::Word | Kind::Quoted => Function::named(text).is_some(),
             Kind::Variable => is_variable(text),
             Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
         }
@@ -59,7 +30,7 @@ pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Un
         let into = tokens.iter().any(|t| t.is_word(sql, "INTO"));
         let anywhere = (0..tokens.len()).any(|n| ours(&tokens[n]) && assigned(n));
         let what = "a statement that sets @atone_xid, other than SET";
-        return (anywhere || into).then(|| Err(Unsupported::new(what)));
+        return (anywhere || into).then(|| Err(Unsupported::control(what)));
     }
     let followed = tokens.get(at + 1).is_some_and(|t| t.is_punct(sql, b'('));
     followed.then(|| function(sql, tokens, at))
@@ -73,7 +44,7 @@ fn is_variable(text: &[u8]) -> bool {
 
 fn set(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
     let wrong = || {
-        Unsupported::new(
+        Unsupported::control(
             "SET @atone_xid with anything but one literal, '', NULL or ? (and nothing else in the statement)",
         )
     };
@@ -83,13 +54,13 @@ fn set(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> 
         _ => return Err(wrong()),
     };
     let argument = argument(sql, value, &mut 0).ok_or_else(wrong)?;
-    Ok(Control { function: "set".into(), arguments: vec![argument], column: None })
+    Ok(Control { function: Function::SetXid, arguments: vec![argument], column: None })
 }
 
 fn function(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
     let function = names::name(sql, &tokens[at]).unwrap_or_default().to_ascii_lowercase();
     let wrong = || {
-        Unsupported::new(format!(
+        Unsupported::control(format!(
             "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or ? as arguments"
         ))
     };
@@ -106,10 +77,10 @@ fn function(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsuppor
             return Err(wrong());
         }
     }
-    let most = FUNCTIONS.iter().find(|(f, _)| *f == function).map_or(0, |(_, n)| *n);
+    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
     let commas_right = close == at + 2 || (close - at - 2) % 2 == 1;
-    if !commas_right || arguments.len() > most || (function == "atone_join" && arguments.is_empty()) {
-        return Err(Unsupported::new(format!("{function}() with {} arguments", arguments.len())));
+    if !commas_right || !known.accepts(arguments.len()) {
+        return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
     }
     let mut rest = &tokens[close + 1..];
     if rest.first().is_some_and(|t| t.is_word(sql, "FROM"))
@@ -123,7 +94,7 @@ fn function(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsuppor
         [name] => Some(alias(sql, name).ok_or_else(wrong)?),
         _ => return Err(wrong()),
     };
-    Ok(Control { function, arguments, column })
+    Ok(Control { function: known, arguments, column })
 }
 
 fn alias(sql: &[u8], token: &Token) -> Option<String> {
@@ -163,27 +134,23 @@ mod tests {
         classify(sql.as_bytes(), SqlMode::default())
     }
 
-    fn control(function: &str, arguments: &[Argument], column: Option<&str>) -> Class {
-        Class::Control(Control {
-            function: function.into(),
-            arguments: arguments.to_vec(),
-            column: column.map(str::to_owned),
-        })
+    fn control(function: Function, arguments: &[Argument], column: Option<&str>) -> Class {
+        Class::Control(Control { function, arguments: arguments.to_vec(), column: column.map(str::to_owned) })
     }
 
     #[test]
     fn plain_calls_are_read() {
         let text = |t: &str| Argument::Text(t.to_owned());
-        assert_eq!(read("SELECT atone_begin()"), control("atone_begin", &[], None));
+        assert_eq!(read("SELECT atone_begin()"), control(Function::Begin, &[], None));
         assert_eq!(
             read("select ATONE_BEGIN('o', 500) as x;"),
-            control("atone_begin", &[text("o"), text("500")], Some("x"))
+            control(Function::Begin, &[text("o"), text("500")], Some("x"))
         );
-        assert_eq!(read("SELECT atone_join(?)"), control("atone_join", &[Argument::Param(0)], None));
-        assert_eq!(read("SELECT atone_xid() FROM dual"), control("atone_xid", &[], None));
-        assert_eq!(read("SET @atone_xid = 'abc'"), control("set", &[text("abc")], None));
-        assert_eq!(read("SET @ATONE_XID := NULL"), control("set", &[Argument::Null], None));
-        assert_eq!(read("SET @`atone_xid` = 'abc'"), control("set", &[text("abc")], None));
+        assert_eq!(read("SELECT atone_join(?)"), control(Function::Join, &[Argument::Param(0)], None));
+        assert_eq!(read("SELECT atone_xid() FROM dual"), control(Function::Xid, &[], None));
+        assert_eq!(read("SET @atone_xid = 'abc'"), control(Function::SetXid, &[text("abc")], None));
+        assert_eq!(read("SET @ATONE_XID := NULL"), control(Function::SetXid, &[Argument::Null], None));
+        assert_eq!(read("SET @`atone_xid` = 'abc'"), control(Function::SetXid, &[text("abc")], None));
         assert_eq!(read("SELECT @atone_xid"), Class::Read);
     }
 
@@ -204,7 +171,11 @@ mod tests {
             "SET @x = 1, @`atone_xid` = 'a'",
             "INSERT INTO t VALUES (atone_begin())",
         ] {
-            assert!(matches!(read(sql), Class::Unsupported(_)), "{sql}: {:?}", read(sql));
+            assert!(
+                matches!(read(sql), Class::Unsupported(Unsupported::Control(_))),
+                "{sql}: {:?}",
+                read(sql)
+            );
         }
     }
 }

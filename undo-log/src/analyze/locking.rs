@@ -3,8 +3,7 @@
 
 use super::{
     functions::{listed, unknown_call},
-    names,
-    names::TableName,
+    names::{self, TableName},
     write::{is_clock, listed_unstable},
 };
 use crate::sql::{Kind, SqlMode, Token, tokens};

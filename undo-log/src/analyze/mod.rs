@@ -22,7 +22,7 @@ mod wrong;
 pub use classify::{Class, Completion, classify, split};
 pub use commits::may_commit;
 pub use computed::{assigns_itself, keeps_collation, refuse_unaskable, refuse_uncomputable};
-pub use control::{Argument, Control};
+
 pub use defining::{Taken, taken};
 pub use functions::{Names, names_in};
 pub use locking::{Locked, Locking, Locks, locks};
@@ -30,14 +30,3 @@ pub use names::TableName;
 pub use upsert::{Upsert, upsert};
 pub use write::{Row, Rows, Value, ValueKind, Verb, Write, analyze_write};
 pub use wrong::may_be_wrong;
-
-/// The statement cannot be protected inside a global transaction; the sentence says what about it.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Unsupported(pub String);
-
-impl Unsupported {
-    pub(crate) fn new(what: impl Into<String>) -> Self {
-        Self(what.into())
-    }
-}

@@ -3,11 +3,11 @@
 //! It reads a plain re-spelling of our tokens (comments gone, every literal a simple one), so that neither
 //! `sql_mode` nor a string's contents can lead it astray. Its rendering and its spans are never used.
 
-use super::{
+use super::write::{Verb, Write};
+use crate::{
     Unsupported,
-    write::{Verb, Write},
+    sql::{Kind, Token, identifier},
 };
-use crate::sql::{Kind, Token, identifier};
 use sqlparser::{
     ast::{
         AssignmentTarget, Delete, FromTable, Insert, ObjectName, SetExpr, Statement, TableFactor,
@@ -153,7 +153,7 @@ mod tests {
         sql::SqlMode,
     };
 
-    fn read(sql: &str) -> Result<crate::analyze::Write, crate::analyze::Unsupported> {
+    fn read(sql: &str) -> Result<crate::analyze::Write, crate::Unsupported> {
         analyze_write(sql.as_bytes(), SqlMode::default())
     }
 

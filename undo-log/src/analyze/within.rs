@@ -1,7 +1,7 @@
 //! What may not stand within a write that is captured.
 
-use super::{Unsupported, Write};
-use crate::sql::Token;
+use super::Write;
+use crate::{Unsupported, sql::Token};
 
 /// The image query that runs first would change what these functions return.
 pub(super) fn refuse_session_counters(sql: &[u8], tokens: &[Token]) -> Result<(), Unsupported> {

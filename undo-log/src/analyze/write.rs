@@ -5,13 +5,15 @@
 //! refused here, before any parser can take them for a table's name.
 
 use super::{
-    Unsupported, names,
-    names::TableName,
+    names::{self, TableName},
     pinned::pinned,
     second_reader,
     within::{refuse_locks_beside, refuse_session_counters},
 };
-use crate::sql::{Kind, SqlMode, Token, tokens};
+use crate::{
+    Unsupported,
+    sql::{Kind, SqlMode, Token, tokens},
+};
 use std::ops::Range;
 
 /// Which of the three.

@@ -5,7 +5,7 @@ use super::{
     derived::weight,
 };
 use crate::{
-    analyze::Unsupported,
+    Unsupported,
     sql::{hex, identifier, quoted},
 };
 
@@ -219,7 +219,7 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
         }
         (Temporal | Name, KeyValue::Number(_)) | (Timestamp | Json | Geometry | Postgres(_), _) => None,
     };
-    literal.ok_or_else(|| Unsupported(format!("this kind of value for the key column {column}")))
+    literal.ok_or_else(|| Unsupported::new(format!("this kind of value for the key column {column}")))
 }
 
 /// The literal of a value that at most one row can have in a column of a unique key, whatever else is asked of it: one that is

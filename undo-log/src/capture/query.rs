@@ -5,8 +5,7 @@ use crate::{
     analyze::{Verb, Write},
     sql::identifier,
 };
-use std::fmt::Write as _;
-use std::ops::Range;
+use std::{fmt::Write as _, ops::Range};
 
 /// Rows looked up by one query; more are asked for in several.
 const ROWS_PER_QUERY: usize = 500;

@@ -3,11 +3,14 @@
 //! Nothing is guessed about rows or tables here: the server says which table was meant, and its own counters of changed
 //! rows say whether anything else was.
 
-use super::index_values::KeyParts;
-use super::lexer::tokens;
-use super::locking::{Locking, Locks};
+use super::{
+    index_values::KeyParts,
+    lexer::tokens,
+    locking::{Locking, Locks},
+};
 use crate::{
-    analyze::{Control, Unsupported},
+    Unsupported,
+    control::Control,
     sql::{Kind, Token},
 };
 use std::ops::Range;

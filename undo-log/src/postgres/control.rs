@@ -3,22 +3,16 @@
 
 use super::analyze::Words;
 use crate::{
-    analyze::{Argument, Control, Unsupported},
+    Unsupported,
+    control::{Argument, Control, Function},
     sql::{Kind, Token},
 };
 
-const FUNCTIONS: [(&str, usize); 6] = [
-    ("atone_begin", 2),
-    ("atone_xid", 0),
-    ("atone_join", 1),
-    ("atone_leave", 0),
-    ("atone_commit", 1),
-    ("atone_rollback", 1),
-];
-
 impl Words<'_> {
     pub fn control(&self) -> Option<Result<Control, Unsupported>> {
-        let named = |at: usize| self.name(at).filter(|n| FUNCTIONS.iter().any(|(f, _)| f == n));
+        let named = |at: usize| {
+            self.name(at).filter(|n| *n == n.to_ascii_lowercase() && Function::named(n.as_bytes()).is_some())
+        };
         if (self.is(0, "SET") || self.is(0, "RESET"))
             && let Some(at) = (1..self.tokens.len().min(4))
                 .find(|at| self.name(*at).is_some_and(|n| n == "atone") && self.is_punct(at + 1, b'.'))
@@ -33,14 +27,16 @@ impl Words<'_> {
 
     /// `SET atone.xid = 'x'`, `SET atone.xid TO DEFAULT`, `RESET atone.xid`.
     fn set(&self, at: usize) -> Result<Control, Unsupported> {
-        let wrong = || Unsupported::new("SET atone.xid with anything but one literal, '' or DEFAULT");
+        let wrong = || Unsupported::control("SET atone.xid with anything but one literal, '' or DEFAULT");
         if self.name(at + 2).as_deref() != Some("xid") {
-            return Err(Unsupported::new(
+            return Err(Unsupported::control(
                 "a setting of atone other than atone.xid, atone.lock_wait and atone.isolation",
             ));
         }
         if self.is(1, "LOCAL") {
-            return Err(Unsupported::new("SET LOCAL atone.xid (use SET, and leave with SET atone.xid = '')"));
+            return Err(Unsupported::control(
+                "SET LOCAL atone.xid (use SET, and leave with SET atone.xid = '')",
+            ));
         }
         let argument = match &self.tokens[at + 3..] {
             [] if self.is(0, "RESET") => Argument::Null,
@@ -49,7 +45,7 @@ impl Words<'_> {
             }
             _ => return Err(wrong()),
         };
-        Ok(Control { function: "set".into(), arguments: vec![argument], column: None })
+        Ok(Control { function: Function::SetXid, arguments: vec![argument], column: None })
     }
 
     fn literal(&self, token: &Token) -> Option<Argument> {
@@ -82,7 +78,7 @@ impl Words<'_> {
     /// `SELECT f(…) [[AS] name]`; an argument may be cast.
     fn call(&self, at: usize, function: &str) -> Result<Control, Unsupported> {
         let wrong = || {
-            Unsupported::new(format!(
+            Unsupported::control(format!(
                 "{function}() anywhere but alone, as SELECT {function}(…) [AS name], with literals or parameters as arguments"
             ))
         };
@@ -110,9 +106,9 @@ impl Words<'_> {
                 _ => return Err(wrong()),
             }
         }
-        let most = FUNCTIONS.iter().find(|(f, _)| *f == function).map_or(0, |(_, n)| *n);
-        if arguments.len() > most || (function == "atone_join" && arguments.is_empty()) {
-            return Err(Unsupported::new(format!("{function}() with {} arguments", arguments.len())));
+        let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
+        if !known.accepts(arguments.len()) {
+            return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
         }
         let column = match self.tokens.len() - close {
             1 => None,
@@ -120,6 +116,6 @@ impl Words<'_> {
             3 if self.is(close + 1, "AS") => Some(self.name(close + 2).ok_or_else(wrong)?),
             _ => return Err(wrong()),
         };
-        Ok(Control { function: function.to_owned(), arguments, column })
+        Ok(Control { function: known, arguments, column })
     }
 }

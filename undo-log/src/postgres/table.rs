@@ -6,9 +6,8 @@ use super::{
     form::Form,
     index_values::{IndexValues, KeyParts},
 };
-use std::collections::BTreeSet;
-
 use crate::capture::{Canonical, Captured, ColumnKind, Derived, Key, Parent, References, Row, Table};
+use std::collections::BTreeSet;
 
 /// A column of a row in binary form.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use super::{
     prepare::{prepared_names, prepares_read},
     split::split,
 };
-use crate::analyze::{Argument, Control};
+use crate::control::{Argument, Control, Function};
 use proptest::prelude::*;
 
 fn class(sql: &str) -> Class {
@@ -214,29 +214,25 @@ fn strings_that_can_be_read_two_ways() {
 
 #[test]
 fn own_functions() {
-    let control = |function: &str, arguments: &[Argument], column: Option<&str>| {
-        Class::Control(Control {
-            function: function.into(),
-            arguments: arguments.to_vec(),
-            column: column.map(Into::into),
-        })
+    let control = |function: Function, arguments: &[Argument], column: Option<&str>| {
+        Class::Control(Control { function, arguments: arguments.to_vec(), column: column.map(Into::into) })
     };
     let text = |t: &str| Argument::Text(t.into());
-    assert_eq!(class("SELECT atone_begin()"), control("atone_begin", &[], None));
+    assert_eq!(class("SELECT atone_begin()"), control(Function::Begin, &[], None));
     assert_eq!(
         class("select Atone_Begin('a', 500) AS x"),
-        control("atone_begin", &[text("a"), text("500")], Some("x"))
+        control(Function::Begin, &[text("a"), text("500")], Some("x"))
     );
     let both = [text("a"), text("500")];
-    assert_eq!(class("SELECT atone_begin(('a'), ('500'::int8))"), control("atone_begin", &both, None));
-    assert_eq!(class("SELECT atone_join($1)"), control("atone_join", &[Argument::Param(0)], None));
+    assert_eq!(class("SELECT atone_begin(('a'), ('500'::int8))"), control(Function::Begin, &both, None));
+    assert_eq!(class("SELECT atone_join($1)"), control(Function::Join, &[Argument::Param(0)], None));
     assert_eq!(
         class("SELECT atone_join($1::VARCHAR) id"),
-        control("atone_join", &[Argument::Param(0)], Some("id"))
+        control(Function::Join, &[Argument::Param(0)], Some("id"))
     );
-    assert_eq!(class("SET atone.xid = 'abc'"), control("set", &[text("abc")], None));
-    assert_eq!(class("SET SESSION atone.xid TO DEFAULT"), control("set", &[Argument::Null], None));
-    assert_eq!(class("RESET atone.xid"), control("set", &[Argument::Null], None));
+    assert_eq!(class("SET atone.xid = 'abc'"), control(Function::SetXid, &[text("abc")], None));
+    assert_eq!(class("SET SESSION atone.xid TO DEFAULT"), control(Function::SetXid, &[Argument::Null], None));
+    assert_eq!(class("RESET atone.xid"), control(Function::SetXid, &[Argument::Null], None));
     for sql in [
         "SELECT 1, atone_begin()",
         "SELECT * FROM atone_begin()",

@@ -133,6 +133,7 @@ pub(super) async fn read(
     let keys_across = of_table(conn, mariadb, named).await?;
     let cascades = cascades(&keys_across);
     let name = format!("{schema}.{table}");
+    let non_transactional = kind == "BASE TABLE" && engine.as_deref() != Some("InnoDB");
     let mut table = match (kind.as_str(), engine.as_deref()) {
         ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb),
         ("BASE TABLE", engine) => {
@@ -152,6 +153,7 @@ pub(super) async fn read(
     }
     let parents = keys_across.parents.iter().map(locked_as).collect();
     Ok(Some(Entry {
+        non_transactional,
         name,
         table,
         created,

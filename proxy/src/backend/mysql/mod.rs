@@ -25,10 +25,9 @@ use atone_protocol::Lineage;
 use atone_undo_log::analyze::Names;
 use catalogue::Catalogue;
 use mysql_async::{Conn, OptsBuilder, Pool, prelude::Queryable};
-pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
-
 use server::{Elsewhere, Pools};
 use std::{sync::Arc, time::Duration};
+pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
 
 /// The session of a service connection: values are written back exactly (UTC, no strictness, zero dates and keys
 /// of 0 as they are), and no wait for a row lock is long.

@@ -127,6 +127,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let mut entry = Entry {
         name: locked_as.clone(),
         table: Err(String::new()),
+        non_transactional: false,
         created: String::new(),
         triggers: row.try_get(7)?,
         fires: !ordinary.is_empty(),

@@ -2,8 +2,10 @@
 //! `ATONE_TEST_POSTGRES=postgres://superuser@host:port/postgres cargo test -p atone-proxy -- --ignored`.
 
 use super::Postgres;
-use crate::backend::{BackendError, Entry};
-use crate::config::{Account, Dialect};
+use crate::{
+    backend::{BackendError, Entry},
+    config::{Account, Dialect},
+};
 use std::sync::Arc;
 use tokio_postgres::{Client, Config, NoTls, config::Host};
 

@@ -28,12 +28,12 @@ use super::{
     several::{self, may_be_several},
     write::Execution,
 };
-use crate::wire::scan::mentions;
 use crate::{
     backend::Reach,
     wire::{
         capability::{AUTOCOMMIT, IN_TRANS, QUERY_ATTRIBUTES},
-        command, scan,
+        command,
+        scan::{self, mentions},
     },
 };
 use atone_undo_log::{

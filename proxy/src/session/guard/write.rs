@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use atone_protocol::planted::{Bug, planted};
-use atone_undo_log::analyze::{Unsupported, analyze_write};
+use atone_undo_log::{Unsupported, analyze::analyze_write};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ impl Session {
         ) {
             (Some(Execution::Text), true) => self.plan_keys(text, &[], &settings, alone).await,
             (Some(Execution::Prepared(params)), true) => self.plan_keys(text, params, &settings, alone).await,
-            _ => Err(Unsupported("what cannot be read".into()).into()),
+            _ => Err(Unsupported::new("what cannot be read").into()),
         };
         let mut plan = match plan {
             Ok(plan) => plan,
@@ -88,7 +88,7 @@ impl Session {
             Err(NoPlan::NoTable(_)) if !self.calls_writers(text).await? => {
                 return self.relay_free(command).await.map(drop);
             }
-            Err(NoPlan::Table(table, why)) if why.starts_with("its engine") => {
+            Err(NoPlan::NonTransactional(table, _)) => {
                 return self.run_without_transactions(text, &table, command).await;
             }
             Err(_) => return self.run_uncaptured(text, command, execution).await,
@@ -176,15 +176,15 @@ impl Session {
         }
         let text = &settings.in_utf8(text);
         let sql = std::str::from_utf8(text)
-            .map_err(|_| Unsupported("a statement with names that are not valid UTF-8".into()))?;
+            .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
         // What the session asks about itself would be asked behind our questions.
         if text.windows(2).any(|w| w == b"@@") {
-            return Err(Unsupported("a variable of the server".into()).into());
+            return Err(Unsupported::new("a variable of the server").into());
         }
         let analyze = || analyze_write(text, settings.mode).map(Arc::new);
         let write = self.resource.analyses.get(text, settings.mode, analyze)?;
         if !write.stable {
-            return Err(Unsupported("a condition that may match other rows the second time".into()).into());
+            return Err(Unsupported::new("a condition that may match other rows the second time").into());
         }
         let only = OnlyKeys { most: ROWS + 1, foreseen: alone && !self.tracked };
         let planner = Planner { mysql: &self.mysql, settings, only_keys: Some(only) };

@@ -1,0 +1,78 @@
+//! Control statements: the `atone_*` functions and the xid variable. Each dialect parses them into these types.
+
+/// A statement that the proxy executes itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Control {
+    /// The operation.
+    pub function: Function,
+    /// Its arguments.
+    pub arguments: Vec<Argument>,
+    /// The result column's alias, if the statement gives one.
+    pub column: Option<String>,
+}
+
+impl Control {
+    /// The name of the result column.
+    pub fn column_name(&self) -> &str {
+        self.column.as_deref().unwrap_or(match self.function {
+            Function::Commit | Function::Rollback => "status",
+            Function::Begin | Function::Xid | Function::Join | Function::Leave | Function::SetXid => "xid",
+        })
+    }
+}
+
+/// The operation of a [`Control`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Function {
+    /// `atone_begin([name[, timeout_ms]])`
+    Begin,
+    /// `atone_xid()`
+    Xid,
+    /// `atone_join(xid)`
+    Join,
+    /// `atone_leave()`
+    Leave,
+    /// `atone_commit([xid])`
+    Commit,
+    /// `atone_rollback([xid])`
+    Rollback,
+    /// `SET @atone_xid` or `SET atone.xid`: joins with a value, leaves without one.
+    SetXid,
+}
+
+impl Function {
+    /// The SQL function with this name, in any case.
+    pub(crate) fn named(name: &[u8]) -> Option<Self> {
+        let functions = [
+            ("atone_begin", Self::Begin),
+            ("atone_xid", Self::Xid),
+            ("atone_join", Self::Join),
+            ("atone_leave", Self::Leave),
+            ("atone_commit", Self::Commit),
+            ("atone_rollback", Self::Rollback),
+        ];
+        let found = functions.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
+        found.map(|(_, function)| function)
+    }
+
+    /// Whether it accepts this number of arguments.
+    pub(crate) fn accepts(self, arguments: usize) -> bool {
+        match self {
+            Self::Begin => arguments <= 2,
+            Self::Xid | Self::Leave => arguments == 0,
+            Self::Join | Self::SetXid => arguments == 1,
+            Self::Commit | Self::Rollback => arguments <= 1,
+        }
+    }
+}
+
+/// An argument of a [`Control`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Argument {
+    /// A string or number literal.
+    Text(String),
+    /// NULL.
+    Null,
+    /// A parameter of a prepared statement, numbered from 0.
+    Param(usize),
+}
