@@ -1,6 +1,9 @@
 //! Statements analysed before, by text and by how text is read.
 
-use atone_undo_log::{Unsupported, analyze::Write, sql::SqlMode};
+use atone_undo_log::{
+    Unsupported,
+    mysql::{analyze::Write, sql::SqlMode},
+};
 use bytes::Bytes;
 use dashmap::DashMap;
 use std::sync::Arc;

@@ -1,19 +1,23 @@
-//! What a statement writes, how its rows are captured, recorded and reversed. Pure: bytes in, bytes out.
+//! Row images: what a statement writes, and how its rows are captured, recorded and restored.
 //!
-//! The rooms, in the order a statement walks through them:
-//! `sql` (lexer and literals) → `analyze` (what does it do?) → `capture` (how are its rows read?) → `record`
-//! (the undo record) → `reverse` (is the row as we left it, and what puts it back?); `words` tells its values to people.
+//! | Module | Job |
+//! |---|---|
+//! | [`mysql`], [`postgres`] | Lexer, statement analysis, image queries and reverse SQL of one dialect |
+//! | [`table`] | Tables, keys and row images, for both dialects |
+//! | [`record`] | The undo record and its stored format |
+//! | [`reverse`] | The dirty-write check and the order of the reverse statements |
+//! | [`display`] | Values formatted for operators |
 //!
-//! There is no I/O, clock, randomness or async in this crate, and no transaction: it knows rows only.
+//! The crate has no I/O, clock, randomness or async code. It knows rows, but no transactions.
 
-pub mod analyze;
-pub mod capture;
 pub mod control;
+pub mod display;
+pub mod mysql;
 pub mod postgres;
 pub mod record;
 pub mod reverse;
-pub mod sql;
+pub mod table;
+pub mod token;
 mod unsupported;
-pub mod words;
 
 pub use unsupported::Unsupported;

@@ -7,7 +7,7 @@ mod codec;
 #[cfg(test)]
 mod tests;
 
-use crate::capture::{Column, Row, Table};
+use crate::table::{Column, Row, Table};
 
 /// What a branch did to the rows of one database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

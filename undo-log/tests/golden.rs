@@ -4,14 +4,17 @@
 //! `ATONE_GOLDEN=write cargo test -p atone-undo-log` writes the files anew; the diff is then reviewed.
 
 use atone_undo_log::{
-    analyze::{
-        Class, Value, ValueKind, Verb, Write, analyze_write, assigns_itself, classify, refuse_unaskable,
-        refuse_uncomputable,
+    mysql::{
+        analyze::{
+            Class, Value, ValueKind, Verb, Write, analyze_write, assigns_itself, classify, refuse_unaskable,
+            refuse_uncomputable,
+        },
+        capture,
+        sql::SqlMode,
     },
-    capture::{self, Captured, Column, ColumnKind, Key, KeyPart, Row, Table},
     record::{Change, Shape, Touched, UndoRecord},
     reverse::{Verdict, reverse},
-    sql::SqlMode,
+    table::{Captured, Column, ColumnKind, Key, KeyPart, Row, Table},
 };
 use std::{fmt::Write as _, fs, path::Path};
 

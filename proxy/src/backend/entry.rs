@@ -1,8 +1,8 @@
 //! What a catalogue tells of a table.
 
 use atone_undo_log::{
-    capture::Table,
     postgres::{IndexValues, Layout},
+    table::Table,
 };
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 //! does after a while, whatever became of the read: an undo of these rows waits behind it.
 
 use super::{Backend, BackendError, Entry, Tx};
-use atone_undo_log::capture::Table;
+use atone_undo_log::table::Table;
 use std::{pin::pin, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout_at};
 

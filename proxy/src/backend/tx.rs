@@ -5,8 +5,8 @@ use super::{Backend, BackendError, Entry, Reference, Side, mysql, postgres};
 use crate::measured::Undo;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::{Captured, ColumnKind, Row, Table},
     reverse::Step,
+    table::{Captured, ColumnKind, Row, Table},
 };
 use std::sync::Arc;
 

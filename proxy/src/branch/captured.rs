@@ -2,7 +2,7 @@
 
 use crate::backend::Entry;
 use atone_protocol::BranchId;
-use atone_undo_log::capture::{Canonical, Captured, Table};
+use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

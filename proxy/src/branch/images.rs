@@ -5,7 +5,10 @@ use super::{
     settle::SettleError,
 };
 use crate::session::{Answer, Backside};
-use atone_undo_log::capture::{self, Captured, Table};
+use atone_undo_log::{
+    mysql::capture,
+    table::{Captured, Table},
+};
 use std::collections::BTreeMap;
 
 /// The rows as they are now, by table and canonical key; those that are gone are missing.

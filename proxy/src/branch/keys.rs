@@ -5,8 +5,11 @@ use super::plan::{Asked, Inserted, KeyGiven, NoPlan, Planner};
 use crate::wire::params::Param;
 use atone_undo_log::{
     Unsupported,
-    analyze::{Value, ValueKind, Write, assigns_itself, refuse_unaskable, refuse_uncomputable},
-    capture::{self, KeyChange, KeyPart, KeyValue, NewPart, Storage, Table, key_literal, naming_literal},
+    mysql::{
+        analyze::{Value, ValueKind, Write, assigns_itself, refuse_unaskable, refuse_uncomputable},
+        capture::{self, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
+    },
+    table::{KeyPart, Storage, Table},
 };
 
 /// An INSERT's rows, and what must be asked for before it.

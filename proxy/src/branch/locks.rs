@@ -10,7 +10,7 @@ use super::{
     images::AfterImages,
 };
 use atone_protocol::LockKey;
-use atone_undo_log::capture::{ANY_VALUE, Canonical, Captured, References};
+use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, References};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// Canonical keys longer than this are locked by their hash.
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
     use crate::backend;
     use atone_protocol::{BranchId, EXISTENCE};
-    use atone_undo_log::{capture::Row, postgres::IndexValues};
+    use atone_undo_log::{postgres::IndexValues, table::Row};
     use std::sync::Arc;
 
     fn key(index: &str, value: &str) -> Canonical {
@@ -223,7 +223,7 @@ mod tests {
     /// By which the coordinator knows them.
     #[test]
     fn the_existence_of_a_row_has_its_name() {
-        let name = atone_undo_log::capture::referenced_key(vec![("id".into(), 0)], true).name;
+        let name = atone_undo_log::table::referenced_key(vec![("id".into(), 0)], true).name;
         assert_eq!(name, format!("{EXISTENCE}id)"));
     }
 

@@ -6,7 +6,7 @@ use super::{
     plan::{KeyGiven, Plan},
 };
 use crate::session::TextRow;
-use atone_undo_log::capture::Table;
+use atone_undo_log::table::Table;
 
 /// The key of a row to be inserted; None for the part the server numbers.
 pub type Key = Vec<Option<String>>;

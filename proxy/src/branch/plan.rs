@@ -8,10 +8,13 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    analyze::{TableName, Verb, Write, assigns_itself, names_in},
-    capture::{self, KeyChange, Table},
+    mysql::{
+        analyze::{TableName, Verb, Write, assigns_itself, names_in},
+        capture::{self, KeyChange},
+        sql::SqlMode,
+    },
     postgres::IndexValues,
-    sql::SqlMode,
+    table::Table,
 };
 use std::sync::Arc;
 

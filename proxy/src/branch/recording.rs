@@ -6,8 +6,8 @@ use super::{
     settle::SettleError,
 };
 use atone_undo_log::{
-    capture::{Captured, Row},
     record::{Change as Undo, Shape, Touched, UndoRecord},
+    table::{Captured, Row},
 };
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use crate::{
     session::ServerError,
 };
 use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, Xid, failpoint};
-use atone_undo_log::{capture::Row, record::UndoRecord};
+use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
 use std::{
     io,

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::wire::params::Param;
 use atone_undo_log::{
-    analyze::Upsert,
-    capture::{self, Key, Table},
+    mysql::{analyze::Upsert, capture},
+    table::{Key, Table},
 };
 
 impl Planner<'_> {

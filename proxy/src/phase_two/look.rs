@@ -5,9 +5,9 @@ use super::restore::{decode, rows_of, same_table};
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{BranchId, Looked, LookedColumn, LookedRow, Xid};
 use atone_undo_log::{
-    capture::{ColumnKind, Row},
     record::UndoRecord,
     reverse::first_images,
+    table::{ColumnKind, Row},
 };
 use std::{mem::size_of, sync::Arc};
 

@@ -5,9 +5,9 @@ use super::guard::{self, Probe};
 use crate::backend::{Backend, BackendError, Entry, Tx};
 use atone_protocol::{BranchId, Xid, failpoint};
 use atone_undo_log::{
-    capture::{Row, Table},
     record::{Shape, UndoRecord},
     reverse::{Verdict, as_found, first_images, force, reverse},
+    table::{Row, Table},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,9 +3,9 @@
 use super::restore::{Stop, Undo};
 use crate::backend::{Entry, Reference};
 use atone_undo_log::{
-    capture::{Row, Table},
     record::UndoRecord,
     reverse::{Step, apart, first_images},
+    table::{Row, Table},
 };
 use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 

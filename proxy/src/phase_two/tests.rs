@@ -12,8 +12,8 @@ use crate::{
 };
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::Captured,
     record::{Change, Shape, Touched, UndoRecord},
+    table::Captured,
 };
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;

@@ -257,7 +257,7 @@ impl Session {
 }
 
 /// The table as an undo needs it, or why it cannot put its rows back.
-pub(super) fn protectable(entry: &Entry) -> Result<&atone_undo_log::capture::Table, String> {
+pub(super) fn protectable(entry: &Entry) -> Result<&atone_undo_log::table::Table, String> {
     if let Some(trigger) = entry.triggers.first() {
         return Err(format!(
             "it has the trigger {trigger}, which the undo would fire. For most triggers the proxy's account can keep it \

@@ -21,7 +21,7 @@ use crate::{
 };
 use atone_undo_log::{
     postgres::{split, tokens},
-    sql::Kind,
+    token::Kind,
 };
 
 pub(super) const PATH: &str = "SHOW search_path";

@@ -4,7 +4,7 @@
 use crate::wire::scan::{fields, mentions, places};
 use atone_undo_log::{
     postgres::{Class, Counted, classify_either_way, tokens},
-    sql::{Kind, Token},
+    token::{Kind, Token},
 };
 
 /// First words of texts that write no rows, alone.

@@ -22,8 +22,8 @@ use atone_protocol::{
     planted::{Bug, WINDOW, planted},
 };
 use atone_undo_log::{
-    capture::{Captured, Row},
     postgres::{Class, Counted, Folds, KeyParts, Verb},
+    table::{Captured, Row},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

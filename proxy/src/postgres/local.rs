@@ -18,7 +18,7 @@ use crate::{
     wire::postgres::{Bind, Fault},
 };
 use atone_protocol::Xid;
-use atone_undo_log::capture::Captured;
+use atone_undo_log::table::Captured;
 use bytes::Bytes;
 use std::{collections::BTreeMap, io, sync::Arc};
 

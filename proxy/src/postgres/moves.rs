@@ -2,8 +2,8 @@
 
 use crate::branch::{AfterImages, Branch, Change};
 use atone_undo_log::{
-    capture::Captured,
     postgres::search::{Net, net},
+    table::Captured,
 };
 use std::collections::BTreeMap;
 

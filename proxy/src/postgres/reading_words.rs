@@ -5,7 +5,7 @@ use super::{checked::SETTING, prepared::Prepared};
 use crate::{isolation, lock_wait, wire::scan::mentions};
 use atone_undo_log::{
     postgres::{Class, Counted, tokens},
-    sql::Token,
+    token::Token,
 };
 use std::time::Duration;
 

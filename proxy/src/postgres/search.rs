@@ -17,8 +17,8 @@ use crate::{
     wire::postgres::Bind,
 };
 use atone_undo_log::{
-    capture::{Captured, Table},
     postgres::search::{net, not_seen, own_rows},
+    table::{Captured, Table},
 };
 use std::sync::Arc;
 

@@ -13,10 +13,7 @@ use crate::{
     branch::{Encounters, lock_key},
 };
 use atone_protocol::{CallError, LockKey, Refusal};
-use atone_undo_log::{
-    capture::{self, Captured},
-    postgres::Class,
-};
+use atone_undo_log::{mysql::capture, postgres::Class, table::Captured};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,

@@ -14,9 +14,11 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    analyze::{self, Class, Locks, classify, locks},
     control::Function,
-    sql::{SqlMode, tokens},
+    mysql::{
+        analyze::{self, Class, Locks, classify, locks},
+        sql::{SqlMode, tokens},
+    },
 };
 use bytes::Bytes;
 

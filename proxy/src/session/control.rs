@@ -14,9 +14,11 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    analyze::{Class, classify, split},
     control::{Argument, Control, Function},
-    sql::{SqlMode, identifier},
+    mysql::{
+        analyze::{Class, classify, split},
+        sql::{SqlMode, identifier},
+    },
 };
 
 /// How the client is answered.

@@ -9,7 +9,10 @@ use crate::wire::{
     packet::{self, HEADER, Reader},
     reply::{Expect, OkPacket, Progress, Tracker},
 };
-use atone_undo_log::sql::{SqlMode, Token, tokens};
+use atone_undo_log::{
+    mysql::sql::{SqlMode, tokens},
+    token::Token,
+};
 use std::io;
 
 /// Flags of an execution that asks for a cursor.

@@ -10,7 +10,7 @@ use crate::{
     backend::Entry,
     wire::{command, packet, reply::Expect},
 };
-use atone_undo_log::capture::{Captured, LockingRead};
+use atone_undo_log::{mysql::capture::LockingRead, table::Captured};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// How a read was run.

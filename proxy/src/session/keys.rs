@@ -11,7 +11,10 @@ use crate::{
     branch::{self, Key, Plan},
     wire::reply::OkPacket,
 };
-use atone_undo_log::capture::{self, Captured, Computed, KeyChange, Table};
+use atone_undo_log::{
+    mysql::capture::{self, Computed, KeyChange},
+    table::{Captured, Table},
+};
 use std::{collections::BTreeSet, io};
 
 /// An UPDATE of keys, ready to run.

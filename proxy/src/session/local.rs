@@ -6,7 +6,7 @@ use crate::{
     branch::{AfterImages, Branch, Committing, Local, SettleError, UndoRows, after_images, read_inserts},
     net::Packets,
 };
-use atone_undo_log::sql::hex;
+use atone_undo_log::mysql::sql::hex;
 use std::io;
 
 /// What a reverse statement needs besides the values: names, at most.

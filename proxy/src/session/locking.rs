@@ -23,8 +23,11 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    analyze::{Locking, Locks, locks},
-    capture::{self, Captured, Table},
+    mysql::{
+        analyze::{Locking, Locks, locks},
+        capture,
+    },
+    table::{Captured, Table},
 };
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

@@ -9,7 +9,7 @@ use super::{
     settings::QUERY,
 };
 use crate::wire::command;
-use atone_undo_log::sql::hex;
+use atone_undo_log::mysql::sql::hex;
 use dashmap::DashMap;
 use std::sync::Arc;
 

@@ -6,8 +6,11 @@ use crate::{
     wire::scan::{first_word, mentions},
 };
 use atone_undo_log::{
-    analyze::{Class, Locks, classify, locks, names_in},
-    sql::{Kind as TokenKind, SqlMode, Token, tokens},
+    mysql::{
+        analyze::{Class, Locks, classify, locks, names_in},
+        sql::{SqlMode, tokens},
+    },
+    token::{Kind as TokenKind, Token},
 };
 
 /// How long the session queues for global locks.

@@ -13,7 +13,7 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    sql::{SqlMode, in_utf8},
+    mysql::sql::{SqlMode, in_utf8},
 };
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};

@@ -9,8 +9,11 @@ use crate::wire::{
     reply::{Expect, OkPacket},
 };
 use atone_undo_log::{
-    analyze::split,
-    sql::{Kind as TokenKind, SqlMode, tokens},
+    mysql::{
+        analyze::split,
+        sql::{SqlMode, tokens},
+    },
+    token::Kind as TokenKind,
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -201,7 +204,7 @@ impl Stitch {
 #[cfg(test)]
 mod tests {
     use super::parts;
-    use atone_undo_log::sql::SqlMode;
+    use atone_undo_log::mysql::sql::SqlMode;
 
     #[test]
     fn texts_are_cut_only_where_it_is_sure() {

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 use atone_protocol::{CallError, LockKey, Refusal};
-use atone_undo_log::capture::{self, Captured};
+use atone_undo_log::{mysql::capture, table::Captured};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// So many rows that others hold are looked for among those of one answer.

@@ -15,9 +15,12 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    analyze::{TableName, Verb, analyze_write},
-    capture::{self, Captured, Computed},
-    sql::identifier,
+    mysql::{
+        analyze::{TableName, Verb, analyze_write},
+        capture::{self, Computed},
+        sql::identifier,
+    },
+    table::Captured,
 };
 use bytes::Bytes;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! the same value of the same type.
 
 use super::packet::Reader;
-use atone_undo_log::{capture::KeyValue, sql::hex};
+use atone_undo_log::mysql::{capture::KeyValue, sql::hex};
 
 /// A parameter's value.
 #[derive(Debug, Clone, PartialEq)]

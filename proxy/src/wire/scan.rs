@@ -27,7 +27,10 @@ pub fn mentions_atone(text: &[u8]) -> bool {
 /// Does the text name our schema? Inside a string only together with our table, or where strings are prepared as
 /// statements: `SELECT 'atone'` is nobody's business.
 pub fn names_schema(text: &[u8]) -> bool {
-    use atone_undo_log::sql::{Kind, SqlMode, tokens};
+    use atone_undo_log::{
+        mysql::sql::{SqlMode, tokens},
+        token::Kind,
+    };
     let prepares = [&b"PREPARE"[..], b"EXECUTE"].iter().any(|w| first_word(text).eq_ignore_ascii_case(w));
     if prepares || mentions(text, b"undo_log") {
         return true;

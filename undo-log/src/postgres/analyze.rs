@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Unsupported,
     control::Control,
-    sql::{Kind, Token},
+    token::{Kind, Token},
 };
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
 //! What the words in the body of a routine tell. It may be in any language, so that nothing is parsed.
 
 use super::lexer::tokens;
-use crate::sql::Kind;
+use crate::token::Kind;
 
 /// Whether it has FOR UPDATE or FOR SHARE in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

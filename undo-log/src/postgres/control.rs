@@ -5,7 +5,7 @@ use super::analyze::Words;
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
-    sql::{Kind, Token},
+    token::{Kind, Token},
 };
 
 impl Words<'_> {

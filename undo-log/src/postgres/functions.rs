@@ -5,7 +5,7 @@
 //! listed below. Inside a global transaction such reads are refused when they turn out to have written; outside see `disguises`.
 
 use super::analyze::Words;
-use crate::sql::Kind;
+use crate::token::Kind;
 use std::{collections::HashSet, ops::Range, sync::LazyLock};
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());

@@ -6,10 +6,10 @@
 use super::{
     analyze::Words,
     binary::{Value, record},
+    layout::quote,
     lexer::tokens,
-    table::quote,
 };
-use crate::sql::{Kind, Token};
+use crate::token::{Kind, Token};
 use std::{collections::BTreeSet, fmt::Write as _};
 
 /// What is to be asked of the rows of a table.

@@ -2,7 +2,7 @@
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
-use crate::sql::{Kind, Token};
+use crate::token::{Kind, Token};
 
 /// Why a text cannot be cut.
 pub type Open = &'static str;

@@ -5,7 +5,7 @@ use super::{
     analyze::{Words, sent},
     index_values::KeyParts,
 };
-use crate::sql::Token;
+use crate::token::Token;
 use std::ops::Range;
 
 /// A read that locks the rows it returns.

@@ -4,7 +4,7 @@ use super::{
     analyze::{Class, Words, classify},
     lexer::tokens,
 };
-use crate::sql::Kind;
+use crate::token::Kind;
 
 /// Does PREPARE in SQL prepare a read? No, where that is not sure.
 pub fn prepares_read(sql: &[u8]) -> bool {

@@ -3,8 +3,8 @@
 //!
 //! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
 
-use super::table::target;
-use crate::capture::{Canonical, Captured, Row, Table};
+use super::layout::target;
+use crate::table::{Canonical, Captured, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What happened to a row, all in all.

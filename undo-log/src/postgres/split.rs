@@ -1,7 +1,7 @@
 //! Cuts a text of several statements at its semicolons.
 
 use super::lexer::tokens;
-use crate::{Unsupported, sql::Token};
+use crate::{Unsupported, token::Token};
 use std::ops::Range;
 
 /// The statements of a text. The body of a function in standard form (`BEGIN ATOMIC … END`) holds semicolons of its own.

@@ -3,7 +3,7 @@
 //! with columns that have labels, which these do not know.
 
 use super::{Change, DecodeError, Shape, Touched, UndoRecord};
-use crate::capture::{Column, ColumnKind, Row};
+use crate::table::{Column, ColumnKind, Row};
 
 const PLACES: u8 = 1;
 const MOVES: u8 = 2;

@@ -1,7 +1,7 @@
 //! The stored form: round trips, damage, and the golden samples.
 
 use super::{Change, DecodeError, Shape, Touched, UndoRecord};
-use crate::capture::{Column, ColumnKind, Row};
+use crate::table::{Column, ColumnKind, Row};
 use proptest::prelude::*;
 
 fn kind() -> impl Strategy<Value = ColumnKind> {

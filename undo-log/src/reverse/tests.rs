@@ -2,8 +2,8 @@
 
 use super::{Verdict, as_found, first_images, force, reverse};
 use crate::{
-    capture::{Column, ColumnKind, Key, KeyPart, Row, Table},
     record::{Change, Shape, Touched, UndoRecord},
+    table::{Column, ColumnKind, Key, KeyPart, Row, Table},
 };
 
 fn table() -> Table {

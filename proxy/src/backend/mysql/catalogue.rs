@@ -3,9 +3,9 @@
 use super::{derived, footprint::Footprint, foreign_keys::of_table, writers::Writers};
 use crate::backend::{Entry, ForeignKeys, Reference, remembered::Remembered};
 use atone_undo_log::{
-    capture::{Column, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key},
+    mysql::sql::identifier,
     postgres::IndexValues,
-    sql::identifier,
+    table::{Column, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key},
 };
 use dashmap::DashMap;
 use mysql_async::{Conn, prelude::Queryable};

@@ -3,8 +3,8 @@
 use super::catalogue::{ColumnRow, KeyRow, locked_as};
 use crate::backend::ForeignKeys;
 use atone_undo_log::{
-    capture::{ANY_VALUE, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
-    sql::{identifier, without_escapes},
+    mysql::sql::{identifier, without_escapes},
+    table::{ANY_VALUE, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
 };
 
 /// Such an index. Of one over the elements of an array, which gives a row many values, all values are one lock.

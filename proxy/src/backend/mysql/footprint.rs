@@ -6,7 +6,7 @@ use super::{
     writers::locks,
 };
 use crate::backend::{Reach, Tables};
-use atone_undo_log::{
+use atone_undo_log::mysql::{
     analyze::{Names, may_commit, names_in},
     sql::SqlMode,
 };

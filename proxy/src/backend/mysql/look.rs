@@ -4,8 +4,8 @@ use super::tx::Tx;
 use crate::backend::{BackendError, Stored, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::ColumnKind,
-    words::{Word, bytes, text, word},
+    display::{Word, bytes, text, word},
+    table::ColumnKind,
 };
 use mysql_async::{Row, Value, prelude::Queryable};
 

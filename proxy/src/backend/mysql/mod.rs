@@ -22,7 +22,7 @@ use super::{
 };
 use crate::config::Account;
 use atone_protocol::Lineage;
-use atone_undo_log::analyze::Names;
+use atone_undo_log::mysql::analyze::Names;
 use catalogue::Catalogue;
 use mysql_async::{Conn, OptsBuilder, Pool, prelude::Queryable};
 use server::{Elsewhere, Pools};

@@ -4,9 +4,9 @@ use super::{MySql, server::writable};
 use crate::backend::{BackendError, Entry, Reference, UNDO_LOG, primary::Server};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::{self, Captured, Row, Table},
+    mysql::{capture, sql::identifier},
     reverse::Step,
-    sql::identifier,
+    table::{Captured, Row, Table},
 };
 use mysql_async::{Conn, Value, prelude::Queryable};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! go the views that lock their rows.
 
 use super::footprint::is_number;
-use atone_undo_log::{
+use atone_undo_log::mysql::{
     analyze::{Names, names_in},
     sql::SqlMode,
 };

@@ -6,8 +6,8 @@ use super::{
 };
 use crate::backend::{BackendError, Entry};
 use atone_undo_log::{
-    capture::{Column, ColumnKind, Table},
     postgres::{Field, Form, IndexValues, Layout, quote},
+    table::{Column, ColumnKind, Table},
 };
 use tokio_postgres::{
     Client, Error, Row, Statement,

@@ -3,8 +3,8 @@
 use super::describe::TREE;
 use crate::backend::{ForeignKeys, Parent, Reference};
 use atone_undo_log::{
-    capture::{self, ANY_VALUE, Column, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
     postgres::{Field, Form},
+    table::{self, ANY_VALUE, Column, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
 };
 use tokio_postgres::{Error, Row, types::Type};
 
@@ -115,7 +115,7 @@ impl Link {
         if self.parent.is_some() { &pair.child } else { &pair.parent }
     }
 
-    fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<capture::Key> {
+    fn plain(&self, columns: &[Column], forms: &[Option<Form>]) -> Option<table::Key> {
         let pair = |pair: &Pair| {
             let at =
                 place(columns, &self.own(pair).name).filter(|at| pair.is_plain() && forms[*at].is_some())?;
@@ -187,9 +187,7 @@ impl Across {
     pub(super) fn link(&self, table: &mut Table, forms: &[Option<Form>]) {
         for link in &self.links {
             match (link.plain(&table.columns, forms), link.parent.as_deref()) {
-                (Some(key), Some(parent)) => {
-                    table.parents.push(capture::Parent { table: parent.into(), key })
-                }
+                (Some(key), Some(parent)) => table.parents.push(table::Parent { table: parent.into(), key }),
                 (Some(key), None) => table.referenced.push(key),
                 (None, _) => table.derived.push(link.derived()),
             }

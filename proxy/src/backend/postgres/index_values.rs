@@ -9,8 +9,8 @@ use super::{
     tx::{Raw, type_numbered},
 };
 use atone_undo_log::{
-    capture::Table,
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
+    table::Table,
 };
 use std::{
     collections::{BTreeMap, HashMap},

@@ -6,8 +6,8 @@
 
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
-    capture::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked},
     postgres::{Form, index_value},
+    table::{ColumnKind, Derived, DerivedPart, Key, KeyPart, Locked},
 };
 use tokio_postgres::{Error, Row};
 

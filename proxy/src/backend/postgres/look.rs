@@ -4,8 +4,8 @@ use super::tx::{Raw, Tx, number, signed, text};
 use crate::backend::{BackendError, Stored, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::ColumnKind,
-    words::{self, Word, word},
+    display::{self, Word, word},
+    table::ColumnKind,
 };
 use tokio_postgres::types::{Kind, Type};
 
@@ -33,9 +33,9 @@ impl Tx {
                 Word::Said(said) => said,
                 Word::Printed(name, quoted) => {
                     asked.push((at, Raw(Some(*value)), name, quoted));
-                    words::bytes(value)
+                    display::bytes(value)
                 }
-                Word::Computed(_) => words::bytes(value),
+                Word::Computed(_) => display::bytes(value),
             });
         }
         for asked in asked.chunks(AT_ONCE) {
@@ -54,7 +54,7 @@ impl Tx {
             for (place, (at, _, _, quoted)) in asked.iter().enumerate() {
                 let told: Option<String> = self.session.answered(row.try_get(place))?;
                 let told = told.unwrap_or_default();
-                words[*at] = if *quoted { words::text(&told) } else { words::bare(&told) };
+                words[*at] = if *quoted { display::text(&told) } else { display::bare(&told) };
             }
         }
         Ok(words)

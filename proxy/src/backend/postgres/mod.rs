@@ -33,7 +33,7 @@ use super::{
 };
 use crate::config::Account;
 use atone_protocol::Lineage;
-use atone_undo_log::capture::Captured;
+use atone_undo_log::table::Captured;
 use catalogue::Catalogue;
 use pool::{Pools, Session};
 use std::{

@@ -2,8 +2,8 @@
 
 use super::{BackendError, Entry, Postgres, pool::Param};
 use atone_undo_log::{
-    capture::{Captured, Table},
     postgres::search::{held, rows_at},
+    table::{Captured, Table},
 };
 use tokio_postgres::types::Type;
 

@@ -4,9 +4,9 @@ use super::{BackendError, Entry, Postgres, Server, pool::Session};
 use crate::backend::{Parent, Reference, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    capture::{Captured, ColumnKind, Row, Table},
     postgres::{Layout, before_images, equals, hold_rows, quote},
     reverse::Step,
+    table::{Captured, ColumnKind, Row, Table},
 };
 use std::{collections::HashMap, error::Error, sync::Arc};
 use tokio_postgres::{

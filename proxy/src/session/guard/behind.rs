@@ -11,8 +11,8 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    analyze::Verb,
-    capture::{self, Table},
+    mysql::{analyze::Verb, capture},
+    table::Table,
 };
 use std::io;
 

@@ -10,7 +10,7 @@ use crate::{
     session::{Answer, Command, Echo, End, ServerError, Session, echo::NO_ROWS},
     wire::capability::DEPRECATE_EOF,
 };
-use atone_undo_log::{
+use atone_undo_log::mysql::{
     analyze::{TableName, Taken},
     sql::{identifier, quoted},
 };

@@ -16,7 +16,7 @@ use atone_protocol::{
     CallError, Check,
     planted::{Bug, WINDOW, planted},
 };
-use atone_undo_log::capture::{self, Captured};
+use atone_undo_log::{mysql::capture, table::Captured};
 use bytes::Bytes;
 use std::{collections::BTreeMap, time::Duration};
 

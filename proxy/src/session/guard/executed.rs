@@ -6,7 +6,7 @@ use crate::{
     session::{End, Session, Settings, several::may_be_several},
     wire::scan::first_word,
 };
-use atone_undo_log::sql::SqlMode;
+use atone_undo_log::mysql::sql::SqlMode;
 use bytes::Bytes;
 
 /// So many are remembered.

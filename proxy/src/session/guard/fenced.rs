@@ -8,7 +8,7 @@ use crate::{
     session::{Command, End, Failure, Session, several::may_be_several},
     wire::scan::first_word,
 };
-use atone_undo_log::{
+use atone_undo_log::mysql::{
     analyze::{may_commit, names_in},
     sql::SqlMode,
 };

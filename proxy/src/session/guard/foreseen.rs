@@ -12,7 +12,7 @@ use crate::{
     session::{Answer, End, Failure, Session, echo::Leavings},
     wire::reply::OkPacket,
 };
-use atone_undo_log::capture;
+use atone_undo_log::mysql::capture;
 use bytes::Bytes;
 
 /// What the proof fails with, "value is out of range".

@@ -5,8 +5,11 @@ use crate::{
     wire::scan::{behind_comments, first_word, mentions},
 };
 use atone_undo_log::{
-    analyze::{Class, Taken, classify, names_in, split, taken},
-    sql::{Kind as TokenKind, SqlMode, Token, content, tokens},
+    mysql::{
+        analyze::{Class, Taken, classify, names_in, split, taken},
+        sql::{SqlMode, content, tokens},
+    },
+    token::{Kind as TokenKind, Token},
 };
 use std::ops::Range;
 
@@ -196,7 +199,7 @@ pub(super) fn kind(text: &[u8], mode: SqlMode) -> Kind {
         Class::Write => Kind::Write,
         Class::Begin => Kind::Unlock,
         Class::Commit(completion) => {
-            Kind::Commits { chain: completion == atone_undo_log::analyze::Completion::Chain }
+            Kind::Commits { chain: completion == atone_undo_log::mysql::analyze::Completion::Chain }
         }
         Class::Autocommit(true) => Kind::Commits { chain: false },
         Class::Rollback(_) => Kind::Rollback,
@@ -246,11 +249,11 @@ fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
     }
 }
 
-fn ends_with_end(text: &[u8], all: &[atone_undo_log::sql::Token]) -> bool {
+fn ends_with_end(text: &[u8], all: &[atone_undo_log::token::Token]) -> bool {
     all.iter().rev().find(|t| !t.is_punct(text, b';')).is_some_and(|t| t.is_word(text, "END"))
 }
 
-fn xa(text: &[u8], all: &[atone_undo_log::sql::Token], second: &str) -> Kind {
+fn xa(text: &[u8], all: &[atone_undo_log::token::Token], second: &str) -> Kind {
     let mut end = all.len();
     while end > 0 && all[end - 1].is_punct(text, b';') {
         end -= 1;

@@ -10,8 +10,8 @@ use crate::{
     wire::{capability::FOUND_ROWS as COUNTS_FOUND, reply::OkPacket},
 };
 use atone_undo_log::{
-    analyze::Verb,
-    capture::{self, Captured, Table},
+    mysql::{analyze::Verb, capture},
+    table::{Captured, Table},
 };
 use std::collections::BTreeMap;
 

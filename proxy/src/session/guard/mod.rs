@@ -36,7 +36,7 @@ use crate::{
         scan::{self, mentions},
     },
 };
-use atone_undo_log::{
+use atone_undo_log::mysql::{
     analyze::{names_in, split},
     sql::{SqlMode, tokens},
 };

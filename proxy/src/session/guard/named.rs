@@ -6,7 +6,7 @@
 
 use super::touched::{Mark, described};
 use crate::branch::{Locks, Plan, lock_key};
-use atone_undo_log::{analyze::Verb, capture};
+use atone_undo_log::mysql::{analyze::Verb, capture};
 
 /// What was written if the statement met its row. None: it must be read before.
 pub(super) fn known(plan: &Plan) -> Option<Mark> {

@@ -15,7 +15,7 @@ use crate::{
     session::{Answer, Command, End, ServerError, Session, Settings, ask::with_found, yielding::INTERRUPTED},
     wire::{capability::IN_TRANS, command, packet},
 };
-use atone_undo_log::sql::hex;
+use atone_undo_log::mysql::sql::hex;
 use std::{io, time::Duration};
 use tokio::time::timeout;
 

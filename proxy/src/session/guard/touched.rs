@@ -6,8 +6,8 @@ use crate::{
     session::TextRow,
 };
 use atone_undo_log::{
-    analyze::Verb,
-    capture::{Captured, Table},
+    mysql::analyze::Verb,
+    table::{Captured, Table},
 };
 use std::sync::Arc;
 

@@ -25,7 +25,7 @@ use crate::{
         scan::{first_word, mentions, places},
     },
 };
-use atone_undo_log::{analyze::names_in, sql::SqlMode};
+use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
 use bytes::Bytes;
 
 /// Errors that tell nothing of what was read: a wait that ran out, a deadlock, KILL QUERY, NOWAIT.

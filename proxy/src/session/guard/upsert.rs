@@ -6,7 +6,7 @@ use crate::{
     branch::{OnlyKeys, Planner},
     session::{Command, End, Session, Settings, write::Execution},
 };
-use atone_undo_log::analyze::upsert;
+use atone_undo_log::mysql::analyze::upsert;
 use bytes::Bytes;
 
 impl Session {

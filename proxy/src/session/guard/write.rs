@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use atone_protocol::planted::{Bug, planted};
-use atone_undo_log::{Unsupported, analyze::analyze_write};
+use atone_undo_log::{Unsupported, mysql::analyze::analyze_write};
 use bytes::Bytes;
 use std::sync::Arc;
 

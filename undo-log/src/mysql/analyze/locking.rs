@@ -1,0 +1,403 @@
+//! Reads that lock rows: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. Where the text shows which tables are locked
+//! and how their rows are found, the keys of these rows can be asked for first.
+
+use super::{
+    functions::{listed, unknown_call},
+    names::{self, TableName},
+    write::{is_clock, listed_unstable},
+};
+use crate::{
+    mysql::sql::{SqlMode, tokens},
+    token::{Kind, Token},
+};
+use std::{borrow::Cow, ops::Range};
+
+/// Does a read lock rows?
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Locks {
+    /// No.
+    None,
+    /// Yes, and it is not sure which.
+    Unclear,
+    /// Yes, those of these tables.
+    Of(Locking),
+}
+
+/// A read that locks the rows it returns. Positions are byte offsets into its text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Locking {
+    /// The tables locked.
+    pub tables: Vec<Locked>,
+    /// FOR UPDATE.
+    pub exclusive: bool,
+    /// SKIP LOCKED: the next time it may find others.
+    pub skips: bool,
+    /// Which rows it finds hangs on what it does not lock: the time, or a subquery.
+    pub drifts: bool,
+    /// Neither NOWAIT nor SKIP LOCKED.
+    pub waits: bool,
+    /// It gives one row per row of its tables, or per match of a join.
+    pub plain: bool,
+    /// Only of one table.
+    pub single: bool,
+    /// It may join a row to none.
+    pub outer: bool,
+    /// A join that finds its rows again only by the keys of all tables together; it locks them all.
+    pub by_matches: bool,
+    /// Where FROM stands.
+    pub from: usize,
+    /// Where WHERE stands, or would.
+    pub condition: usize,
+    /// What follows WHERE.
+    pub filter: Option<Range<usize>>,
+    /// ORDER BY.
+    pub order: Option<Range<usize>>,
+    /// LIMIT, or MariaDB's FETCH FIRST, with their OFFSET.
+    pub limit: Option<Range<usize>>,
+    /// FOR UPDATE, and what goes with it.
+    pub clause: Range<usize>,
+    /// Where the parameters stand.
+    pub params: Vec<usize>,
+}
+
+impl Locking {
+    /// May it find other rows when it is run again, although nobody has changed any? Then it must be told which to give.
+    pub fn varies(&self) -> bool {
+        self.skips || self.drifts || self.limit.is_some()
+    }
+}
+
+/// A table of which rows are locked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Locked {
+    /// Which one.
+    pub name: TableName,
+    /// What its columns are qualified by.
+    pub reference: Range<usize>,
+    /// Its index hint, or where one would stand.
+    pub hint: Range<usize>,
+    /// What follows the ON of the LEFT JOIN that brings it.
+    pub on: Option<Range<usize>>,
+}
+
+/// Words that stand between two tables of FROM.
+const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "CROSS", "NATURAL", "OUTER", "STRAIGHT_JOIN"];
+/// Words behind FROM's tables.
+const ENDS: [&str; 8] = ["WHERE", "ORDER", "LIMIT", "FETCH", "FOR", "LOCK", "GROUP", "HAVING"];
+/// Words before an index hint.
+const HINTS: [&str; 3] = ["USE", "FORCE", "IGNORE"];
+/// What makes a read something else than one row per row found.
+const OTHER: [&str; 12] = [
+    "UNION",
+    "EXCEPT",
+    "INTERSECT",
+    "INTO",
+    "GROUP",
+    "HAVING",
+    "WINDOW",
+    "PROCEDURE",
+    "OVER",
+    "WITH",
+    "PARTITION",
+    "SQL_CALC_FOUND_ROWS",
+];
+const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
+    VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG ANY_VALUE DISTINCT DISTINCTROW";
+
+/// Reads the text of one statement.
+pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
+    let Ok(mut all) = tokens(sql, mode) else { return Locks::Unclear };
+    while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
+        all.pop();
+    }
+    let words = Words { sql, tokens: &all };
+    let clauses: Vec<usize> = (0..all.len()).filter(|at| words.is_clause(*at)).collect();
+    match clauses.as_slice() {
+        [] => Locks::None,
+        [clause] if std::str::from_utf8(sql).is_ok() => {
+            words.locking(*clause).map_or(Locks::Unclear, Locks::Of)
+        }
+        _ => Locks::Unclear,
+    }
+}
+
+struct Words<'a> {
+    sql: &'a [u8],
+    tokens: &'a [Token],
+}
+
+impl Words<'_> {
+    fn is(&self, at: usize, word: &str) -> bool {
+        self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
+    }
+
+    fn any(&self, at: usize, words: &[&str]) -> bool {
+        words.iter().any(|word| self.is(at, word))
+    }
+
+    fn is_punct(&self, at: usize, sign: u8) -> bool {
+        self.tokens.get(at).is_some_and(|t| t.is_punct(self.sql, sign))
+    }
+
+    fn name(&self, at: usize) -> Option<String> {
+        names::name(self.sql, self.tokens.get(at)?)
+    }
+
+    fn is_clause(&self, at: usize) -> bool {
+        self.is(at, "FOR") && self.any(at + 1, &["UPDATE", "SHARE"])
+            || self.is(at, "LOCK") && self.is(at + 1, "IN") && self.is(at + 2, "SHARE")
+    }
+
+    fn locking(&self, clause: usize) -> Option<Locking> {
+        let depths = self.depths();
+        let conditional = self.tokens.iter().any(|t| t.conditional);
+        if !self.is(0, "SELECT") || depths[clause] != 0 || conditional || self.unstable() {
+            return None;
+        }
+        let top = |word: &str| (1..clause).find(|at| self.is(*at, word) && depths[*at] == 0);
+        if OTHER.iter().any(|word| top(word).is_some()) {
+            return None;
+        }
+        let from = top("FROM")?;
+        let (order, offset) = (top("ORDER"), top("OFFSET"));
+        let limit = top("LIMIT").or_else(|| top("FETCH").map(|fetch| offset.unwrap_or(fetch)));
+        // On MySQL it may be a name, and on MariaDB stand alone.
+        if offset.is_some_and(|offset| offset < from || limit.is_none_or(|limit| offset < limit)) {
+            return None;
+        }
+        let end_of_from = order.or(limit).unwrap_or(clause);
+        let filter = top("WHERE");
+        let condition = filter.unwrap_or(end_of_from);
+        if condition <= from || filter.is_some_and(|at| at + 1 >= end_of_from) {
+            return None;
+        }
+        // A subquery locks nothing, and in the WHERE gives nothing either.
+        let selects = |part: Range<usize>| part.filter(|at| self.is(*at, "SELECT")).count();
+        let subqueries = selects(condition..end_of_from);
+        if selects(1..self.tokens.len()) != subqueries {
+            return None;
+        }
+        let items = self.items(from + 1, condition, &depths)?;
+        let (tables, exclusive, rest) = self.clause(clause, &items)?;
+        let (waits, skips) = match self.tokens.len() - rest {
+            0 => (true, false),
+            1 if self.is(rest, "NOWAIT") => (false, false),
+            2 if self.is(rest, "SKIP") && self.is(rest + 1, "LOCKED") => (false, true),
+            2 if self.is(rest, "WAIT") => (true, false),
+            _ => return None,
+        };
+        let list = &self.tokens[1..from];
+        let plain = !list.iter().any(|t| self.aggregates(t));
+        let is_join =
+            |at: usize, word: &str| self.is(at, word) && depths[at] == 0 && !self.is_punct(at + 1, b'(');
+        let joins = |word: &str| (from..condition).any(|at| is_join(at, word));
+        let outer = joins("LEFT") || joins("RIGHT");
+        let single = items.len() == 1;
+        if let Some(limit) = limit {
+            // Of an outer join by a common name, that name is of either side, as the read's list has it.
+            let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
+            // Which rows come first must not hang on what the read computes.
+            if !self.orders_by_columns(list, order, limit, bare) {
+                return None;
+            }
+        }
+        // What a join has passed over cannot be left out the second time by the keys of each table: other matches have them too.
+        let passes =
+            offset.is_some() || limit.is_some_and(|limit| (limit..clause).any(|at| self.is_punct(at, b',')));
+        // Who skips the row that is joined finds none there; the second time its ON must see to that.
+        let lefts = (from..condition).filter(|at| is_join(*at, "LEFT")).count();
+        let told_by_on = lefts == items.iter().filter(|item| item.on.is_some()).count();
+        if skips && (joins("RIGHT") || !told_by_on && tables != items[..1]) {
+            return None;
+        }
+        let by_matches = passes && !single || skips && tables.iter().any(|table| table.on.is_some());
+        if by_matches && !items.iter().all(|item| tables.contains(item)) {
+            return None;
+        }
+        let clock = |t: &Token| t.kind != Kind::String && is_clock(&self.word(t));
+        let start = |at: usize| self.tokens[at].start;
+        let end = |at: usize| self.tokens[at - 1].end;
+        let locking = Locking {
+            tables,
+            exclusive,
+            skips,
+            drifts: subqueries > 0 || self.tokens[from..end_of_from].iter().any(clock),
+            waits,
+            plain,
+            single,
+            outer,
+            by_matches,
+            from: start(from),
+            condition: end(condition),
+            filter: filter.map(|at| start(at + 1)..end(end_of_from)),
+            order: order.map(|at| start(at)..end(limit.unwrap_or(clause))),
+            limit: limit.map(|at| start(at)..end(clause)),
+            clause: start(clause)..end(self.tokens.len()),
+            params: self.tokens.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect(),
+        };
+        (plain || !locking.varies()).then_some(locking)
+    }
+
+    fn word(&self, token: &Token) -> Cow<'_, str> {
+        String::from_utf8_lossy(token.text(self.sql))
+    }
+
+    fn aggregates(&self, token: &Token) -> bool {
+        token.kind == Kind::Word && listed(AGGREGATES, &self.word(token))
+    }
+
+    /// May it find other rows when it is run twice in a row, and not for the time or a subquery alone?
+    fn unstable(&self) -> bool {
+        let unstable = |t: &Token| match t.kind {
+            Kind::Variable => true,
+            Kind::Word if t.is_word(self.sql, "SELECT") => false,
+            Kind::Word | Kind::Quoted => listed_unstable(&self.word(t)) && !is_clock(&self.word(t)),
+            Kind::String | Kind::Number | Kind::Param | Kind::Punct => false,
+        };
+        self.tokens[1..].iter().any(unstable) || unknown_call(self.sql, self.tokens, "INDEX").is_some()
+    }
+
+    /// What the clause locks: which tables, whether FOR UPDATE, and where it goes on.
+    fn clause(&self, at: usize, items: &[Locked]) -> Option<(Vec<Locked>, bool, usize)> {
+        if self.is(at, "LOCK") {
+            return self.is(at + 3, "MODE").then(|| (items.to_vec(), false, at + 4));
+        }
+        let exclusive = self.is(at + 1, "UPDATE");
+        if !self.is(at + 2, "OF") {
+            return Some((items.to_vec(), exclusive, at + 2));
+        }
+        let (mut named, mut at) = (Vec::new(), at + 3);
+        loop {
+            let name = self.name(at)?.to_lowercase();
+            let spelt = |item: &&Locked| {
+                let token = self.tokens.iter().find(|t| t.end == item.reference.end);
+                token.and_then(|t| names::name(self.sql, t)).is_some_and(|n| n.to_lowercase() == name)
+            };
+            named.push(items.iter().find(spelt)?.clone());
+            at += 1;
+            if !self.is_punct(at, b',') {
+                return Some((named, exclusive, at));
+            }
+            at += 1;
+        }
+    }
+
+    /// ORDER BY takes nothing from what the read computes, by name or by number; columns without their table only if they may be `bare`.
+    fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize, bare: bool) -> bool {
+        let Some(order) = order else { return true };
+        // None: the server may take it for another name than we do.
+        let spelt = |t: &Token| {
+            let name = names::name(self.sql, t)?;
+            name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_').then(|| name.to_ascii_lowercase())
+        };
+        // A string is named as it reads, even without AS.
+        let may_name = |at: usize| match list[at].kind {
+            Kind::String => true,
+            Kind::Word | Kind::Quoted => {
+                at > 0 && !list[at - 1].is_punct(self.sql, b',') && !list[at - 1].is_punct(self.sql, b'.')
+            }
+            Kind::Number | Kind::Param | Kind::Variable | Kind::Punct => false,
+        };
+        let aliases: Vec<_> = (0..list.len()).filter(|at| may_name(*at)).map(|at| spelt(&list[at])).collect();
+        let aliased = |column: &Token| {
+            let name = spelt(column);
+            aliases.iter().any(|alias| alias.is_none() || name.is_none() || *alias == name)
+        };
+        let Some(items) = self.tokens.get(order + 2..end) else { return false };
+        let names = |t: &Token| matches!(t.kind, Kind::Word | Kind::Quoted);
+        let is = |at: usize, sign: u8| items.get(at).is_some_and(|t| t.is_punct(self.sql, sign));
+        let direction = |t: &Token| t.is_word(self.sql, "ASC") || t.is_word(self.sql, "DESC");
+        let (mut depth, mut named) = (0, false);
+        for (at, token) in items.iter().enumerate() {
+            depth += i32::from(is(at, b'(')) - i32::from(is(at, b')'));
+            if depth == 0 && is(at, b',') && !std::mem::take(&mut named) || self.aggregates(token) {
+                return false;
+            }
+            if names(token) && !direction(token) && !is(at + 1, b'(') {
+                named = true;
+                let qualified = is(at + 1, b'.') || at > 0 && is(at - 1, b'.');
+                if !qualified && (!bare || aliased(token)) {
+                    return false;
+                }
+            }
+        }
+        named
+    }
+
+    /// How many parentheses are open before each token.
+    fn depths(&self) -> Vec<i32> {
+        let mut depth = 0;
+        let step = |token: &Token| {
+            let before = depth;
+            match token.text(self.sql) {
+                b"(" => depth += 1,
+                b")" => depth -= 1,
+                _ => {}
+            }
+            before
+        };
+        self.tokens.iter().map(step).collect()
+    }
+
+    /// The tables between FROM and `end`. None where there is anything but plain tables.
+    fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<Locked>> {
+        let (mut items, mut left) = (Vec::new(), false);
+        let free = |at: usize| at >= end || self.any(at, &JOINS) || self.any(at, &ENDS);
+        loop {
+            let first = self.name(at).filter(|_| !free(at))?;
+            let (mut schema, mut table, mut reference) = (None, first, at..at + 1);
+            at += 1;
+            if self.is_punct(at, b'.') {
+                schema = Some(std::mem::replace(&mut table, self.name(at + 1)?));
+                reference = reference.start..at + 2;
+                at += 2;
+            }
+            let plain = |at: usize| !free(at) && !self.any(at, &["ON", "USING"]) && !self.any(at, &HINTS);
+            if self.is(at, "AS") || self.name(at).is_some() && plain(at) {
+                at += usize::from(self.is(at, "AS"));
+                self.name(at)?;
+                reference = at..at + 1;
+                at += 1;
+            }
+            let unhinted = self.tokens[at - 1].end;
+            if self.any(at, &HINTS) {
+                while at < end && !self.is_punct(at, b')') {
+                    at += 1;
+                }
+                at = Some(at + 1).filter(|_| at < end)?;
+            }
+            let hint = unhinted..self.tokens[at - 1].end;
+            let span = self.tokens[reference.start].start..self.tokens[reference.end - 1].end;
+            // A join's condition.
+            let begins = at;
+            if self.any(at, &["ON", "USING"]) {
+                while at < end && !(depths[at] == 0 && (self.is_punct(at, b',') || self.any(at, &JOINS))) {
+                    at += 1;
+                }
+            }
+            // A second one is of a join around this.
+            let own = |at: usize| depths[at] > 0 || !self.any(at, &["ON", "USING"]);
+            let on = (left && self.is(begins, "ON") && at > begins + 1 && (begins + 1..at).all(own))
+                .then(|| self.tokens[begins + 1].start..self.tokens[at - 1].end);
+            items.push(Locked { name: TableName { schema, name: table }, reference: span, hint, on });
+            if at >= end {
+                return Some(items);
+            }
+            left = self.is(at, "LEFT");
+            if self.is_punct(at, b',') {
+                at += 1;
+                continue;
+            }
+            let joined = at;
+            while self.any(at, &JOINS) {
+                at += 1;
+            }
+            if at == joined {
+                return None;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

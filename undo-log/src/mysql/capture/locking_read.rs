@@ -1,0 +1,158 @@
+//! The queries that stand in for a locking read: one for the keys of its rows, and the read itself on these rows.
+
+use super::{
+    key,
+    query::{condition_by, image_of, literals, splice_at},
+};
+use crate::{
+    mysql::{analyze::Locking, sql::identifier},
+    table::{Captured, Table},
+};
+use std::{fmt::Write as _, ops::Range};
+
+/// A locking read.
+pub struct LockingRead<'a> {
+    /// Its text.
+    pub sql: &'a str,
+    /// What that says.
+    pub locking: &'a Locking,
+    /// A literal for each of its parameters.
+    pub params: &'a [String],
+    /// Those that it locks, with only the columns of their keys, in the order of [`Locking::tables`].
+    pub tables: Vec<&'a Table>,
+}
+
+/// How many columns the keys of each table take in [`LockingRead::keys`].
+pub fn widths_of_keys(table: &Table) -> usize {
+    table.columns.len() + key::weight_expressions(table).len()
+}
+
+impl LockingRead<'_> {
+    /// The keys of the rows that it locks, a row of them per row of its own; in the same order if it has a LIMIT. The rows in
+    /// `passed`, which has a list for each table or none at all, are as if they were not there. None when a key's value is damaged.
+    pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
+        let list = self
+            .tables
+            .iter()
+            .enumerate()
+            .flat_map(|(at, table)| image_of(table, &|column| self.column(at, column)));
+        // Named, so that ORDER BY cannot take a column of one table for that of another.
+        let list: Vec<String> = list.enumerate().map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
+        let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
+        for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
+            // For NOT IN the server might choose another index, and lock all that it finds there.
+            let others = format!("({}) IS NOT TRUE", self.one_of(at, rows.iter().copied())?);
+            match &self.locking.tables[at].on {
+                Some(on) => edits.push(self.joined_if(on, &others)),
+                None => conditions.push(others),
+            }
+        }
+        let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
+        let behind = order.into_iter().chain(&self.locking.limit);
+        Some(format!(
+            "SELECT {} {}",
+            list.join(", "),
+            self.text(self.locking.from, edits, &conditions, behind)
+        ))
+    }
+
+    /// The read again, on no other rows than were locked. `found` has for each row of the answer its row of each table, if it has
+    /// one. None when a key's value is damaged.
+    ///
+    /// Where the keys tell the rows of the answer, they say all. Another join keeps its WHERE and its LIMIT, which tell which of
+    /// these rows belong together.
+    pub fn on_rows(&self, found: &[Vec<Option<&Captured>>]) -> Option<String> {
+        let locking = self.locking;
+        let told = locking.single || locking.by_matches;
+        let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter().filter(|_| !told)));
+        for (at, locked) in locking.tables.iter().enumerate() {
+            let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
+            // By an index that a hint has chosen the server would look at all rows, and lock them.
+            if !locked.hint.is_empty() {
+                let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
+                edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
+            }
+            match locked.on.as_ref().filter(|_| locking.skips) {
+                // Who has passed over the row that is joined found none there, and must find none again.
+                Some(on) => edits.push(self.joined_if(on, &one_of)),
+                None if locking.outer => conditions.push(format!("{one_of} OR {}", self.none(at)?)),
+                None => conditions.push(one_of),
+            }
+        }
+        if locking.by_matches && !found.is_empty() {
+            let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
+            conditions.push(matches?.join(" OR "));
+        }
+        let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !told));
+        Some(self.text(0, edits, &conditions, behind))
+    }
+
+    /// Its text from `start` on, with parts of its FROM replaced, and with this WHERE.
+    fn text<'r>(
+        &self,
+        start: usize,
+        mut edits: Vec<(Range<usize>, String)>,
+        conditions: &[String],
+        behind: impl Iterator<Item = &'r Range<usize>>,
+    ) -> String {
+        edits.sort_by_key(|(part, _)| part.start);
+        // OF may name a table twice.
+        edits.dedup_by_key(|(part, _)| part.start);
+        let (mut text, mut at) = (String::new(), start);
+        for (part, new) in edits {
+            let _ = write!(text, "{}{new} ", self.part(at..part.start));
+            at = part.end;
+        }
+        text.push_str(&self.part(at..self.locking.condition));
+        if !conditions.is_empty() {
+            let _ = write!(text, "\nWHERE ({})", conditions.join(") AND ("));
+        }
+        for range in behind {
+            let _ = write!(text, "\n{}", self.part(range.clone()));
+        }
+        let _ = write!(text, "\n{}", &self.sql[self.locking.clause.clone()]);
+        text
+    }
+
+    /// An ON with one more condition.
+    fn joined_if(&self, on: &Range<usize>, more: &str) -> (Range<usize>, String) {
+        (on.clone(), format!(" ({}) AND ({more})", self.part(on.clone())))
+    }
+
+    fn part(&self, range: Range<usize>) -> String {
+        splice_at(self.sql, range, &self.locking.params, self.params)
+    }
+
+    fn filter(&self) -> Option<String> {
+        self.locking.filter.clone().map(|filter| self.part(filter))
+    }
+
+    fn qualifier(&self, at: usize) -> String {
+        format!("{}.", &self.sql[self.locking.tables[at].reference.clone()])
+    }
+
+    fn column(&self, at: usize, column: usize) -> String {
+        self.qualifier(at) + &identifier(&self.tables[at].columns[column].name)
+    }
+
+    /// The row of a table is one of these.
+    fn one_of<'r>(&self, at: usize, rows: impl Iterator<Item = &'r Captured>) -> Option<String> {
+        let table = self.tables[at];
+        let keys: Option<Vec<_>> = rows.map(|c| literals(table, &table.key_values(&c.row))).collect();
+        Some(condition_by(table, &table.key, &self.qualifier(at), &keys?))
+    }
+
+    /// An outer join has found none. IS NULL would find a zero date too, and with sql_auto_is_null the row that was inserted last.
+    fn none(&self, at: usize) -> Option<String> {
+        Some(format!("{} <=> NULL", self.column(at, self.tables[at].key.parts.first()?.column)))
+    }
+
+    /// The row of the answer is made of these.
+    fn matched(&self, rows: &[Option<&Captured>]) -> Option<String> {
+        let each = rows.iter().enumerate().map(|(at, row)| match row {
+            Some(row) => self.one_of(at, std::iter::once(*row)),
+            None => self.none(at),
+        });
+        Some(format!("({})", each.collect::<Option<Vec<_>>>()?.join(" AND ")))
+    }
+}

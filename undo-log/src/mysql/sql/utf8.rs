@@ -1,0 +1,149 @@
+//! Text whose strings are not all UTF-8: clients write bytes into it as they are (files, keys of random bytes), or use another
+//! character set.
+//!
+//! Source: MySQL manual, "String Literals" and "Character Set Introducers".
+
+use super::{
+    lexer::{SqlMode, tokens},
+    literal::hex,
+};
+use crate::token::{Kind, Token};
+
+/// The statement in UTF-8, where such strings are written in digits; None if anything else in it is not UTF-8. `charset` is the
+/// client's character set. Comments may lose characters.
+pub fn in_utf8(sql: &[u8], mode: SqlMode, charset: &str) -> Option<String> {
+    in_digits(sql, mode, charset, &|string| std::str::from_utf8(string).is_err())
+}
+
+/// The same of strings with backslashes, which mean the same in every `sql_mode` then.
+pub fn without_escapes(sql: &str) -> Option<String> {
+    in_digits(sql.as_bytes(), SqlMode::default(), "utf8mb4", &|string| string.contains(&b'\\'))
+}
+
+fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -> bool) -> Option<String> {
+    let tokens = tokens(sql, mode).ok()?;
+    let mut text = String::with_capacity(sql.len() * 2);
+    let (mut end, mut open) = (0, Vec::new());
+    for (at, token) in tokens.iter().enumerate() {
+        text.push_str(&String::from_utf8_lossy(&sql[end..token.start]));
+        end = token.end;
+        match token.text(sql) {
+            b"(" => open.push(at.checked_sub(1).is_some_and(|before| calls(sql, &tokens[before]))),
+            b")" => drop(open.pop()),
+            _ => {}
+        }
+        if !unclear(token.text(sql)) {
+            text.push_str(std::str::from_utf8(token.text(sql)).ok()?);
+            continue;
+        }
+        let before = at.checked_sub(1).map(|at| &tokens[at]);
+        let is_string = |token: Option<&Token>| token.is_some_and(|token| token.kind == Kind::String);
+        // Strings side by side are one, digits and a string are not.
+        if !is_string(Some(token)) || is_string(before) || is_string(tokens.get(at + 1)) {
+            return None;
+        }
+        let introduced =
+            before.is_some_and(|before| before.kind == Kind::Word && before.text(sql).starts_with(b"_"));
+        if introduced {
+            text.push(' ');
+        } else {
+            // As UTF-8 it is no string. The server takes it all the same, for what it is; but a function may count its characters.
+            let unicode = charset.starts_with("utf8") || charset == "ascii";
+            if unicode && open.contains(&true) {
+                return None;
+            }
+            text.push_str(&format!("_{} ", if unicode { "binary" } else { charset }));
+        }
+        text.push_str(&hex(&content(token.text(sql), mode)?));
+    }
+    text.push_str(&String::from_utf8_lossy(&sql[end..]));
+    Some(text)
+}
+
+/// Words before a parenthesis that call nothing.
+const KEYWORDS: [&str; 17] = [
+    "VALUES", "VALUE", "IN", "AND", "OR", "XOR", "NOT", "WHERE", "SET", "ANY", "ALL", "SOME", "BETWEEN",
+    "LIKE", "WHEN", "THEN", "ELSE",
+];
+
+fn calls(sql: &[u8], before: &Token) -> bool {
+    matches!(before.kind, Kind::Word | Kind::Quoted) && !KEYWORDS.iter().any(|word| before.is_word(sql, word))
+}
+
+/// What a string in quotes holds; None when it is none.
+pub fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
+    let quote = *literal.first().filter(|quote| matches!(quote, b'\'' | b'"'))?;
+    let mut inner = literal.get(1..literal.len().checked_sub(1)?)?.iter().copied();
+    let mut bytes = Vec::with_capacity(inner.len());
+    while let Some(byte) = inner.next() {
+        match byte {
+            // A doubled one.
+            _ if byte == quote => bytes.push(inner.next()?),
+            b'\\' if !mode.no_backslash_escapes => match inner.next()? {
+                b'0' => bytes.push(0),
+                b'b' => bytes.push(8),
+                b'n' => bytes.push(b'\n'),
+                b'r' => bytes.push(b'\r'),
+                b't' => bytes.push(b'\t'),
+                b'Z' => bytes.push(26),
+                // Left to LIKE.
+                wildcard @ (b'%' | b'_') => bytes.extend([b'\\', wildcard]),
+                other => bytes.push(other),
+            },
+            _ => bytes.push(byte),
+        }
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spelled(sql: &[u8], charset: &str) -> Option<String> {
+        in_utf8(sql, SqlMode::default(), charset)
+    }
+
+    #[test]
+    fn bytes_are_written_in_digits() {
+        let told = spelled(b"INSERT INTO t VALUES (1, _binary'\xff\\0\\'''\\%', 'a')", "utf8mb4");
+        assert_eq!(told.as_deref(), Some("INSERT INTO t VALUES (1, _binary x'ff0027275c25', 'a')"));
+        let told = spelled(b"UPDATE t SET a = '\xc3\xa9' WHERE b = \"\xe9\" /* \xe9 */", "latin1");
+        assert_eq!(told.as_deref(), Some("UPDATE t SET a = '\u{e9}' WHERE b = _latin1 x'e9' /* \u{fffd} */"));
+        assert_eq!(
+            spelled(b"DELETE FROM t WHERE k='\xe9'", "utf8").unwrap(),
+            "DELETE FROM t WHERE k=_binary x'e9'"
+        );
+        let mode = SqlMode { no_backslash_escapes: true, ansi_quotes: true };
+        assert_eq!(in_utf8(b"SET a='\xe9\\'", mode, "utf8").unwrap(), "SET a=_binary x'e95c'");
+    }
+
+    #[test]
+    fn backslashes_are_written_in_digits() {
+        let told = without_escapes(r"concat(lower(`a`),_utf8mb4'\'',_utf8mb4'b')");
+        assert_eq!(told.as_deref(), Some("concat(lower(`a`),_utf8mb4 x'27',_utf8mb4'b')"));
+        assert_eq!(without_escapes("lower(`a`)").as_deref(), Some("lower(`a`)"));
+    }
+
+    #[test]
+    fn functions_may_count_characters() {
+        for sql in [&b"DELETE FROM t WHERE id = LEFT('\xe9', 1)"[..], b"UPDATE t SET a = f((1), ('\xe9'))"] {
+            assert_eq!(spelled(sql, "utf8mb4"), None, "{sql:?}");
+            assert!(spelled(sql, "latin1").is_some(), "{sql:?}");
+        }
+        assert!(spelled(b"DELETE FROM t WHERE (id IN ('\xe9', 'a'))", "utf8mb4").is_some());
+    }
+
+    #[test]
+    fn what_else_is_not_utf8_is_not_guessed() {
+        for sql in [
+            &b"UPDATE t SET \xe9 = 1"[..],
+            b"SET a = 'x' '\xe9'",
+            b"SET a = '\xe9' 'x'",
+            b"SET a = N'\xe9'",
+            b"SET `\xe9` = 1",
+        ] {
+            assert_eq!(spelled(sql, "latin1"), None, "{sql:?}");
+        }
+    }
+}

@@ -1,0 +1,470 @@
+//! A table's layout: from a row in binary form to an image with its lock keys.
+
+use super::{
+    binary::{array, record, shown},
+    comparison::Form,
+    folds::{Folds, Others},
+    index_values::{IndexValues, KeyParts},
+};
+use crate::table::{Canonical, Captured, ColumnKind, Derived, Key, Parent, References, Row, Table};
+use std::collections::BTreeSet;
+
+/// A column of a row in binary form.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Field {
+    /// Its type's number in this database.
+    pub kind: u32,
+    /// Its place among [`Table::columns`]; None for a generated one.
+    pub column: Option<usize>,
+    /// A generated one's name.
+    pub generated: Option<String>,
+    /// Its values are arrays.
+    pub array: bool,
+}
+
+/// How the rows of a table come, beside its description.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Layout {
+    /// The table's number in this database.
+    pub oid: u32,
+    /// The columns of a row in binary form.
+    pub fields: Vec<Field>,
+    /// How values of each of [`Table::columns`] compare.
+    pub forms: Vec<Form>,
+    /// Which of them take NULL.
+    pub nullable: Vec<bool>,
+    /// Keys of which NULLs are equal to each other.
+    pub nulls_equal: Vec<String>,
+    /// It is partitioned: its rows are in other tables.
+    pub partitioned: bool,
+    /// The name that its rows are locked under: the topmost partitioned table's.
+    pub locked_as: String,
+}
+
+impl Layout {
+    /// The columns of keys of which only the server knows how they compare.
+    fn folds(&self, table: &Table) -> Vec<usize> {
+        let folded = |column: &usize| self.forms.get(*column) == Some(&Form::Folded);
+        self.key_columns(table).into_iter().filter(folded).collect()
+    }
+
+    /// The values among a row's keys that the server is to be asked for before the row is decoded.
+    pub fn to_fold<'r>(&self, table: &Table, bytes: &'r [u8]) -> Vec<&'r [u8]> {
+        if !self.forms.contains(&Form::Folded) {
+            return Vec::new();
+        }
+        let columns = self.folds(table);
+        let is = |kind: u32| {
+            let mut fields = self.fields.iter();
+            fields.any(|field| field.kind == kind && field.column.is_some_and(|c| columns.contains(&c)))
+        };
+        let values = record(bytes).unwrap_or_default().into_iter();
+        values.filter_map(|(kind, value)| value.filter(|_| is(kind))).collect()
+    }
+
+    /// A row in binary form as an image; None when it is not of this table.
+    pub fn decode(&self, table: &Table, bytes: &[u8], folds: &Folds) -> Option<Captured> {
+        let values = record(bytes)?;
+        if values.len() != self.fields.len() {
+            return None;
+        }
+        let (mut row, mut others) = (vec![None; table.columns.len()], folds.of_row(bytes));
+        for ((kind, value), field) in values.into_iter().zip(&self.fields) {
+            if kind != field.kind {
+                return None;
+            }
+            if let Some(column) = field.column {
+                row[column] = value.map(|value| if field.array { array(value) } else { value.to_vec() });
+            }
+            others.extend(field.generated.as_deref().map(|name| (name, (kind, value))));
+        }
+        self.captured(table, Row(row), &others, folds)
+    }
+
+    fn captured(&self, table: &Table, row: Row, others: &Others<'_>, folds: &Folds) -> Option<Captured> {
+        // Those with a NULL mostly have no value; any other that cannot be told would be missed.
+        let whole = |key: &&Key| {
+            key.parts.iter().all(|part| row.0[part.column].is_some()) || self.nulls_equal.contains(&key.name)
+        };
+        let all = |keys: &[Key], across| {
+            let keys = keys.iter().filter(whole);
+            keys.map(|key| self.canonical(table, key, &row, folds, across)).collect::<Option<Vec<_>>>()
+        };
+        let parent = |p: &Parent| Some((p.table.clone(), self.canonical(table, &p.key, &row, folds, true)?));
+        let parents =
+            table.parents.iter().filter(|p| whole(&&p.key)).map(parent).collect::<Option<Vec<_>>>()?;
+        let references = References { referenced: all(&table.referenced, true)?, parents };
+        let key = self.canonical(table, &table.key, &row, folds, false)?;
+        let mut row = Captured { key, uniques: all(&table.uniques, false)?, references, row };
+        for index in &table.derived {
+            let value = self.derived(table, index, (&row.row, others), folds);
+            index.give(&mut row, value);
+        }
+        Some(row)
+    }
+
+    /// The value of a key with more than stored columns in it. An expression that was not told is left out, so that the lock is of all
+    /// its values; a partial index of which it was not told whether it holds the row does hold it.
+    fn derived(
+        &self,
+        table: &Table,
+        index: &Derived,
+        (row, others): (&Row, &Others<'_>),
+        folds: &Folds,
+    ) -> Option<Canonical> {
+        if let Some((_, None)) = index.condition.as_ref().and_then(|name| others.get(name.as_str())) {
+            return None;
+        }
+        let mut parts = Parts::default();
+        for part in &index.parts {
+            let stored = table.columns.iter().position(|column| column.name == part.value);
+            let (value, form) = match stored {
+                Some(column) => (row.0[column].as_deref(), self.forms.get(column)?.clone()),
+                None => {
+                    let Some(&(kind, value)) = others.get(part.value.as_str()) else { continue };
+                    (value, Form::of_base(kind, true)?)
+                }
+            };
+            match (value, &part.kind) {
+                (None, _) if self.nulls_equal.contains(&index.name) => parts.null(),
+                (Some(value), Some(ColumnKind::Postgres(kind))) if index.links() => {
+                    parts.value(&linking(kind, value)?, shown(kind, value));
+                }
+                (Some(value), Some(ColumnKind::Postgres(kind))) => {
+                    parts.value(&compared(&form, value, folds)?, shown(kind, value));
+                }
+                _ => return None,
+            }
+        }
+        Some(parts.canonical(&index.name))
+    }
+
+    /// The stored columns that keys are made of.
+    pub fn key_columns(&self, table: &Table) -> Vec<usize> {
+        let parts = table.keys().flat_map(|key| &key.parts).map(|part| part.column);
+        let derived = table.derived.iter().flat_map(|index| &index.parts);
+        let derived = derived.filter_map(|part| table.columns.iter().position(|c| c.name == part.value));
+        parts.chain(derived).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The generated ones.
+    fn generated_columns(&self, table: &Table) -> Vec<&Field> {
+        let used = |name: &String| {
+            table.derived.iter().flat_map(|index| &index.parts).any(|part| part.value == *name)
+        };
+        self.fields.iter().filter(|field| field.generated.as_ref().is_some_and(used)).collect()
+    }
+
+    /// What tells the keys of a row; with `others`, all that unique indexes hold too.
+    pub fn key_parts<'t>(&self, table: &Table, others: Option<&'t IndexValues>) -> KeyParts<'t> {
+        let stored = self.key_columns(table).into_iter().map(|column| table.columns[column].name.clone());
+        let generated = self.generated_columns(table).into_iter().filter_map(|field| field.generated.clone());
+        KeyParts { columns: stored.chain(generated).collect(), others }
+    }
+
+    /// A record of [`KeyParts`]; None when it is not of this table, or its key has a NULL. The row has no other columns.
+    pub fn decode_keys(
+        &self,
+        table: &Table,
+        others: &IndexValues,
+        bytes: &[u8],
+        folds: &Folds,
+    ) -> Option<Captured> {
+        let (values, columns) = (record(bytes)?, self.key_columns(table));
+        let fields = self.generated_columns(table);
+        let (stored, rest) = values.split_at_checked(columns.len())?;
+        let (generated, rest) = rest.split_at_checked(fields.len())?;
+        if !rest.is_empty() && rest.len() != others.names().len() {
+            return None;
+        }
+        let mut others: Others<'_> = others.names().zip(rest.iter().copied()).collect();
+        for ((kind, value), field) in generated.iter().zip(fields) {
+            if *kind != field.kind {
+                return None;
+            }
+            others.extend(field.generated.as_deref().map(|name| (name, (*kind, *value))));
+        }
+        let mut row = vec![None; table.columns.len()];
+        for ((kind, value), column) in stored.iter().zip(columns) {
+            let field = self.fields.iter().find(|field| field.column == Some(column))?;
+            if *kind != field.kind {
+                return None;
+            }
+            row[column] = value.map(<[u8]>::to_vec);
+        }
+        self.captured(table, Row(row), &others, folds)
+    }
+
+    /// A key's value in canonical form; None when a NULL is in it. The columns of a foreign key may be integers of two sizes:
+    /// `across` them, all have one.
+    fn canonical(
+        &self,
+        table: &Table,
+        key: &Key,
+        row: &Row,
+        folds: &Folds,
+        across: bool,
+    ) -> Option<Canonical> {
+        let mut parts = Parts::default();
+        for part in &key.parts {
+            let Some(value) = row.0[part.column].as_deref() else {
+                if !self.nulls_equal.contains(&key.name) {
+                    return None;
+                }
+                parts.null();
+                continue;
+            };
+            let ColumnKind::Postgres(name) = &table.columns[part.column].kind else { return None };
+            let bytes = match integer(name, value) {
+                Some(number) if across => number.to_be_bytes().to_vec(),
+                _ => compared(self.forms.get(part.column)?, value, folds)?,
+            };
+            parts.value(&bytes, shown(name, value));
+        }
+        Some(parts.canonical(&key.name))
+    }
+}
+
+/// A key's value while it is put together.
+#[derive(Default)]
+struct Parts {
+    bytes: Vec<u8>,
+    words: Vec<String>,
+}
+
+impl Parts {
+    fn null(&mut self) {
+        self.bytes.extend(u32::MAX.to_be_bytes());
+        self.words.push("NULL".to_owned());
+    }
+
+    fn value(&mut self, compared: &[u8], shown: String) {
+        self.bytes.extend((compared.len() as u32).to_be_bytes());
+        self.bytes.extend(compared);
+        self.words.push(shown);
+    }
+
+    fn canonical(self, index: &str) -> Canonical {
+        Canonical { index: index.to_owned(), bytes: self.bytes, shown: self.words.join(", ") }
+    }
+}
+
+/// The bytes that equal values share.
+fn compared(form: &Form, value: &[u8], folds: &Folds) -> Option<Vec<u8>> {
+    match form {
+        Form::Folded => folds.get(value).map(<[u8]>::to_vec),
+        form => form.canonical(value),
+    }
+}
+
+/// The same across a foreign key whose columns are compared as this type, whatever their own are.
+fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
+    let whole = |number: i64| number.to_be_bytes().to_vec();
+    match kind {
+        "pg_catalog.numeric" => whole_numeric(value).map(whole).or_else(|| Form::Numeric.canonical(value)),
+        "pg_catalog.bpchar" => Form::Padded.canonical(value),
+        _ => Some(integer(kind, value).map_or_else(|| value.to_vec(), whole)),
+    }
+}
+
+/// The integer that a numeric is equal to. It is sent as a count, a weight, a sign and a scale, and digits to the base 10,000.
+fn whole_numeric(value: &[u8]) -> Option<i64> {
+    let words: Vec<u16> = value.chunks_exact(2).map(|two| u16::from_be_bytes([two[0], two[1]])).collect();
+    let [_, weight @ 0..=4, sign @ (0 | 0x4000), _, ref digits @ ..] = words[..] else { return None };
+    let places = usize::from(weight) + 1;
+    let number = (0..places).fold(0, |sum, at| sum * 10_000 + digits.get(at).copied().map_or(0, i128::from));
+    i64::try_from(if sign == 0 { number } else { -number }).ok().filter(|_| digits.len() <= places)
+}
+
+fn integer(kind: &str, value: &[u8]) -> Option<i64> {
+    match kind {
+        "pg_catalog.int2" => Some(i16::from_be_bytes(value.try_into().ok()?).into()),
+        "pg_catalog.int4" => Some(i32::from_be_bytes(value.try_into().ok()?).into()),
+        "pg_catalog.int8" => Some(i64::from_be_bytes(value.try_into().ok()?)),
+        _ => None,
+    }
+}
+
+/// The table as FROM, UPDATE and DELETE name it.
+pub(crate) fn target(table: &Table) -> String {
+    let only = if table.only { "ONLY " } else { "" };
+    format!("{only}{}.{}", quote(&table.schema), quote(&table.name))
+}
+
+/// A name in double quotes.
+pub fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// The `=` of values of a type, as a cast names it: the server's own, or the one that an extension brings along with its type,
+/// which no search path need lead to. Without it citext would compare as text.
+pub fn equals(kind: &str) -> String {
+    let extensions = ["\"citext\"", "\"hstore\"", "\"ltree\""];
+    let schema = extensions.iter().find_map(|name| kind.strip_suffix(name)?.strip_suffix('.'));
+    schema.map_or_else(|| "=".to_owned(), |schema| format!("OPERATOR({schema}.=)"))
+}
+
+/// Asks what the server makes of values of [`Form::Folded`]: of each in turn.
+pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\") \
+    FROM pg_catalog.unnest($1::pg_catalog.text[]) WITH ORDINALITY AS u(v, at) ORDER BY at";
+
+/// The query that reads rows by key: `keys` of them, each key's values as parameters in turn, cast to the columns' types.
+/// Its columns are the table or partition of the row, and the row in binary form.
+pub fn before_images(table: &Table, keys: usize, lock: bool) -> String {
+    let lock = if lock { " FOR UPDATE" } else { "" };
+    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}{lock}", rows_by_key(table, keys))
+}
+
+/// The query that locks those of the rows with these keys that nobody has locked, and reads nothing of them. It stands in the
+/// way of a read that locks them; of one FOR KEY SHARE only if that is what it is for (`weak`).
+pub fn hold_rows(table: &Table, keys: usize, weak: bool) -> String {
+    let how = if weak { "UPDATE" } else { "NO KEY UPDATE" };
+    format!("SELECT {} FOR {how} SKIP LOCKED", rows_by_key(table, keys))
+}
+
+fn rows_by_key(table: &Table, keys: usize) -> String {
+    let mut number = 0;
+    let mut row = || {
+        let parts: Vec<String> = table
+            .key
+            .parts
+            .iter()
+            .map(|part| {
+                number += 1;
+                let column = &table.columns[part.column];
+                let ColumnKind::Postgres(kind) = &column.kind else { return "FALSE".into() };
+                format!("t.{} {} ${number}::{kind}", quote(&column.name), equals(kind))
+            })
+            .collect();
+        format!("({})", parts.join(" AND "))
+    };
+    let conditions: Vec<String> = (0..keys).map(|_| row()).collect();
+    let condition = if conditions.is_empty() { "FALSE".to_owned() } else { conditions.join(" OR ") };
+    format!("FROM {} t WHERE {condition}", target(table))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::table::{Column, KeyPart};
+    use proptest::prelude::*;
+
+    const INT: u32 = 23;
+    const CITEXT: u32 = 16_500;
+
+    /// A table of a number and two texts of citext, with a key of the number and the first, and a unique one of the second.
+    fn table() -> (Table, Layout) {
+        let citext = "\"Ext\".\"citext\"";
+        let column =
+            |name: &str, kind: &str| Column { name: name.into(), kind: ColumnKind::Postgres(kind.into()) };
+        let key = |name: &str, columns: &[usize]| Key {
+            name: name.into(),
+            parts: columns.iter().map(|column| KeyPart { column: *column, prefix: None }).collect(),
+        };
+        let table = Table {
+            schema: "s".into(),
+            name: "t".into(),
+            columns: vec![column("id", "pg_catalog.int4"), column("a", citext), column("b", citext)],
+            key: key("t_pkey", &[0, 1]),
+            uniques: vec![key("t_b", &[2])],
+            derived: Vec::new(),
+            referenced: Vec::new(),
+            parents: Vec::new(),
+            auto_increment: None,
+            insert_order: Vec::new(),
+            defaults: Vec::new(),
+            storage: Vec::new(),
+            only: true,
+        };
+        let field = |(column, kind)| Field { kind, column: Some(column), generated: None, array: false };
+        let layout = Layout {
+            oid: 17_000,
+            fields: [INT, CITEXT, CITEXT].into_iter().enumerate().map(field).collect(),
+            forms: vec![Form::Plain, Form::Folded, Form::Folded],
+            nullable: vec![false, false, true],
+            nulls_equal: Vec::new(),
+            partitioned: false,
+            locked_as: "s.t".into(),
+        };
+        (table, layout)
+    }
+
+    fn sent(id: i32, a: &str, b: Option<&str>) -> Vec<u8> {
+        let mut bytes = 3_i32.to_be_bytes().to_vec();
+        let number = id.to_be_bytes();
+        for (kind, value) in
+            [(INT, Some(&number[..])), (CITEXT, Some(a.as_bytes())), (CITEXT, b.map(str::as_bytes))]
+        {
+            bytes.extend(kind.to_be_bytes());
+            bytes.extend(value.map_or(-1, |v| v.len() as i32).to_be_bytes());
+            bytes.extend(value.unwrap_or_default());
+        }
+        bytes
+    }
+
+    /// Decodes with what a server said of which this is the word.
+    fn decoded(row: &[u8], server: impl Fn(&str) -> String) -> Captured {
+        let (table, layout) = table();
+        let mut folds = Folds::default();
+        for value in layout.to_fold(&table, row) {
+            folds.learn(value.to_vec(), server(std::str::from_utf8(value).unwrap()).into_bytes());
+        }
+        layout.decode(&table, row, &folds).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn keys_are_equal_exactly_when_the_server_folds_them_to_one(
+            ids in (0..2_i32, 0..2_i32), a in "[aAbBÄäß]{0,3}", b in "[aAbBÄäß]{0,3}", null: bool,
+        ) {
+            let other = (!null).then_some(b.as_str());
+            let (one, two) = (sent(ids.0, &a, Some(&a)), sent(ids.1, &b, other));
+            let (one, two) = (decoded(&one, str::to_lowercase), decoded(&two, str::to_lowercase));
+            let same = a.to_lowercase() == b.to_lowercase();
+            prop_assert_eq!(one.key.bytes == two.key.bytes, same && ids.0 == ids.1);
+            prop_assert_eq!(two.uniques.len(), usize::from(!null));
+            prop_assert!(null || (one.uniques[0].bytes == two.uniques[0].bytes) == same);
+            prop_assert_eq!(one.row == two.row, ids.0 == ids.1 && !null && a == b);
+        }
+    }
+
+    #[test]
+    fn nulls_are_equal_where_the_index_says_so() {
+        let (table, mut layout) = table();
+        let row = sent(1, "a", None);
+        let mut folds = Folds::default();
+        folds.learn(b"a".to_vec(), b"a".to_vec());
+        assert_eq!(layout.decode(&table, &row, &folds).unwrap().uniques, []);
+        layout.nulls_equal = vec!["t_b".into()];
+        let uniques = layout.decode(&table, &row, &folds).unwrap().uniques;
+        assert_eq!((uniques.len(), uniques[0].shown.as_str()), (1, "NULL"));
+    }
+
+    #[test]
+    fn what_the_server_has_not_told_is_not_guessed() {
+        let (table, layout) = table();
+        let row = sent(1, "A", None);
+        assert_eq!(layout.to_fold(&table, &row), [b"A"]);
+        assert_eq!(layout.decode(&table, &row, &Folds::default()), None);
+        let (mut folds, two) = (Folds::default(), sent(1, "A", Some("B")));
+        folds.learn(b"A".to_vec(), b"a".to_vec());
+        assert!(layout.decode(&table, &row, &folds).is_some());
+        assert_eq!(layout.decode(&table, &two, &folds), None);
+    }
+
+    #[test]
+    fn types_of_extensions_bring_their_equality_along() {
+        assert_eq!(equals("pg_catalog.int4"), "=");
+        assert_eq!(equals("\"public\".\"mood\""), "=");
+        assert_eq!(equals("\"public\".\"mycitext\""), "=");
+        assert_eq!(equals("\"public\".\"citext\""), "OPERATOR(\"public\".=)");
+        assert_eq!(equals("\"a\"\".\"\"b\".\"hstore\""), "OPERATOR(\"a\"\".\"\"b\".=)");
+        let (table, _) = table();
+        let query = before_images(&table, 1, false);
+        assert!(query.contains("t.\"id\" = $1::pg_catalog.int4"), "{query}");
+        assert!(query.contains("t.\"a\" OPERATOR(\"Ext\".=) $2::\"Ext\".\"citext\""), "{query}");
+        let hold = hold_rows(&table, 2, false);
+        assert!(hold.contains("$4::") && hold.ends_with(" FOR NO KEY UPDATE SKIP LOCKED"), "{hold}");
+        assert!(hold_rows(&table, 1, true).ends_with(" FOR UPDATE SKIP LOCKED"));
+    }
+}
