@@ -14,7 +14,7 @@ mod dispatch;
 pub mod doctor;
 mod door;
 mod drain;
-mod measured;
+mod metrics;
 mod outside;
 pub mod raft;
 mod security;

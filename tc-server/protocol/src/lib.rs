@@ -12,6 +12,7 @@ pub mod log;
 mod looked;
 pub mod measure;
 pub mod messages;
+pub mod metrics;
 pub mod planted;
 pub mod socket;
 mod status;

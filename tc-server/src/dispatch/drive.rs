@@ -5,7 +5,7 @@ use super::jobs::Phase;
 use super::memory::Memory;
 use super::proxies::SessionId;
 use super::turn::Want;
-use crate::measured::Again;
+use crate::metrics::RetryReason;
 use crate::state::{Decision, Effects, Entry, Lock, State};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::{
@@ -30,10 +30,10 @@ impl Leader {
         loop {
             let effects = self.inbox.take();
             let can_pump = self.with(|state, memory| {
-                self.node.measured.finished(state, &effects);
+                self.node.metrics.observe_finished(state, &effects);
                 absorb(state, memory, effects);
                 let late = memory.jobs.expire(Instant::now());
-                self.node.measured.again(Again::NoReport, late.len());
+                self.node.metrics.count_retries(RetryReason::NoReport, late.len());
                 for (session, task) in late {
                     memory.release(session, task);
                 }
@@ -99,7 +99,7 @@ impl Leader {
     /// A proxy's stream has ended.
     pub fn disconnect(&self, id: SessionId) {
         let left = self.memory().disconnect(id);
-        self.node.measured.again(Again::ProxyGone, left);
+        self.node.metrics.count_retries(RetryReason::ProxyGone, left);
         self.inbox.wake.notify_one();
     }
 
@@ -148,7 +148,7 @@ impl Leader {
             let Some(key) = memory.jobs.find(task) else { return };
             conclude_one(state, memory, key, outcome, primary);
             if memory.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Backoff) {
-                self.node.measured.again(Again::PutOff, 1);
+                self.node.metrics.count_retries(RetryReason::Postponed, 1);
             }
         });
         self.reported.notify_one();

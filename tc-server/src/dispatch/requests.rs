@@ -79,7 +79,7 @@ struct Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.leader.node.measured.lock_waits.note(self.since.elapsed());
+        self.leader.node.metrics.lock_waits.observe(self.since.elapsed());
         self.leader.with(|state, memory| memory.waiters.leave(self.place.id, state));
     }
 }
@@ -98,7 +98,7 @@ const OF_CHECKS: u64 = 1 << 63;
 
 impl Drop for Standing {
     fn drop(&mut self) {
-        self.leader.node.measured.lock_waits.note(self.since.elapsed());
+        self.leader.node.metrics.lock_waits.observe(self.since.elapsed());
         let mut memory = self.leader.memory();
         memory.checks.leave(&self.waiting);
         let graph = &mut memory.waiters.graph;

@@ -6,7 +6,7 @@
 use super::TypeConfig;
 use super::node::overthrown;
 use crate::clock::Clock;
-use crate::measured::Measured;
+use crate::metrics::NodeMetrics;
 use crate::state::{Command, Effects, Entry, Reply};
 use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
@@ -48,7 +48,7 @@ pub struct Proposer {
     term: u64,
     office: watch::Receiver<()>,
     queue: mpsc::Sender<Proposal>,
-    measured: Arc<Measured>,
+    metrics: Arc<NodeMetrics>,
     answered: Arc<AtomicU64>,
 }
 
@@ -67,9 +67,9 @@ impl Proposer {
         term: u64,
         office: watch::Receiver<()>,
         queue: mpsc::Sender<Proposal>,
-        measured: Arc<Measured>,
+        metrics: Arc<NodeMetrics>,
     ) -> Self {
-        Self { term, office, queue, measured, answered: Arc::default() }
+        Self { term, office, queue, metrics, answered: Arc::default() }
     }
 
     /// Proposes entries that are applied one after another, and waits for the replies.
@@ -83,7 +83,7 @@ impl Proposer {
             .map_err(|_| stopped())?;
         let (index, replies) = answer.await.map_err(|_| stopped())??;
         self.answered.fetch_max(index, Ordering::Relaxed);
-        self.measured.applied.note(begun.elapsed());
+        self.metrics.applied.observe(begun.elapsed());
         Ok(replies)
     }
 

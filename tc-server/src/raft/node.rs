@@ -15,7 +15,7 @@ use super::prepared::Prepared;
 use super::recover::{ANEW, LogError};
 use super::snapshot::{self, SnapshotError};
 use super::writer::Writer;
-use crate::measured::Measured;
+use crate::metrics::NodeMetrics;
 use crate::outside::Outside;
 use crate::state::{Effects, State};
 use openraft::error::{InitializeError, RaftError};
@@ -80,7 +80,7 @@ pub struct Node {
     /// To read what is applied.
     pub state: Arc<RwLock<State>>,
     /// How long things take here.
-    pub(crate) measured: Arc<Measured>,
+    pub(crate) metrics: Arc<NodeMetrics>,
     pub(super) identity: Identity,
     pub(super) raft: Raft<TypeConfig>,
     pub(super) peers: Arc<Peers>,
@@ -158,10 +158,10 @@ impl Node {
             .map_err(|error| raft_error(&error))?;
         let (batcher, proposals) = Batcher::new(raft.clone(), clock, absorb);
         let (floor, commands) = (Arc::clone(&batcher.floor), Arc::clone(&batcher.commands));
-        let (measured, ear) = (Arc::default(), Ear::default());
+        let (metrics, ear) = (Arc::default(), Ear::default());
         let node = Self {
             state,
-            measured,
+            metrics,
             identity,
             raft,
             peers,
@@ -207,7 +207,7 @@ impl Node {
     /// To change the state as the leader of this term.
     /// Closing `office` makes void whatever it has not proposed by then.
     pub fn proposer(&self, term: u64, office: watch::Receiver<()>) -> Proposer {
-        Proposer::new(term, office, self.proposals.clone(), Arc::clone(&self.measured))
+        Proposer::new(term, office, self.proposals.clone(), Arc::clone(&self.metrics))
     }
 
     /// Commands committed through this node since it started.

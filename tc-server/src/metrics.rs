@@ -1,0 +1,86 @@
+//! Latencies and retry counts observed by this node. Totals kept in the replicated state are exported by `admin::metrics`.
+
+use crate::state::{Decision, Effects, EventKind, State, Transaction};
+use atone_protocol::metrics::{Counter, Latency, Scrape, labels};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Why a phase-two task is assigned again.
+#[derive(Debug, Clone, Copy)]
+pub enum RetryReason {
+    /// The proxy reported a temporary failure.
+    Postponed,
+    /// The proxy did not report in time.
+    NoReport,
+    /// The proxy disconnected.
+    ProxyGone,
+}
+
+/// Values of the `reason` label, in the order of [`RetryReason`].
+const RETRY_REASONS: [&str; 3] = ["put off", "no report", "proxy gone"];
+
+/// This node's metrics. They are kept across changes of leader.
+#[derive(Debug, Default)]
+pub struct NodeMetrics {
+    /// From a proposal until it is stored by a majority and applied.
+    pub applied: Latency,
+    /// Waits for global locks, whatever their outcome.
+    pub lock_waits: Latency,
+    committed: Latency,
+    rolled_back: Latency,
+    retries: [Counter; RETRY_REASONS.len()],
+}
+
+impl NodeMetrics {
+    /// Records the transactions that these effects finished. The leader calls it once per [`Effects`].
+    pub fn observe_finished(&self, state: &State, effects: &Effects) {
+        let changed: BTreeSet<_> = effects.decided.iter().chain(&effects.moved).collect();
+        for tx in changed.into_iter().filter_map(|xid| state.transaction(*xid)) {
+            let latency = match tx.decision {
+                Some(Decision::Commit) => &self.committed,
+                Some(Decision::Rollback(_)) => &self.rolled_back,
+                None => continue,
+            };
+            if let Some(duration) = phase_two_duration(tx) {
+                latency.observe(duration);
+            }
+        }
+    }
+
+    /// Counts tasks that will be assigned again.
+    pub fn count_retries(&self, reason: RetryReason, tasks: usize) {
+        self.retries[reason as usize].inc_by(tasks as u64);
+    }
+
+    /// Adds these metrics to a scrape.
+    pub fn collect(&self, scrape: &mut Scrape) {
+        scrape.histogram(
+            "atone_proposal_seconds",
+            "Time from a Raft proposal until it is stored by a majority and applied",
+            &self.applied,
+        );
+        scrape.histogram(
+            "atone_lock_wait_seconds",
+            "Time spent waiting for global locks, whatever the outcome",
+            &self.lock_waits,
+        );
+        scrape.histograms(
+            "atone_phase_two_seconds",
+            "Time from the decision of a global transaction until its last branch is finished",
+            [("committed", &self.committed), ("rolled_back", &self.rolled_back)]
+                .map(|(outcome, latency)| (labels(&[("outcome", outcome)]), latency)),
+        );
+        let retries = RETRY_REASONS.iter().zip(&self.retries);
+        scrape.counters(
+            "atone_task_retries_total",
+            "Phase-two tasks that this node assigned again, by reason",
+            retries.map(|(reason, count)| (labels(&[("reason", reason)]), count.get())),
+        );
+    }
+}
+
+/// `None` if the transaction is not finished, or if its timeline was full before the decision.
+fn phase_two_duration(tx: &Transaction) -> Option<Duration> {
+    let decided = tx.timeline.iter().find(|e| matches!(e.kind, EventKind::Commit | EventKind::Rollback))?;
+    Some(Duration::from_millis(tx.finished_at?.saturating_sub(decided.at)))
+}
