@@ -3,6 +3,7 @@
 use crate::servers::binaries::{Profile, binaries};
 use crate::{Context, Failure, Result};
 use serde_json::{Value, json};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ pub struct Api {
 }
 
 /// A status code and what came with it.
-pub type Answer = (u16, Value);
+pub type Response = (u16, Value);
 
 impl Api {
     /// The API on this loopback port.
@@ -37,13 +38,13 @@ impl Api {
     }
 
     /// GET of JSON.
-    pub fn get(&self, path: &str) -> Result<Answer> {
+    pub fn get(&self, path: &str) -> Result<Response> {
         let (status, text) = self.get_text(path)?;
         Ok((status, parse(path, &text)?))
     }
 
     /// POST of JSON; `Value::Null` posts nothing.
-    pub fn post(&self, path: &str, body: &Value) -> Result<Answer> {
+    pub fn post(&self, path: &str, body: &Value) -> Result<Response> {
         let request = self.agent.post(format!("{}{path}", self.base));
         let response = match body {
             Value::Null => request.send_empty(),
@@ -63,17 +64,17 @@ impl Api {
     }
 
     /// Commits.
-    pub fn commit(&self, xid: &str) -> Result<Answer> {
+    pub fn commit(&self, xid: &str) -> Result<Response> {
         self.post(&format!("/v1/transactions/{xid}/commit"), &Value::Null)
     }
 
     /// Rolls back.
-    pub fn rollback(&self, xid: &str) -> Result<Answer> {
+    pub fn rollback(&self, xid: &str) -> Result<Response> {
         self.post(&format!("/v1/transactions/{xid}/rollback"), &json!({"reason": "asked by a test"}))
     }
 
     /// One transaction.
-    pub fn transaction(&self, xid: &str) -> Result<Answer> {
+    pub fn transaction(&self, xid: &str) -> Result<Response> {
         self.get(&format!("/v1/transactions/{xid}"))
     }
 
@@ -98,10 +99,15 @@ fn parse(path: &str, text: &str) -> Result<Value> {
     serde_json::from_str(text).or_fail(format!("{path} answered no JSON but '{text}'"))
 }
 
-/// Runs `atone` against a server, and gives exit code, stdout and stderr.
+/// Runs the debug build of `atone` against a server. Returns the exit code, stdout and stderr.
 pub fn atone(server: &str, args: &[&str]) -> Result<(i32, String, String)> {
-    let mut command = Command::new(binaries(Profile::Debug)?.atone);
-    let output = command.args(["--server", server]).args(args).output().or_fail("running atone")?;
+    run_cli(&binaries(Profile::Debug)?.atone, server, args)
+}
+
+/// Like `atone`, with the program at this path.
+pub fn run_cli(program: &Path, server: &str, args: &[&str]) -> Result<(i32, String, String)> {
+    let output =
+        Command::new(program).args(["--server", server]).args(args).output().or_fail("running atone")?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok((output.status.code().unwrap_or(-1), text(&output.stdout), text(&output.stderr)))
 }

@@ -1,206 +1,168 @@
-//! What `cargo demo` shows, scene by scene. The shop's programs are in `programs`, its tables in `shop`, how things are
-//! printed in `stage`, its servers in `stalls`.
+//! `cargo demo`: a shop whose orders change MariaDB and PostgreSQL in one global transaction.
+//!
+//! `services` holds the shop's programs, `shop` its tables, `servers` its servers, and `output` the formatting.
 
-mod front;
-pub mod programs;
+mod checkout;
+mod output;
+mod servers;
+pub mod services;
 mod shop;
-mod stage;
-mod stalls;
 
-use crate::api::atone;
-use crate::servers::binaries::{Profile, binaries};
 use crate::servers::database::APP;
-use crate::{Context, Failure, Result, wait};
-use front::{Front, Order};
+use crate::{Context, Failure, Result, api, wait};
+use checkout::{Checkout, Order};
+use servers::Servers;
 use shop::Shop;
-use stalls::Stalls;
 
-/// Runs all of it; with `keep`, leaves the servers running until Ctrl-C.
+/// Runs the demo. With `keep`, the servers then stay up until Ctrl-C.
 pub async fn run(keep: bool) -> Result<()> {
-    stage::title("Atone: one transaction over three databases, through a proxy");
-    let stalls = step("starting the servers", start_servers().await)?;
-    let shop = step("making the shop's tables", Shop::open(&stalls).await)?;
-    step("the order that goes well", goes_well(&stalls, &shop).await)?;
-    step("the order that one service refuses", is_refused(&stalls, &shop).await)?;
-    step("the order whose client dies", client_dies(&stalls, &shop).await)?;
-    step("the second order that goes well", goes_well_again(&stalls, &shop).await)?;
-    step("checking the books", check_books(&stalls, &shop).await)?;
+    output::title("Atone demo: one transaction across MariaDB and PostgreSQL");
+    let servers = step("starting the servers", Servers::start())?;
+    let shop = step("creating the tables", Shop::create(&servers).await)?;
+    step("the commit", commit(&servers, &shop).await)?;
+    step("the rollback", rollback(&servers, &shop).await)?;
+    step("the client crash", client_crash(&servers, &shop).await)?;
+    step("the retry", retry(&servers, &shop).await)?;
+    step("the consistency check", check_consistency(&servers, &shop).await)?;
     if keep {
-        stay(&stalls).await?;
+        keep_running(&servers).await?;
     }
     Ok(())
 }
 
 fn step<T>(name: &str, result: Result<T>) -> Result<T> {
-    result.map_err(|failure| Failure::new(format!("\ncargo demo failed at: {name}\n  {failure}")))
+    result.map_err(|failure| Failure::new(format!("\nthe demo failed at {name}:\n  {failure}")))
 }
 
-async fn start_servers() -> Result<Stalls> {
-    stage::scene("The servers");
-    let databases = stalls::databases()?;
-    for (what, database) in ["orders", "accounts", "stock ledger"].iter().zip(&databases) {
-        stage::says(what, &format!("{} on port {}", shop::version(database).await?, database.port()));
-    }
-    let stalls = Stalls::before(databases)?;
-    let (grpc, http) = (stalls.coordinator.grpc(), stalls.coordinator.url());
-    stage::says("atone-tc", &format!("the coordinator; proxies on {grpc}, people on {http}"));
-    let [orders, accounts, ledger] = stalls.ports();
-    let before = format!(
-        "port {orders} stands before the orders, {accounts} before the accounts, {ledger} before the stock"
-    );
-    stage::says("atone-proxy", &before);
-    stage::remark(
-        "The shop's programs know the proxy's three ports and no others; they use plain drivers of MySQL and PostgreSQL.",
-    );
-    Ok(stalls)
-}
-
-/// Commits, and shows the locks in the middle.
-async fn goes_well(stalls: &Stalls, shop: &Shop) -> Result<()> {
-    stage::scene("Ada buys two teapots: three databases change together");
+async fn commit(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("1. Commit: an order changes both databases");
     shop.show("before").await?;
-    let order = Order { customer: "Ada", item: "teapot", count: 2, timeout_ms: 60_000 };
-    let mut front = Front::start(stalls, &order)?;
-    let xid = front.until_half_way()?;
-    stage::remark(
-        "All three services have committed locally; the courier is still to be asked. Until then Atone holds these row locks:",
-    );
-    command(stalls, &["locks", "list"])?;
-    shop.show("half-way").await?;
-    front.go_on()?;
-    front.must_end("committed")?;
+    let order = Order { customer: "customer-1", item: "teapot", count: 2, timeout_ms: 60_000 };
+    let mut checkout = Checkout::start(servers, &order)?;
+    let xid = checkout.until_paused()?;
+    output::note("Each service has committed locally. Atone holds these global locks until the decision:");
+    cli(servers, &["locks", "list"])?;
+    checkout.resume()?;
+    checkout.expect_status("committed")?;
     shop.show("after").await?;
-    calm(stalls, &xid, "committed").await
+    wait_for_status(servers, &xid, "committed").await
 }
 
-/// The last service fails: all is undone, in all three databases.
-async fn is_refused(stalls: &Stalls, shop: &Shop) -> Result<()> {
-    stage::scene("Charles orders a lamp, and no courier goes there: three databases change back");
+async fn rollback(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("2. Rollback: the last service fails, and Atone undoes the local commits");
     let before = shop.show("before").await?;
-    let order = Order { customer: "Charles", item: "lamp", count: 1, timeout_ms: 60_000 };
-    let mut front = Front::start(stalls, &order)?;
-    let xid = front.until_half_way()?;
-    changed(&before, &shop.show("half-way").await?)?;
-    front.go_on()?;
-    front.must_end("rolled_back")?;
-    let after = shop.show("after").await?;
-    same(&before, &after)?;
-    calm(stalls, &xid, "rolled_back").await?;
-    command(stalls, &["tx", "show", &xid])
+    let order = Order { customer: services::UNREACHABLE, item: "lamp", count: 1, timeout_ms: 60_000 };
+    let mut checkout = Checkout::start(servers, &order)?;
+    let xid = checkout.until_paused()?;
+    expect_changed(&before, &shop.show("during").await?)?;
+    checkout.resume()?;
+    checkout.expect_status("rolled_back")?;
+    expect_restored(&before, &shop.show("after").await?)?;
+    wait_for_status(servers, &xid, "rolled_back").await?;
+    cli(servers, &["tx", "show", &xid])
 }
 
-/// The client is killed: the timeout undoes it.
-async fn client_dies(stalls: &Stalls, shop: &Shop) -> Result<()> {
-    stage::scene("Grace's shop front is killed half-way: the timeout undoes it");
+async fn client_crash(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("3. Crash: the client is killed, and the transaction times out");
     let before = shop.show("before").await?;
-    let order = Order { customer: "Grace", item: "teapot", count: 3, timeout_ms: 4_000 };
-    let mut front = Front::start(stalls, &order)?;
-    let xid = front.until_half_way()?;
-    front.kill9();
-    stage::says("shop front", "killed with kill -9; nobody will commit or roll back");
-    changed(&before, &shop.show("half-way").await?)?;
-    stage::remark("Nobody asks for anything now. The transaction has 4 seconds from its begin:");
-    calm(stalls, &xid, "rolled_back").await?;
-    stage::says("atone-tc", &format!("{xid} has timed out and is rolled back"));
-    let after = shop.show("after").await?;
-    same(&before, &after)?;
-    Ok(())
+    let order = Order { customer: "customer-3", item: "teapot", count: 3, timeout_ms: 6_000 };
+    let mut checkout = Checkout::start(servers, &order)?;
+    let xid = checkout.until_paused()?;
+    checkout.kill9();
+    output::event("checkout", "killed with kill -9 before it could commit or roll back");
+    expect_changed(&before, &shop.show("during").await?)?;
+    output::note(&format!("Waiting for the transaction's timeout of {} s.", order.timeout_ms / 1000));
+    wait_for_status(servers, &xid, "rolled_back").await?;
+    output::event("atone-tc", &format!("{xid} timed out and was rolled back"));
+    expect_restored(&before, &shop.show("after").await?)
 }
 
-/// What was undone can be bought by somebody else.
-async fn goes_well_again(stalls: &Stalls, shop: &Shop) -> Result<()> {
-    stage::scene("Grace tries again, with a lamp");
-    let order = Order { customer: "Grace", item: "lamp", count: 1, timeout_ms: 60_000 };
-    let mut front = Front::start(stalls, &order)?;
-    let xid = front.until_half_way()?;
-    front.go_on()?;
-    front.must_end("committed")?;
+async fn retry(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("4. Retry: the locks are free, so the next order commits");
+    let order = Order { customer: "customer-3", item: "lamp", count: 1, timeout_ms: 60_000 };
+    let mut checkout = Checkout::start(servers, &order)?;
+    let xid = checkout.until_paused()?;
+    checkout.resume()?;
+    checkout.expect_status("committed")?;
     shop.show("after").await?;
-    stage::remark("Numbers that were taken (#2, #3) are not given back, as after any rollback.");
-    calm(stalls, &xid, "committed").await
+    output::note("The ids 2 and 3 are not reused, as after any rollback.");
+    wait_for_status(servers, &xid, "committed").await
 }
 
-async fn check_books(stalls: &Stalls, shop: &Shop) -> Result<()> {
-    stage::scene("The books");
+async fn check_consistency(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("Consistency check");
     for line in shop.check().await? {
-        stage::good(&line);
+        output::passed(&line);
     }
-    command(stalls, &["tx", "list"])?;
-    let locks = stalls.api().locks("")?;
+    let locks = servers.coordinator.api().locks("")?;
     if !locks.is_empty() {
-        return Err(Failure::new(format!("there are locks left: {locks:?}")));
+        return Err(Failure::new(format!("global locks are still held: {locks:?}")));
     }
-    stage::good("no lock is left");
-    Ok(())
+    output::passed("no global lock is held");
+    cli(servers, &["tx", "list"])
 }
 
-/// Each of the databases must have changed.
-fn changed(before: &[String; 3], half_way: &[String; 3]) -> Result<()> {
-    match before.iter().zip(half_way).find(|(before, now)| before == now) {
-        Some((same, _)) => Err(Failure::new(format!("half-way nothing had changed here:\n{same}"))),
+fn expect_changed(before: &[String; 2], during: &[String; 2]) -> Result<()> {
+    match before.iter().zip(during).find(|(before, during)| before == during) {
+        Some((dump, _)) => Err(Failure::new(format!("this database did not change:\n{dump}"))),
         None => Ok(()),
     }
 }
 
-/// Each of the databases must be as it was.
-fn same(before: &[String; 3], after: &[String; 3]) -> Result<()> {
-    for (before, after) in before.iter().zip(after) {
-        if before != after {
-            let text = format!("the rows are not as they were; before:\n{before}\nafter:\n{after}");
-            return Err(Failure::new(text));
-        }
+fn expect_restored(before: &[String; 2], after: &[String; 2]) -> Result<()> {
+    if let Some((before, after)) = before.iter().zip(after).find(|(before, after)| before != after) {
+        return Err(Failure::new(format!("the rows were not restored; before:\n{before}\nafter:\n{after}")));
     }
-    stage::good("all three databases are as they were, byte for byte");
+    output::passed("both databases are restored, byte for byte");
     Ok(())
 }
 
-/// Waits until the coordinator says that a transaction ended so.
-async fn calm(stalls: &Stalls, xid: &str, wanted: &str) -> Result<()> {
-    let deadline = wait::Deadline::new();
+/// Waits until the transaction has this status and holds no lock.
+async fn wait_for_status(servers: &Servers, xid: &str, expected: &str) -> Result<()> {
+    let (api, deadline) = (servers.coordinator.api(), wait::Deadline::new());
     loop {
-        let status = stalls.api().status(xid)?;
-        if status == wanted && stalls.api().locks(&format!("xid={xid}"))?.is_empty() {
+        let status = api.status(xid)?;
+        if status == expected && api.locks(&format!("xid={xid}"))?.is_empty() {
             return Ok(());
         }
         if deadline.is_over() {
-            return Err(Failure::new(format!("{xid} is {status}, and should be {wanted}")));
+            return Err(Failure::new(format!("{xid} is {status}, expected {expected}")));
         }
-        tokio::time::sleep(wait::STEP).await;
+        tokio::time::sleep(wait::POLL_INTERVAL).await;
     }
 }
 
-/// Runs a command of the DBA and shows what it prints.
-fn command(stalls: &Stalls, args: &[&str]) -> Result<()> {
-    let (code, out, err) = atone(&stalls.coordinator.url(), args)?;
-    stage::command(&format!("atone {}", args.join(" ")), &out);
-    if code == 0 { Ok(()) } else { Err(Failure::new(format!("atone {} failed: {err}", args.join(" ")))) }
+/// Runs an `atone` command and shows its output.
+fn cli(servers: &Servers, args: &[&str]) -> Result<()> {
+    let (code, stdout, stderr) = api::run_cli(&servers.cli, &servers.coordinator.url(), args)?;
+    let command = format!("atone {}", args.join(" "));
+    output::command(&command, &stdout);
+    if code == 0 { Ok(()) } else { Err(Failure::new(format!("{command} failed: {stderr}"))) }
 }
 
-async fn stay(stalls: &Stalls) -> Result<()> {
-    stage::scene("All of it stays up until Ctrl-C");
-    let options = format!("--host=127.0.0.1 --user={} --password={} --protocol=TCP", APP.0, APP.1);
-    let schema = shop::SCHEMA;
-    let [orders, accounts, ledger] = stalls.ports();
-    let [mysql, mariadb, psql] =
-        [&stalls.orders, &stalls.accounts, &stalls.ledger].map(|database| shell_words(&database.client()));
-    let atone = binaries(Profile::Debug)?.atone.display().to_string();
-    stage::remark("The databases, through the proxy:");
-    stage::line(&format!("{mysql} --get-server-public-key {options} --port={orders} {schema}"));
-    stage::line(&format!("{mariadb} {options} --port={accounts} {schema}"));
-    stage::line(&format!("{psql} postgres://{}:{}@127.0.0.1:{ledger}/{schema}", APP.0, APP.1));
-    stage::remark(
-        "Try there: SELECT atone_begin(); UPDATE …; and in the others SELECT atone_join('the xid'); UPDATE …;",
-    );
-    stage::remark("then SELECT atone_rollback(); or SELECT atone_commit(); in any of them.");
-    stage::remark("The coordinator:");
-    stage::line(&format!("{atone} --server {} tx list", stalls.coordinator.url()));
-    stage::line(&format!("{atone} --server {} locks list", stalls.coordinator.url()));
+async fn keep_running(servers: &Servers) -> Result<()> {
+    output::section("The servers stay up until you press Ctrl-C");
+    let ((user, password), schema) = (APP, shop::SCHEMA);
+    let [mariadb_port, postgres_port] = servers.proxy_ports();
+    let [mariadb, psql] = [&servers.mariadb, &servers.postgres]
+        .map(|server| server.client().get_program().display().to_string());
+    output::note("Connect to the databases through the proxy:");
+    output::line(&format!(
+        "{mariadb} --host=127.0.0.1 --port={mariadb_port} --user={user} --password={password} {schema}"
+    ));
+    output::line(&format!("{psql} postgres://{user}:{password}@127.0.0.1:{postgres_port}/{schema}"));
+    output::note("In MariaDB:     SELECT atone_begin(); UPDATE account SET balance = 0;");
+    output::note("In PostgreSQL:  SELECT atone_join('<the xid>'); UPDATE stock SET quantity = 0;");
+    output::note("Then in either: SELECT atone_rollback();");
+    output::note("Inspect the coordinator:");
+    for what in ["tx", "locks"] {
+        output::line(&format!(
+            "{} --server {} {what} list",
+            servers.cli.display(),
+            servers.coordinator.url()
+        ));
+    }
     tokio::signal::ctrl_c().await.or_fail("waiting for Ctrl-C")?;
-    stage::remark("ending the servers");
+    output::note("Stopping the servers.");
     Ok(())
-}
-
-fn shell_words(command: &std::process::Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ")
 }

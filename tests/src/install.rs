@@ -1,31 +1,33 @@
-//! Gets the database servers and drivers that the tests need onto this machine, once.
+//! Finds or installs the database servers and client drivers that the tests need.
 //!
-//! What is fetched comes from the package sources that the machine already has: nothing here names a host. Everything
-//! that is kept lies in one cache folder outside the repository, so that a second clone finds it.
+//! Downloads use the package sources that the machine is configured with. Results are kept in one cache directory outside
+//! the repository, so that other clones reuse them.
 
 pub mod apt;
-pub mod chroot;
 pub mod drivers;
-pub mod mariadb;
-pub mod mysql;
-pub mod postgres;
+mod servers;
+
+pub use servers::{Installation, server};
 
 use crate::{Context, Failure, Result};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
-/// The folder that outlives a build: `ATONE_CACHE`, or `~/.cache/atone`.
+/// The cache directory: `ATONE_CACHE`, or `~/.cache/atone`. For root it is `/var/cache/atone`, because PostgreSQL then
+/// runs as `nobody`, which cannot read root's home directory.
 pub fn cache() -> PathBuf {
     if let Some(dir) = std::env::var_os("ATONE_CACHE") {
         return dir.into();
     }
-    let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
-    home.join(".cache/atone")
+    if is_root() {
+        return "/var/cache/atone".into();
+    }
+    std::env::home_dir().unwrap_or_else(std::env::temp_dir).join(".cache/atone")
 }
 
-/// Builds `cache()/name` if it is not there. Other processes that want it meanwhile wait; a half-built folder is
-/// never seen, as it gets its name only when `build` is through.
+/// Builds `cache()/name` unless it exists. Concurrent callers wait. The directory gets its name only when it is complete.
 pub fn once(name: &str, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let dir = cache().join(name);
     if dir.exists() {
@@ -39,28 +41,28 @@ pub fn once(name: &str, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathB
     remove_dir(&unfinished)?;
     fs::create_dir_all(&unfinished).or_fail(format!("creating {}", unfinished.display()))?;
     build(&unfinished)?;
-    fs::rename(&unfinished, &dir).or_fail(format!("naming {}", dir.display()))?;
+    fs::rename(&unfinished, &dir).or_fail(format!("renaming to {}", dir.display()))?;
     Ok(dir)
 }
 
-/// Holds `cache()/name.lock` until the file is dropped; the system frees it if the process dies.
+/// Locks `cache()/name.lock` until the file is dropped or the process exits.
 pub fn lock(name: &str) -> Result<File> {
     fs::create_dir_all(cache()).or_fail(format!("creating {}", cache().display()))?;
     let path = cache().join(format!("{name}.lock"));
     let file = File::create(&path).or_fail(format!("creating {}", path.display()))?;
     if file.try_lock().is_err() {
-        step(&format!("waiting for another process that prepares {name}"));
+        step(&format!("waiting for another process to prepare {name}"));
         file.lock().or_fail(format!("locking {}", path.display()))?;
     }
     Ok(file)
 }
 
-/// Says on stderr what takes a while.
+/// Announces a slow step on stderr.
 pub fn step(text: &str) {
-    eprintln!("atone-tests: {text}");
+    eprintln!("  {text} ...");
 }
 
-/// Runs a command to its end and returns its stdout, or a failure that shows the end of what it printed.
+/// Runs a command and returns its stdout. A failure shows the end of its output.
 pub fn run(command: &mut Command) -> Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output().or_fail(format!("cannot run {name}"))?;
@@ -74,14 +76,14 @@ pub fn run(command: &mut Command) -> Result<String> {
     Err(Failure::new(format!("{name} failed ({}):\n  {last}", output.status)))
 }
 
-/// The full path of a program, if this machine has it.
+/// The path of a program on PATH or in a system directory.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var("PATH").unwrap_or_default();
-    let places = path.split(':').chain(["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin"]);
+    let places = path.split(':').chain(["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/usr/libexec"]);
     places.map(|place| Path::new(place).join(program)).find(|file| file.is_file())
 }
 
-/// A program, installed by its Debian packages if this machine lacks it.
+/// The path of a program. If it is missing, these Debian packages are installed first.
 pub fn program(name: &str, packages: &[&str]) -> Result<PathBuf> {
     if let Some(path) = find(name) {
         return Ok(path);
@@ -90,15 +92,17 @@ pub fn program(name: &str, packages: &[&str]) -> Result<PathBuf> {
     if find(name).is_none() {
         apt::install(packages)?;
     }
-    find(name).or_fail(format!("{} was installed, but there is still no {name} in PATH", packages.join(" ")))
+    find(name).or_fail(format!("{} was installed, but {name} is not on PATH", packages.join(" ")))
 }
 
-/// Whether this process may install packages and make a chroot.
+/// Whether this process runs as root.
 pub fn is_root() -> bool {
-    run(Command::new("id").arg("-u")).is_ok_and(|uid| uid.trim() == "0")
+    static ROOT: LazyLock<bool> =
+        LazyLock::new(|| run(Command::new("id").arg("-u")).is_ok_and(|uid| uid.trim() == "0"));
+    *ROOT
 }
 
-/// Removes a folder with all in it; none there is well too.
+/// Removes a directory tree, if it exists.
 pub fn remove_dir(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

@@ -1,25 +1,33 @@
-//! The harness: real databases, real Atone processes and the clients that watch them.
+//! The test harness: real database servers, real Atone processes, and clients that observe them.
 //!
-//! Everything here sees Atone from outside only: its binaries, its ports, its HTTP API. No product crate is linked, so
-//! that a test cannot share a mistake with what it tests.
+//! The harness sees Atone only from outside: its binaries, ports and HTTP API. It links no product crate, so a test
+//! cannot share a bug with the code that it tests.
 //!
-//! `install` gets the database servers onto this machine, `servers` starts private ones, `world` is the usual
-//! set-up of two databases, a coordinator and a proxy, `sql` and `api` are what tests talk through. `mysql` speaks
-//! MySQL's protocol packet by packet, `postgres` has all of this for PostgreSQL. `demo` is what `cargo demo` shows.
+//! | module | purpose |
+//! |---|---|
+//! | `install` | finds or installs database servers and client drivers |
+//! | `servers` | starts private servers, and keeps a pool of them |
+//! | `fixture`, `postgres::fixture` | shared databases, coordinator and proxy, with one schema per test |
+//! | `sql`, `postgres::sql`, `session`, `api` | clients for SQL and for the HTTP API |
+//! | `mysql`, `postgres` | packet-level clients |
+//! | `history` | the checker for isolation anomalies |
+//! | `tier` | selects the quick or the full test tier |
+//! | `demo` | `cargo demo` |
 
 pub mod api;
 pub mod demo;
 pub mod failure;
+pub mod fixture;
+pub mod foreign_keys;
 pub mod history;
 pub mod install;
 pub mod mysql;
-pub mod owners;
 pub mod postgres;
-pub mod references;
+pub mod schema_owners;
 pub mod servers;
 pub mod session;
 pub mod sql;
+pub mod tier;
 pub mod wait;
-pub mod world;
 
 pub use failure::{Context, Failure, Result};

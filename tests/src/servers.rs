@@ -1,27 +1,24 @@
-//! Private servers for one test process: databases, coordinator, proxy.
+//! Private servers for one test process: databases, coordinators and proxies.
 //!
-//! Each listens on free loopback ports, keeps its files in a temporary folder, and ends with the value that stands for
-//! it, or with this process, whichever is first.
+//! Each server listens on free loopback ports and keeps its files in a temporary directory. It is killed when its handle
+//! is dropped or when this process exits. A leased database returns to the pool instead.
 
 pub mod atone;
 pub mod binaries;
 pub mod database;
-mod janitor;
+pub mod forwarder;
 mod logs;
-pub mod maria;
-pub mod mysql;
+mod mysql;
 pub mod network;
+mod pool;
 mod ports;
 pub mod postgres;
 pub mod process;
-pub mod scratch;
-pub mod switch;
-pub mod turns;
+mod reaper;
+pub mod round_trips;
+pub mod temp_dir;
 
 pub use atone::{Coordinator, Proxy};
 pub use database::{Database, Durability, Kind};
-pub use maria::Maria;
-pub use mysql::MySql;
-pub use postgres::Postgres;
-pub use switch::Switch;
-pub use turns::Turns;
+pub use forwarder::Forwarder;
+pub use round_trips::RoundTripCounter;

@@ -19,7 +19,7 @@ pub enum Session {
 pub type Rows = Vec<Vec<String>>;
 
 /// An error as the client is told it: its number or SQLSTATE, empty when the connection broke, and the sentence.
-pub type Told = (String, String);
+pub type ServerError = (String, String);
 
 impl Session {
     /// Signs the application in.
@@ -37,7 +37,7 @@ impl Session {
     }
 
     /// Runs a statement as text.
-    pub async fn ask(&mut self, sql: &str) -> std::result::Result<Rows, Told> {
+    pub async fn query(&mut self, sql: &str) -> std::result::Result<Rows, ServerError> {
         match self {
             Self::MySql(conn) => conn.query(sql).await.map(mysql_rows).map_err(mysql),
             Self::Postgres(client) => client.simple_query(sql).await.map(pg_rows).map_err(|error| pg(&error)),
@@ -45,7 +45,7 @@ impl Session {
     }
 
     /// Runs a statement that answers no rows, prepared.
-    pub async fn execute(&mut self, sql: &str) -> std::result::Result<(), Told> {
+    pub async fn execute(&mut self, sql: &str) -> std::result::Result<(), ServerError> {
         match self {
             Self::MySql(conn) => conn.exec_drop(sql, ()).await.map_err(mysql),
             Self::Postgres(client) => client.execute(sql, &[]).await.map(drop).map_err(|error| pg(&error)),
@@ -68,16 +68,16 @@ fn pg_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
     rows.map(texts).collect()
 }
 
-fn mysql(error: mysql_async::Error) -> Told {
+fn mysql(error: mysql_async::Error) -> ServerError {
     match error {
         mysql_async::Error::Server(error) => (error.code.to_string(), error.message),
         other => (String::new(), other.to_string()),
     }
 }
 
-fn pg(error: &tokio_postgres::Error) -> Told {
+fn pg(error: &tokio_postgres::Error) -> ServerError {
     match error.as_db_error() {
-        Some(told) => (told.code().code().to_owned(), told.message().to_owned()),
+        Some(reported) => (reported.code().code().to_owned(), reported.message().to_owned()),
         None => (String::new(), error.to_string()),
     }
 }

@@ -133,7 +133,7 @@ fn exact(column: &str, kind: &str) -> String {
     }
 }
 
-fn line(row: Row) -> String {
+pub(crate) fn line(row: Row) -> String {
     let values: Vec<String> = row.unwrap().into_iter().map(text).collect();
     values.join(" | ")
 }

@@ -1,23 +1,24 @@
-//! Waiting for what will become true. Nothing in the tests sleeps for a guessed time, and nothing asserts how long a
-//! thing took; a condition that does not come within `PATIENCE` is a failure that names it.
+//! Waits for conditions. No test asserts how long something took: a condition that does not hold within `TIMEOUT` fails
+//! the test with its description.
 
+use crate::tier;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// How long a condition may take. Generous: machines that run tests are busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a condition may take. It is generous, because test machines are busy.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often to look.
-pub const STEP: Duration = Duration::from_millis(25);
+/// The time between two checks of a condition.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// An end of patience.
+/// The end of a wait.
 pub struct Deadline(Instant);
 
 impl Deadline {
-    /// `PATIENCE` from now.
-    #[expect(clippy::new_without_default, reason = "a deadline has no default, it starts now")]
+    /// `TIMEOUT` from now.
+    #[expect(clippy::new_without_default, reason = "a deadline starts now, so it has no default")]
     pub fn new() -> Self {
-        Self(Instant::now() + PATIENCE)
+        Self(Instant::now() + TIMEOUT)
     }
 
     /// Whether it has passed.
@@ -26,14 +27,24 @@ impl Deadline {
     }
 }
 
-/// Asks `look` until it answers `Ok`, and gives that answer; panics with the last `Err` when patience ends.
-pub async fn until<T, E: Debug>(what: &str, mut look: impl AsyncFnMut() -> Result<T, E>) -> T {
+/// Polls `check` until it returns `Ok`. Panics with the last `Err` after `TIMEOUT`.
+pub async fn until<T, E: Debug>(what: &str, mut check: impl AsyncFnMut() -> Result<T, E>) -> T {
     let deadline = Deadline::new();
     loop {
-        match look().await {
+        match check().await {
             Ok(value) => return value,
-            Err(error) => assert!(!deadline.is_over(), "waited in vain until {what}; last seen: {error:?}"),
+            Err(error) => {
+                assert!(!deadline.is_over(), "timed out waiting until {what}; last seen: {error:?}")
+            }
         }
-        tokio::time::sleep(STEP).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The SQL condition for the undo rows that must be gone before a transaction counts as idle.
+///
+/// Phase two deletes or marks the `NORMAL` rows at once. The proxy's sweeper deletes the marked rows once a second, and
+/// only the full tier waits for that after every transaction.
+pub(crate) fn pending_undo_rows() -> &'static str {
+    tier::pick("status = 'NORMAL'", "TRUE")
 }

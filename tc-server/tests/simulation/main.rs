@@ -73,6 +73,7 @@ fn wanted(arguments: &[String]) -> Option<Wanted> {
                 wanted.planted = Some(bug.unwrap_or_else(|| panic!("the bugs are {names:?}")).1);
                 wanted.plain = false;
             }
+            "--skip" | "--test-threads" => drop(rest.next()),
             "--list" => {
                 println!("simulation: test");
                 return None;

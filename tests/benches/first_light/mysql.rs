@@ -2,13 +2,13 @@
 
 use crate::Extent;
 use crate::cpu::Cpu;
-use crate::paths::{BULK, ROWS, Relay, Ways};
+use crate::paths::{BULK, Links, ROWS, Relay};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
+use atone_tests::fixture::Fixture;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Durability, Kind};
-use atone_tests::world::World;
 use atone_tests::{Context, Result, sql};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
@@ -18,14 +18,14 @@ const SCHEMA: &str = "shop";
 
 /// Starts the servers and measures both.
 pub async fn measure(extent: Extent, report: &mut Report) -> Result<()> {
-    let mut world = World::start(Profile::Release, Durability::Full)?;
-    for kind in Kind::ALL {
-        fill(world.database(kind).port()).await?;
+    let mut fixture = Fixture::start(Profile::Release, Durability::Full)?;
+    for kind in Kind::MYSQL_FAMILY {
+        fill(fixture.database(kind).port()).await?;
     }
-    flush_commits(&world, false).await?;
-    local(&mut world, extent, report).await?;
-    flush_commits(&world, true).await?;
-    global(&mut world, extent, report).await
+    flush_commits(&fixture, false).await?;
+    local(&mut fixture, extent, report).await?;
+    flush_commits(&fixture, true).await?;
+    global(&mut fixture, extent, report).await
 }
 
 async fn fill(port: u16) -> Result<()> {
@@ -41,9 +41,9 @@ async fn fill(port: u16) -> Result<()> {
 }
 
 /// Whether the databases flush each commit to disk, as in life. Where they do not, the disk hides no cost of a path.
-async fn flush_commits(world: &World, each: bool) -> Result<()> {
-    for kind in Kind::ALL {
-        let mut conn = sql::connect(world.database(kind).port(), SERVICE, None).await?;
+async fn flush_commits(fixture: &Fixture, each: bool) -> Result<()> {
+    for kind in Kind::MYSQL_FAMILY {
+        let mut conn = sql::connect(fixture.database(kind).port(), SERVICE, None).await?;
         conn.query_drop(format!("SET GLOBAL innodb_flush_log_at_trx_commit = {}", u8::from(each))).await?;
     }
     Ok(())
@@ -58,10 +58,10 @@ fn update(id: u32) -> String {
 }
 
 /// Local work on every path.
-async fn local(world: &mut World, extent: Extent, report: &mut Report) -> Result<()> {
-    let relay = Relay::start(world.accounts.port())?;
-    let ports = [world.accounts.port(), world.proxy.port(Kind::Maria)];
-    let open = Ways::open("MariaDB", ports, &relay, world.proxy.pid()?, async |port| {
+async fn local(fixture: &mut Fixture, extent: Extent, report: &mut Report) -> Result<()> {
+    let relay = Relay::start(fixture.accounts.port())?;
+    let ports = [fixture.accounts.port(), fixture.proxy.port(Kind::Maria)];
+    let open = Links::open("MariaDB", ports, &relay, fixture.proxy.pid()?, async |port| {
         sql::connect_app(port, SCHEMA).await
     });
     let mut ways = open.await?;
@@ -93,11 +93,11 @@ async fn local(world: &mut World, extent: Extent, report: &mut Report) -> Result
 }
 
 /// Global work. What each way flushes to disk, and when, is what tells them apart, so each commit is.
-async fn global(world: &mut World, extent: Extent, report: &mut Report) -> Result<()> {
-    let direct = Kind::ALL.map(|kind| world.database(kind).port());
-    let proxied = Kind::ALL.map(|kind| world.proxy.port(kind));
+async fn global(fixture: &mut Fixture, extent: Extent, report: &mut Report) -> Result<()> {
+    let direct = Kind::MYSQL_FAMILY.map(|kind| fixture.database(kind).port());
+    let proxied = Kind::MYSQL_FAMILY.map(|kind| fixture.proxy.port(kind));
     let (mut plain, mut atone) = (both(direct).await?, both(proxied).await?);
-    let cpus = [Cpu::of(world.proxy.pid()?)?, Cpu::of(world.coordinator.pid()?)?];
+    let cpus = [Cpu::of(fixture.proxy.pid()?)?, Cpu::of(fixture.coordinator.pid()?)?];
 
     let what = "MariaDB, global transaction, one branch";
     let times =

@@ -5,7 +5,7 @@ use crate::cpu::Cpu;
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use atone_tests::servers::process::Process;
-use atone_tests::servers::scratch::Scratch;
+use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::{Context, Result};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
@@ -20,13 +20,13 @@ pub const BULK: u32 = 20_000;
 pub struct Relay {
     process: Process,
     pub port: u16,
-    _dir: Scratch,
+    _dir: TempDir,
 }
 
 impl Relay {
     /// Starts one before this port.
     pub fn start(target: u16) -> Result<Self> {
-        let dir = Scratch::new("relay")?;
+        let dir = TempDir::new("relay")?;
         let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).or_fail("a port")?.port();
         let mut command = Command::new(std::env::current_exe().or_fail("finding this program")?);
         command.arg("relay").args([port, target].map(|port| port.to_string()));
@@ -37,14 +37,14 @@ impl Relay {
 }
 
 /// The ways to one database in the order direct, relay, proxy, and what watches over the last two.
-pub struct Ways<C> {
+pub struct Links<C> {
     pub database: &'static str,
     pub connections: [C; 3],
     pub relay: Cpu,
     pub proxy: Cpu,
 }
 
-impl<C> Ways<C> {
+impl<C> Links<C> {
     /// Opens a connection on each way; `ports` are the database's and the proxy's.
     pub async fn open(
         database: &'static str,

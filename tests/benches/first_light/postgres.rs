@@ -1,7 +1,7 @@
 //! PostgreSQL 15 for local work, with PostgreSQL 18 for global work.
 
 use crate::cpu::Cpu;
-use crate::paths::{BULK, ROWS, Relay, Ways};
+use crate::paths::{BULK, Links, ROWS, Relay};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use crate::{Extent, pgbench};
@@ -9,7 +9,7 @@ use atone_tests::postgres::sql;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
-use atone_tests::servers::{Coordinator, Database, Kind, Postgres, Proxy};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::{Context, Result};
 use tokio_postgres::{Client, Statement};
 
@@ -27,7 +27,7 @@ pub struct Servers {
 impl Servers {
     /// Starts them, with a schema of the application in each database.
     pub async fn start() -> Result<Self> {
-        let [ledger, archive] = Kind::POSTGRES.map(|kind| Postgres::start_with_settings(kind, &SETTINGS));
+        let [ledger, archive] = Kind::POSTGRES.map(|kind| Database::start_with_options(kind, &SETTINGS));
         let (ledger, archive) = (ledger?, archive?);
         let coordinator = Coordinator::start(Profile::Release)?;
         let proxy = Proxy::start(Profile::Release, Some(&coordinator.grpc()), &[&ledger, &archive])?;
@@ -136,9 +136,10 @@ fn update(id: u32) -> String {
 async fn local(servers: &mut Servers, extent: Extent, report: &mut Report) -> Result<()> {
     let relay = Relay::start(servers.ledger.port())?;
     let ports = [servers.ledger.port(), servers.proxy.port(Kind::Pg15)];
-    let mut ways =
-        Ways::open("PostgreSQL", ports, &relay, servers.proxy.pid()?, async |port| Session::open(port).await)
-            .await?;
+    let mut ways = Links::open("PostgreSQL", ports, &relay, servers.proxy.pid()?, async |port| {
+        Session::open(port).await
+    })
+    .await?;
     let times = extent.operations;
     ways.compare("point select", times * 6, extent, report, async |session, id| {
         session.say(&select(id)).await

@@ -1,9 +1,8 @@
-//! `cargo demo`: a shop whose orders change three databases together, and change back together.
+//! `cargo demo`: a shop whose orders change MariaDB and PostgreSQL in one global transaction.
 //!
-//! The same binary is also each of the shop's programs: it starts itself as `shop-front`, `order-service`,
-//! `account-service`, `stock-service` and `courier-service`, processes of their own that know only ports and an xid.
+//! The same binary is also each of the shop's programs. It starts itself as `checkout` and as the four services.
 
-use atone_tests::demo::{self, programs};
+use atone_tests::demo::{self, services};
 use std::process::ExitCode;
 
 #[tokio::main(flavor = "current_thread")]
@@ -13,14 +12,14 @@ async fn main() -> ExitCode {
     let result = match args.as_slice() {
         [] => demo::run(false).await,
         ["--keep"] => demo::run(true).await,
-        ["shop-front", rest @ ..] => programs::shop_front(rest).await,
-        ["order-service", rest @ ..] => programs::order_service(rest).await,
-        ["account-service", rest @ ..] => programs::account_service(rest).await,
-        ["stock-service", rest @ ..] => programs::stock_service(rest).await,
-        ["courier-service", rest @ ..] => programs::courier_service(rest),
+        ["checkout", rest @ ..] => services::checkout(rest).await,
+        ["order-service", rest @ ..] => services::order_service(rest).await,
+        ["payment-service", rest @ ..] => services::payment_service(rest).await,
+        ["stock-service", rest @ ..] => services::stock_service(rest).await,
+        ["shipping-service", rest @ ..] => services::shipping_service(rest),
         _ => {
             eprintln!(
-                "usage: cargo demo [-- --keep]\n\n  --keep  leave all servers running, to try things by hand"
+                "usage: cargo demo [-- --keep]\n\n  --keep  leave the servers running, to try things by hand"
             );
             return ExitCode::from(2);
         }

@@ -1,148 +1,102 @@
-//! The shop's tables in its three databases: made, shown, and checked at the end.
+//! Creates, prints and checks the shop's tables. It connects to the databases directly, not through the proxy.
 
-use super::stage;
-use super::stalls::Stalls;
+use super::output;
+use super::servers::Servers;
 use crate::postgres::sql as pg;
 use crate::servers::database::{APP, SERVICE};
 use crate::servers::postgres::SHOP;
-use crate::servers::{Database, Kind};
 use crate::{Failure, Result, sql};
 use mysql_async::prelude::Queryable;
 
-/// The schema in MySQL and MariaDB; PostgreSQL's database has the same name.
+/// The database name in both servers.
 pub(super) const SCHEMA: &str = SHOP;
 
-/// What the order database (MySQL) starts with.
-const ORDERS: &[&str] = &[
+const MARIADB_TABLES: &[&str] = &[
     "CREATE TABLE item (name VARCHAR(20) PRIMARY KEY, price DECIMAL(10,2) NOT NULL)",
     "INSERT INTO item VALUES ('teapot', 20.00), ('lamp', 45.50)",
-    "CREATE TABLE orders (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20), item VARCHAR(20), pieces INT,
-       amount DECIMAL(10,2), at TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3))",
-];
-
-/// What the account database (MariaDB) starts with.
-const ACCOUNTS: &[&str] = &[
+    "CREATE TABLE orders (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20), item VARCHAR(20), quantity INT,
+       amount DECIMAL(10,2), created TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3))",
     "CREATE TABLE account (owner VARCHAR(20) PRIMARY KEY, balance DECIMAL(10,2) NOT NULL)",
-    "INSERT INTO account VALUES ('Ada', 100), ('Charles', 70), ('Grace', 80), ('the shop', 0)",
+    "INSERT INTO account VALUES ('customer-1', 100), ('customer-2', 70), ('customer-3', 80), ('shop', 0)",
 ];
 
-/// What the stock ledger (PostgreSQL) starts with.
-const LEDGER: &str = "
-    CREATE TABLE stock (item text PRIMARY KEY, pieces int NOT NULL CHECK (pieces >= 0));
+const POSTGRES_TABLES: &str = "
+    CREATE TABLE stock (item text PRIMARY KEY, quantity int NOT NULL CHECK (quantity >= 0));
     INSERT INTO stock VALUES ('teapot', 10), ('lamp', 5);
-    CREATE TABLE parcel (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, receiver text, item text, pieces int,
+    CREATE TABLE parcel (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, item text, quantity int,
         packed timestamptz DEFAULT clock_timestamp())";
 
-/// The shop, seen past the proxy.
+/// The ports of the two databases.
 pub(super) struct Shop {
-    orders: u16,
-    accounts: u16,
-    ledger: u16,
+    mariadb: u16,
+    postgres: u16,
 }
 
 impl Shop {
-    /// Makes the tables.
-    pub async fn open(stalls: &Stalls) -> Result<Self> {
-        let [orders, accounts, ledger] =
-            [&stalls.orders, &stalls.accounts, &stalls.ledger].map(Database::port);
-        for (port, statements) in [(orders, ORDERS), (accounts, ACCOUNTS)] {
-            let mut conn = sql::connect(port, SERVICE, None).await?;
-            conn.query_drop(format!("CREATE DATABASE {SCHEMA}")).await?;
-            conn.query_drop(format!("USE {SCHEMA}")).await?;
-            for statement in statements {
-                conn.query_drop(*statement).await?;
-            }
+    pub async fn create(servers: &Servers) -> Result<Self> {
+        let (mariadb, postgres) = (servers.mariadb.port(), servers.postgres.port());
+        let mut conn = sql::connect(mariadb, SERVICE, None).await?;
+        conn.query_drop(format!("CREATE DATABASE {SCHEMA}")).await?;
+        conn.query_drop(format!("USE {SCHEMA}")).await?;
+        for statement in MARIADB_TABLES {
+            conn.query_drop(*statement).await?;
         }
-        let client = pg::connect(ledger, SERVICE, None).await?;
-        client.batch_execute(LEDGER).await?;
+        let client = pg::connect(postgres, SERVICE, None).await?;
+        client.batch_execute(POSTGRES_TABLES).await?;
         client.batch_execute(&format!("GRANT ALL ON ALL TABLES IN SCHEMA public TO {}", APP.0)).await?;
-        Ok(Self { orders, accounts, ledger })
+        Ok(Self { mariadb, postgres })
     }
 
-    /// One value of the order or the account database.
-    async fn ask(&self, port: u16, statement: &str) -> Result<String> {
-        let mut conn = sql::connect(port, SERVICE, Some(SCHEMA)).await?;
-        Ok(sql::one(&mut conn, statement).await?.unwrap_or_else(|| "none".into()))
+    async fn mariadb_value(&self, query: &str) -> Result<String> {
+        let mut conn = sql::connect(self.mariadb, SERVICE, Some(SCHEMA)).await?;
+        Ok(sql::one(&mut conn, query).await?.unwrap_or_else(|| "none".into()))
     }
 
-    /// One value of the stock ledger.
-    async fn ask_ledger(&self, statement: &str) -> Result<String> {
-        let client = pg::connect(self.ledger, SERVICE, None).await?;
-        Ok(pg::one(&client, statement).await?.unwrap_or_else(|| "none".into()))
+    async fn postgres_value(&self, query: &str) -> Result<String> {
+        let client = pg::connect(self.postgres, SERVICE, None).await?;
+        Ok(pg::one(&client, query).await?.unwrap_or_else(|| "none".into()))
     }
 
-    /// Prints every row of all three databases, and gives all that is in each as text.
-    pub async fn show(&self, when: &str) -> Result<[String; 3]> {
-        let orders = "SELECT GROUP_CONCAT('#', id, ' ', customer, ' ', pieces, ' ', item, ' ', amount \
-                      ORDER BY id SEPARATOR ', ') FROM orders";
+    /// Prints a summary of both databases, and returns a complete dump of each.
+    pub async fn show(&self, when: &str) -> Result<[String; 2]> {
+        let orders = "SELECT GROUP_CONCAT('#', id ORDER BY id SEPARATOR ', ') FROM orders";
         let accounts = "SELECT GROUP_CONCAT(owner, ' ', balance ORDER BY owner SEPARATOR ', ') FROM account";
-        let stock = "SELECT string_agg(item || ' ' || pieces, ', ' ORDER BY item DESC) FROM stock";
-        let parcels = "SELECT string_agg('#' || id || ' ' || receiver || ' ' || pieces || ' ' || item, ', ' \
-                       ORDER BY id) FROM parcel";
-        let says = |when: &str, who: &str, what: &str| stage::says(&format!("{when:<9}{who}"), what);
-        says(when, "MySQL", &format!("orders: {}", self.ask(self.orders, orders).await?));
-        says("", "MariaDB", &format!("accounts: {}", self.ask(self.accounts, accounts).await?));
-        let (stock, parcels) = (self.ask_ledger(stock).await?, self.ask_ledger(parcels).await?);
-        says("", "PostgreSQL", &format!("stock: {stock} · parcels: {parcels}"));
-        self.dumps().await
+        let parcels = "SELECT string_agg('#' || id, ', ' ORDER BY id) FROM parcel";
+        let stock = "SELECT string_agg(item || ' ' || quantity, ', ' ORDER BY item DESC) FROM stock";
+        let (orders, accounts) = (self.mariadb_value(orders).await?, self.mariadb_value(accounts).await?);
+        let (parcels, stock) = (self.postgres_value(parcels).await?, self.postgres_value(stock).await?);
+        output::event(&format!("{when:<8}MariaDB"), &format!("orders: {orders}; balances: {accounts}"));
+        output::event(&format!("{:<8}PostgreSQL", ""), &format!("parcels: {parcels}; stock: {stock}"));
+
+        let mut mariadb = sql::connect(self.mariadb, SERVICE, None).await?;
+        let postgres = pg::connect(self.postgres, SERVICE, None).await?;
+        Ok([sql::dump(&mut mariadb, SCHEMA).await?, pg::dump(&postgres, "public").await?])
     }
 
-    /// Every byte of every row: more than is printed, times too.
-    async fn dumps(&self) -> Result<[String; 3]> {
-        let mut orders = sql::connect(self.orders, SERVICE, None).await?;
-        let mut accounts = sql::connect(self.accounts, SERVICE, None).await?;
-        let ledger = pg::connect(self.ledger, SERVICE, None).await?;
-        Ok([
-            sql::dump(&mut orders, SCHEMA).await?,
-            sql::dump(&mut accounts, SCHEMA).await?,
-            pg::dump(&ledger, "public").await?,
-        ])
-    }
-
-    /// Checks that no money and no goods were made or lost; gives a line for each thing that holds.
+    /// Checks that no money or item was created or lost. Returns one line per check.
     pub async fn check(&self) -> Result<Vec<String>> {
-        let money = self.ask(self.accounts, "SELECT SUM(balance) FROM account").await?;
-        let till = self.ask(self.accounts, "SELECT balance FROM account WHERE owner = 'the shop'").await?;
-        let sold = self.ask(self.orders, "SELECT SUM(amount) FROM orders").await?;
-        let goods = "SELECT (SELECT sum(pieces) FROM stock) + (SELECT sum(pieces) FROM parcel)";
-        let goods = self.ask_ledger(goods).await?;
-        let ordered =
-            "SELECT GROUP_CONCAT(customer, ' ', pieces, ' ', item ORDER BY id SEPARATOR ', ') FROM orders";
-        let ordered = self.ask(self.orders, ordered).await?;
+        let money = self.mariadb_value("SELECT SUM(balance) FROM account").await?;
+        let revenue = self.mariadb_value("SELECT balance FROM account WHERE owner = 'shop'").await?;
+        let sold = self.mariadb_value("SELECT SUM(amount) FROM orders").await?;
+        let items = "SELECT (SELECT sum(quantity) FROM stock) + (SELECT sum(quantity) FROM parcel)";
+        let ordered = "SELECT GROUP_CONCAT(customer, ' ', quantity, ' x ', item ORDER BY id SEPARATOR ', ') FROM orders";
         let packed =
-            "SELECT string_agg(receiver || ' ' || pieces || ' ' || item, ', ' ORDER BY id) FROM parcel";
-        let packed = self.ask_ledger(packed).await?;
+            "SELECT string_agg(customer || ' ' || quantity || ' x ' || item, ', ' ORDER BY id) FROM parcel";
+        let (ordered, packed) = (self.mariadb_value(ordered).await?, self.postgres_value(packed).await?);
         let checks = [
-            ("all accounts together hold what they held at the start", money, "250.00".to_owned()),
-            ("the shop's account (MariaDB) holds the value of all orders (MySQL)", till, sold),
-            ("every order (MySQL) has its parcel (PostgreSQL), and no other", packed, ordered),
-            ("stock and parcels together are the goods of the start", goods, "15".to_owned()),
+            ("the sum of all balances is unchanged", money, "250.00".to_owned()),
+            ("the shop's balance equals the sum of the orders", revenue, sold),
+            ("the parcels in PostgreSQL match the orders in MariaDB", packed, ordered),
+            ("the number of items is unchanged", self.postgres_value(items).await?, "15".to_owned()),
         ];
-        checks.into_iter().map(holds).collect()
+        checks.into_iter().map(verify).collect()
     }
 }
 
-fn holds((what, got, wanted): (&str, String, String)) -> Result<String> {
-    if got == wanted {
-        Ok(format!("{what}: {got}"))
+fn verify((check, actual, expected): (&str, String, String)) -> Result<String> {
+    if actual == expected {
+        Ok(format!("{check}: {actual}"))
     } else {
-        Err(Failure::new(format!("{what}? {got} is not {wanted}")))
+        Err(Failure::new(format!("check failed: {check}: got {actual}, expected {expected}")))
     }
-}
-
-/// A server's name and version.
-pub(super) async fn version(database: &Database) -> Result<String> {
-    let (name, version) = match database.kind() {
-        kind @ (Kind::MySql | Kind::Maria) => {
-            let mut conn = sql::connect(database.port(), SERVICE, None).await?;
-            let name = if kind == Kind::Maria { "MariaDB" } else { "MySQL" };
-            (name, sql::one(&mut conn, "SELECT version()").await?)
-        }
-        Kind::Pg15 | Kind::Pg18 => {
-            let client = pg::connect(database.port(), SERVICE, None).await?;
-            ("PostgreSQL", pg::one(&client, "SHOW server_version").await?)
-        }
-    };
-    let version = version.unwrap_or_default();
-    Ok(format!("{name} {}", version.split(['-', ' ']).next().unwrap_or_default()))
 }

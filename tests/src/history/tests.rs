@@ -78,9 +78,9 @@ fn but_not_what_nobody_wrote() {
 fn g0_dirty_write() {
     let history = "a committed: append x 1, append y 2\nb committed: append x 3, append y 4\nend: read x [1 3], read y [4 2]";
     assert_eq!(kinds(history), [Kind::G0]);
-    let told =
+    let reported =
         "b appended 3 to x right behind a (ww),\n  then a appended 2 to y right behind b (ww): a circle";
-    assert_eq!(stories(history), [told]);
+    assert_eq!(stories(history), [reported]);
     assert_eq!(
         found(history)[0].who,
         ["a committed: append x 1, append y 2", "b committed: append x 3, append y 4"]
@@ -135,8 +135,8 @@ fn g1b_intermediate_read() {
 fn g1c_circular_information_flow() {
     let history = "a committed: append x 1, read y [2]\nb committed: append y 2, read x [1]\nend: read x [1], read y [2]";
     assert_eq!(kinds(history), [Kind::G1c]);
-    let told = "b read x with 1 of a in it (wr),\n  then a read y with 2 of b in it (wr): a circle";
-    assert_eq!(stories(history), [told]);
+    let reported = "b read x with 1 of a in it (wr),\n  then a read y with 2 of b in it (wr): a circle";
+    assert_eq!(stories(history), [reported]);
 }
 
 #[test]
@@ -149,8 +149,9 @@ fn g1c_of_a_write_and_a_read() {
 fn g_single_read_skew() {
     let history = "a committed: read x [], read y [2]\nb committed: append x 1, append y 2\nend: read x [1], read y [2]";
     assert_eq!(kinds(history), [Kind::GSingle]);
-    let told = "a read x without 1, which b appended (rw),\n  then a read y with 2 of b in it (wr): a circle";
-    assert_eq!(stories(history), [told]);
+    let reported =
+        "a read x without 1, which b appended (rw),\n  then a read y with 2 of b in it (wr): a circle";
+    assert_eq!(stories(history), [reported]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 /// What the client says it can, beyond what any client of the last ten years can.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Abilities {
+pub enum Capabilities {
     /// No more.
     Old,
     /// Rows that end with OK, the session's state with each OK, and attributes of queries where the server has them.
@@ -33,14 +33,19 @@ pub struct Raw {
 
 impl Raw {
     /// Signs in by password, without TLS.
-    pub async fn connect(port: u16, user: (&str, &str), schema: &str, abilities: Abilities) -> Result<Self> {
+    pub async fn connect(
+        port: u16,
+        user: (&str, &str),
+        schema: &str,
+        abilities: Capabilities,
+    ) -> Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await.or_fail(format!("port {port}"))?;
         stream.set_nodelay(true).or_fail("a socket")?;
         let (reader, writer) = stream.into_split();
         let reader = BufReader::new(reader);
         let (last, greeting) = (0, Vec::new());
         let mut raw = Self { reader, writer, last, deprecate_eof: false, attributes: false, greeting };
-        raw.sign_in(user, schema, abilities).await?;
+        raw.authenticate(user, schema, abilities).await?;
         Ok(raw)
     }
 
@@ -69,7 +74,7 @@ impl Raw {
     pub async fn message(&mut self) -> Result<Vec<Packet>> {
         let mut packets = Vec::new();
         loop {
-            let packet = tokio::time::timeout(wait::PATIENCE, self.packet()).await;
+            let packet = tokio::time::timeout(wait::TIMEOUT, self.packet()).await;
             let Some(packet) = packet.or_fail("no packet came")?? else { return Ok(packets) };
             let last = packet.body.len() < FULL;
             packets.push(packet);

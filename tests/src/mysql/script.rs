@@ -7,10 +7,10 @@
 //! sends a file that was asked for; `x 00ff` any bytes with an answer of one packet; `X` says goodbye. `< results`,
 //! `< one` wait for an answer, `<` for the end. A line that begins with a digit is said by that session; the first is 1.
 
-use super::answer::{self, Answer};
 use super::command::{Form, bytes, execute, expanded, with_number};
 use super::packet::{Packet, Reader};
 use super::raw::Raw;
+use super::response::{self, Response};
 use crate::{Context, Failure, Result};
 use std::collections::HashMap;
 
@@ -46,7 +46,7 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
         log.push(format!("{number} {line}"));
         let session = &mut sessions[number - 1];
         let answers = session.say(line).await.or_fail(format!("{line}, after {log:#?}"))?;
-        session.file_wanted = answers.last().is_some_and(|packet| packet.kind() == answer::FILE);
+        session.file_wanted = answers.last().is_some_and(|packet| packet.kind() == response::FILE);
         log.extend(answers.iter().map(|packet| format!("  {}", session.masked(line, packet))));
     }
     Ok(log)
@@ -83,7 +83,7 @@ impl Session {
                 if !rest.is_empty() {
                     self.raw.reply(&[]).await?;
                 }
-                self.raw.answer(Answer::Results).await
+                self.raw.answer(Response::Results).await
             }
             "user" => {
                 let words: Vec<&str> = rest.split(' ').collect();
@@ -92,7 +92,7 @@ impl Session {
             }
             "stat" => {
                 self.raw.command(&[9]).await?;
-                let mut packets = self.raw.answer(Answer::One).await?;
+                let mut packets = self.raw.answer(Response::One).await?;
                 // Counters of the whole server.
                 packets
                     .iter_mut()
@@ -110,8 +110,8 @@ impl Session {
 
     async fn wait(&mut self, what: &str) -> Result<Vec<Packet>> {
         match what {
-            "results" => self.raw.answer(Answer::Results).await,
-            "one" => self.raw.answer(Answer::One).await,
+            "results" => self.raw.answer(Response::Results).await,
+            "one" => self.raw.answer(Response::One).await,
             _ => self.raw.closed().await,
         }
     }
@@ -119,7 +119,7 @@ impl Session {
     async fn prepare(&mut self, rest: &str) -> Result<Vec<Packet>> {
         let (name, text) = rest.split_once(' ').unwrap_or((rest, ""));
         self.raw.command(&[&[0x16], &expanded(text)?[..]].concat()).await?;
-        let packets = self.raw.answer(Answer::Prepared).await?;
+        let packets = self.raw.answer(Response::Prepared).await?;
         let number = match packets.first() {
             Some(first) if first.kind() == 0 => Reader(&first.body[1..]).number(4),
             _ => u64::from(NOT_PREPARED),
@@ -129,38 +129,38 @@ impl Session {
     }
 
     /// A command's bytes, and what answers it.
-    fn encode(&self, word: &str, rest: &str) -> Result<(Vec<u8>, Answer)> {
+    fn encode(&self, word: &str, rest: &str) -> Result<(Vec<u8>, Response)> {
         let (name, more) = rest.split_once(' ').unwrap_or((rest, ""));
         let statement = || match self.statements.get(name) {
             Some(number) => Ok(*number),
             None => name.parse().or_fail(format!("no statement {name}")),
         };
         Ok(match word {
-            "Q" => (self.raw.query(&expanded(rest)?), Answer::Results),
-            "q" => (self.raw.query(&expanded(rest)?), Answer::None),
+            "Q" => (self.raw.query(&expanded(rest)?), Response::Results),
+            "q" => (self.raw.query(&expanded(rest)?), Response::None),
             "E" | "A" | "O" => {
                 let attributes = self.raw.attributes;
                 let form = Form { cursor: word == "O", types: word != "A", attributes };
-                (execute(statement()?, form, more)?, Answer::Results)
+                (execute(statement()?, form, more)?, Response::Results)
             }
             "F" => {
                 let count: u32 = more.parse().or_fail(rest)?;
-                ([with_number(0x1c, statement()?), count.to_le_bytes().to_vec()].concat(), Answer::Rows)
+                ([with_number(0x1c, statement()?), count.to_le_bytes().to_vec()].concat(), Response::Rows)
             }
             "L" => {
                 let (at, text) = more.split_once(' ').unwrap_or((more, ""));
                 let at: u16 = at.parse().or_fail(rest)?;
                 let head = [with_number(0x18, statement()?), at.to_le_bytes().to_vec()].concat();
-                ([head, expanded(text)?].concat(), Answer::None)
+                ([head, expanded(text)?].concat(), Response::None)
             }
-            "C" => (with_number(0x19, statement()?), Answer::None),
-            "R" => (with_number(0x1a, statement()?), Answer::One),
-            "D" => ([b"\x02", rest.as_bytes()].concat(), Answer::One),
-            "ping" => (vec![0x0e], Answer::One),
-            "reset" => (vec![0x1f], Answer::One),
-            "opt" => (vec![0x1b, rest.parse().or_fail(rest)?, 0], Answer::One),
-            "fields" => ([b"\x04", rest.as_bytes(), b"\0"].concat(), Answer::Rows),
-            "x" => (bytes(rest)?, Answer::One),
+            "C" => (with_number(0x19, statement()?), Response::None),
+            "R" => (with_number(0x1a, statement()?), Response::One),
+            "D" => ([b"\x02", rest.as_bytes()].concat(), Response::One),
+            "ping" => (vec![0x0e], Response::One),
+            "reset" => (vec![0x1f], Response::One),
+            "opt" => (vec![0x1b, rest.parse().or_fail(rest)?, 0], Response::One),
+            "fields" => ([b"\x04", rest.as_bytes(), b"\0"].concat(), Response::Rows),
+            "x" => (bytes(rest)?, Response::One),
             _ => return Err(Failure::new(format!("no such word: {word}"))),
         })
     }

@@ -54,7 +54,7 @@ impl Raw {
         parameters.iter().for_each(|(name, value)| startup.extend(message::texts(&[name, value])));
         startup.push(0);
         raw.send(&message::first(&startup)).await?;
-        raw.sign_in(user.1).await?;
+        raw.authenticate(user.1).await?;
         let rest = raw.until(b'Z').await?;
         raw.greeting.extend(rest);
         let key = raw.greeting.iter().find(|message| message.kind == b'K');
@@ -62,7 +62,7 @@ impl Raw {
         Ok(raw)
     }
 
-    async fn sign_in(&mut self, password: &str) -> Result<()> {
+    async fn authenticate(&mut self, password: &str) -> Result<()> {
         let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
         loop {
             let message = self.receive().await?;
@@ -110,7 +110,7 @@ impl Raw {
 
     /// The next message of the server, within the tests' patience.
     pub async fn receive(&mut self) -> Result<Message> {
-        tokio::time::timeout(wait::PATIENCE, self.read()).await.or_fail("no message came")?
+        tokio::time::timeout(wait::TIMEOUT, self.read()).await.or_fail("no message came")?
     }
 
     async fn read(&mut self) -> Result<Message> {

@@ -2,11 +2,11 @@
 
 use super::binaries::{Profile, binaries};
 use super::database::{Database, Kind};
+use super::forwarder::Forwarder;
 use super::network::{Host, Inside};
 use super::ports;
 use super::process::Process;
-use super::scratch::Scratch;
-use super::switch::Switch;
+use super::temp_dir::TempDir;
 use crate::api::Api;
 use crate::{Context, Result};
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ struct Service {
     /// The network it runs in, if that is not ours.
     inside: Option<Inside>,
     process: Option<Process>,
-    dir: Scratch,
+    dir: TempDir,
 }
 
 impl Service {
@@ -31,7 +31,7 @@ impl Service {
         name: &'static str,
         profile: Profile,
         program: PathBuf,
-        config: &dyn Fn(&Scratch) -> String,
+        config: &dyn Fn(&TempDir) -> String,
     ) -> Result<Self> {
         Self::start_in(None, name, profile, program, config)
     }
@@ -41,13 +41,13 @@ impl Service {
         name: &'static str,
         profile: Profile,
         program: PathBuf,
-        config: &dyn Fn(&Scratch) -> String,
+        config: &dyn Fn(&TempDir) -> String,
     ) -> Result<Self> {
         let bug = match profile {
             Profile::Planted(bug) => bug,
-            Profile::Debug | Profile::Release | Profile::Former(_) => "",
+            Profile::Debug | Profile::Demo | Profile::Release | Profile::Previous(_) => "",
         };
-        let dir = Scratch::new(name)?;
+        let dir = TempDir::new(name)?;
         let file = dir.join("config.toml");
         std::fs::write(&file, config(&dir)).or_fail(file.display())?;
         let mut service = Self { name, program, bug, inside, process: None, dir };
@@ -163,9 +163,9 @@ impl Coordinator {
     }
 
     /// One that waits to be taken into a cluster, and the way by which everybody else reaches it.
-    pub fn joining(profile: Profile, data: Option<&Path>) -> Result<(Self, Switch)> {
+    pub fn joining(profile: Profile, data: Option<&Path>) -> Result<(Self, Forwarder)> {
         let (grpc, http) = (ports::free(), ports::free());
-        let way = Switch::to(grpc)?;
+        let way = Forwarder::to(grpc)?;
         let advertise = format!("advertise = \"{}\"\n", loopback(way.port()));
         let service = join(None, profile, data, &loopback(grpc), &loopback(http), &advertise)?;
         Ok((Self(service, loopback(way.port()), loopback(http)), way))
@@ -292,7 +292,7 @@ impl Proxy {
 }
 
 fn toml(
-    dir: &Scratch,
+    dir: &TempDir,
     coordinator: Option<&str>,
     databases: &[(Kind, u16)],
     listeners: &Listeners,

@@ -2,61 +2,63 @@
 
 use crate::{Context, Result, install};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::OnceLock;
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 
-/// How the binaries are compiled.
+/// How the binaries are built.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Profile {
     /// With failpoints.
     Debug,
-    /// What users run; for benches.
+    /// Without optimisation, for the shortest first build.
+    Demo,
+    /// As users run them, for the benches.
     Release,
-    /// With this bug, which the checker of histories has to find (`atone_protocol::planted`).
+    /// With this planted bug, which the history checker must find (`atone_protocol::planted`).
     Planted(&'static str),
-    /// Not at all: the proxy and the coordinator of a former release are in this folder.
-    Former(&'static Path),
+    /// Not built: the proxy and the coordinator of a previous release are in this directory.
+    Previous(&'static Path),
 }
 
 impl Profile {
-    /// As the test itself was compiled: with `cargo test --release` what users run.
+    /// The profile of the running test: `Release` under `cargo test --release`.
     pub const OWN: Self = if cfg!(debug_assertions) { Self::Debug } else { Self::Release };
 }
 
-/// The binaries.
+/// The paths of the binaries.
 #[derive(Clone, Debug)]
 pub struct Binaries {
     /// `atone-proxy`.
     pub proxy: PathBuf,
     /// `atone-tc`.
     pub coordinator: PathBuf,
-    /// `atone`, the command line.
+    /// `atone`, the CLI.
     pub atone: PathBuf,
 }
 
-/// Builds them unless this process already has.
+/// Builds the binaries, unless this process has already done so.
 pub fn binaries(profile: Profile) -> Result<Binaries> {
-    static DEBUG: OnceLock<Binaries> = OnceLock::new();
-    static RELEASE: OnceLock<Binaries> = OnceLock::new();
-    static PLANTED: OnceLock<Binaries> = OnceLock::new();
-    let known = match profile {
-        Profile::Debug => &DEBUG,
-        Profile::Release => &RELEASE,
-        Profile::Planted(_) => &PLANTED,
-        Profile::Former(folder) => return former(folder),
+    static BUILT: Mutex<Vec<(Profile, Binaries)>> = Mutex::new(Vec::new());
+    let profile = match profile {
+        Profile::Previous(dir) => return previous(dir),
+        // One build holds all planted bugs.
+        Profile::Planted(_) => Profile::Planted(""),
+        Profile::Debug | Profile::Demo | Profile::Release => profile,
     };
-    if let Some(binaries) = known.get() {
+    let mut built = BUILT.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, binaries)) = built.iter().find(|(known, _)| *known == profile) {
         return Ok(binaries.clone());
     }
     let binaries = if let Profile::Planted(_) = profile { planted()? } else { build(profile)? };
-    Ok(known.get_or_init(|| binaries).clone())
+    built.push((profile, binaries.clone()));
+    Ok(binaries)
 }
 
-/// Cargo, as if a person ran it in the workspace.
+/// A cargo command in the workspace.
 pub fn cargo() -> Command {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let mut command = Command::new(cargo);
-    // Cargo has set these for this test. Build scripts watch them: what the cargo outside has built would be built again, each time.
+    // The outer cargo set these variables for the test. Build scripts watch them, and would run again each time.
     let inherited = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in inherited.filter(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
     {
@@ -68,55 +70,62 @@ pub fn cargo() -> Command {
 
 fn build(profile: Profile) -> Result<Binaries> {
     let mut command = cargo();
-    command.args(["build", "--bin=atone-proxy", "--bin=atone-tc", "--bin=atone", "--message-format=json"]);
+    command.args(["build", "--bin=atone-proxy", "--bin=atone-tc", "--bin=atone"]);
+    command.arg("--message-format=json-render-diagnostics");
     match profile {
-        Profile::Release => command.args(["--release", "-p", "atone-proxy", "-p", "atone-tc-server"]),
-        // Asking for examples gives all packages the features that they have in `cargo test`: so they are built already.
-        _ => command.args(["--workspace", "--examples"]),
+        Profile::Release => {
+            command.args(["--release", "-p", "atone-proxy", "-p", "atone-tc-server"]).stderr(Stdio::inherit())
+        }
+        Profile::Demo => command.args(["--profile=demo", "--workspace"]).stderr(Stdio::inherit()),
+        // `--examples` selects the dependency features of `cargo test`, so that no dependency is compiled again.
+        Profile::Debug | Profile::Previous(_) => command.args(["--workspace", "--examples"]),
+        Profile::Planted(_) => command.args([
+            "--workspace",
+            "--examples",
+            "--features=atone-proxy/planted-bugs,atone-tc-server/planted-bugs",
+        ]),
     };
-    if let Profile::Planted(_) = profile {
-        command.args(["--features", "atone-proxy/planted-bugs,atone-tc-server/planted-bugs"]);
-    }
     let messages = install::run(&mut command).or_fail("building atone-proxy, atone-tc and atone")?;
     let find = |name: &str| executable(&messages, name).or_fail(format!("cargo built no binary {name}"));
     Ok(Binaries { proxy: find("atone-proxy")?, coordinator: find("atone-tc")?, atone: find("atone")? })
 }
 
-fn former(folder: &Path) -> Result<Binaries> {
+fn previous(dir: &Path) -> Result<Binaries> {
     let find = |name: &str| {
-        let program = Some(folder.join(name)).filter(|program| program.is_file());
-        program.or_fail(format!("there is no {name} in {}", folder.display()))
+        let program = Some(dir.join(name)).filter(|program| program.is_file());
+        program.or_fail(format!("there is no {name} in {}", dir.display()))
     };
     let (proxy, coordinator) = (find("atone-proxy")?, find("atone-tc")?);
-    // Whoever upgrades has the new command line already.
+    // An operator who upgrades already has the new CLI.
     Ok(Binaries { proxy, coordinator, atone: binaries(Profile::Debug)?.atone })
 }
 
-/// Cargo puts all debug builds in one place. Those with bugs are kept elsewhere, and the others put back.
+/// Cargo writes all debug builds to the same paths. This copies the planted build away and restores the normal one.
 fn planted() -> Result<Binaries> {
     let _lock = install::lock("planted-bugs")?;
-    let mut kept = build(Profile::Planted(""))?;
-    for path in [&mut kept.proxy, &mut kept.coordinator, &mut kept.atone] {
+    let mut planted = build(Profile::Planted(""))?;
+    for path in [&mut planted.proxy, &mut planted.coordinator, &mut planted.atone] {
         let name = path.file_name().or_fail("a program has a name")?;
-        let folder = path.with_file_name("planted-bugs");
-        let copy = folder.join(name);
-        std::fs::create_dir_all(&folder).or_fail(folder.display())?;
-        // Another process may be running what was there.
-        let fresh = folder.join(format!("{}.{}", name.to_string_lossy(), std::process::id()));
-        std::fs::copy(&*path, &fresh).or_fail(fresh.display())?;
+        let dir = path.with_file_name("planted-bugs");
+        let copy = dir.join(name);
+        std::fs::create_dir_all(&dir).or_fail(dir.display())?;
+        // Another process may be running the old copy, so it is replaced by a rename. `cp` writes the file, because a
+        // write handle in this process could leak into a concurrent fork and make the program "busy".
+        let fresh = dir.join(format!("{}.{}", name.to_string_lossy(), std::process::id()));
+        install::run(Command::new("cp").arg(&*path).arg(&fresh))?;
         std::fs::rename(&fresh, &copy).or_fail(copy.display())?;
         *path = copy;
     }
     build(Profile::Debug)?;
-    Ok(kept)
+    Ok(planted)
 }
 
-/// The repository's root.
+/// The root of the repository.
 pub fn workspace() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the workspace")
 }
 
-/// Cargo tells each artifact in a line of JSON; a binary has `executable` and its target's name.
+/// Finds a binary in cargo's JSON messages.
 fn executable(messages: &str, name: &str) -> Option<PathBuf> {
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let mut paths = messages

@@ -1,42 +1,51 @@
-//! A private database server of any kind, with the users that the tests know.
+//! A private database server of any kind, with the accounts that the tests use.
 
 use super::postgres::SHOP;
 use super::process::Process;
-use super::scratch::Scratch;
-use crate::{Result, install};
-use std::io::Read;
-use std::net::TcpStream;
-use std::path::Path;
+use super::temp_dir::TempDir;
+use super::{mysql, pool, ports, postgres};
+use crate::install::{self, Installation};
+use crate::{Result, tier};
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-/// The proxy's own account, which the tests also use to set up.
+/// The proxy's service account. Tests also use it for set-up.
 pub const SERVICE: (&str, &str) = ("service", "secret");
 
-/// The application's account: all rights on schemas whose names start with `shop`, none elsewhere.
+/// The application's account. It has all privileges on schemas whose names start with `shop`, and no others.
 pub const APP: (&str, &str) = ("app", "app-password");
 
-/// The kinds of server.
+/// A database product and version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord)]
 pub enum Kind {
-    /// MariaDB of the distribution.
+    /// The distribution's MariaDB.
     Maria,
     /// MySQL 9.
     MySql,
-    /// PostgreSQL of the distribution.
+    /// The distribution's PostgreSQL: version 15 on Debian 12, which the tests expect.
     Pg15,
-    /// The newest PostgreSQL.
+    /// PostgreSQL 18.
     Pg18,
 }
 
 impl Kind {
-    /// Those that speak MySQL's protocol, in the order in which the tests go through them.
-    pub const ALL: [Self; 2] = [Self::MySql, Self::Maria];
+    /// The kinds that speak the MySQL protocol.
+    pub const MYSQL_FAMILY: [Self; 2] = [Self::MySql, Self::Maria];
 
-    /// Those that speak PostgreSQL's.
+    /// All PostgreSQL versions.
     pub const POSTGRES: [Self; 2] = [Self::Pg15, Self::Pg18];
 
-    /// The resource name that the tests' proxies give it: the order database is MySQL, the account database MariaDB.
+    /// The PostgreSQL versions of the current tier: 15 in the quick tier, 15 and 18 in the full tier.
+    pub fn postgres_versions() -> impl Iterator<Item = Self> + Clone {
+        Self::POSTGRES.into_iter().take(tier::pick(1, Self::POSTGRES.len()))
+    }
+
+    /// Whether it speaks the PostgreSQL protocol.
+    pub fn is_postgres(self) -> bool {
+        Self::POSTGRES.contains(&self)
+    }
+
+    /// Its resource name in the tests' proxies.
     pub fn resource(self) -> &'static str {
         match self {
             Self::Maria => "accounts",
@@ -50,121 +59,196 @@ impl Kind {
 /// Whether commits are flushed to disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// Commits survive the end of the server's process, not of the machine: enough for all but tests that kill it.
+    /// Commits are not flushed. This is enough unless the test kills the server.
     Lazy,
-    /// Commits are on disk when they are answered.
+    /// A commit is flushed before the server acknowledges it.
     Full,
 }
 
-/// A running server; killed when dropped.
-pub struct Database {
-    pub(super) kind: Kind,
-    pub(super) port: u16,
-    pub(super) process: Process,
-    // Dropped after the process, as fields are in order: the folder must not go first.
-    pub(super) dir: Scratch,
-    pub(super) client: Client,
-    pub(super) run: Box<Run>,
+/// Everything that is needed to start, or restart, one server process.
+pub(super) struct Launch {
+    pub kind: Kind,
+    pub installation: Installation,
+    pub port: u16,
+    pub durability: Durability,
+    /// Extra command-line flags for MySQL and MariaDB, or `name=value` settings for PostgreSQL.
+    pub options: Vec<String>,
+    pub dir: TempDir,
 }
 
-/// Starts the server's process on the folder and port that it has.
-pub(super) type Run = dyn Fn() -> Result<Process> + Send + Sync;
+impl Launch {
+    /// Prepares a server with a new port and an empty directory.
+    pub fn new(kind: Kind, durability: Durability, options: &[&str]) -> Result<Self> {
+        Ok(Self {
+            kind,
+            installation: install::server(kind)?,
+            port: ports::free(),
+            durability,
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
+            dir: TempDir::new(&format!("{kind:?}").to_lowercase())?,
+        })
+    }
 
-/// How its command line client is run.
-pub(super) enum Client {
-    Maria(std::path::PathBuf),
-    MySql(install::chroot::Chroot),
-    Postgres(install::postgres::Programs),
+    /// The data directory.
+    pub fn data(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    fn spawn(&self) -> Result<Process> {
+        if self.kind.is_postgres() { postgres::spawn(self) } else { mysql::spawn(self) }
+    }
+
+    /// Starts the server on a copy of this data directory.
+    fn start_from(self, data: &Path) -> Result<Server> {
+        copy(data, &self.data())?;
+        // This file holds MySQL's `server_uuid`. Each copy must generate its own.
+        let _ = std::fs::remove_file(self.data().join("auto.cnf"));
+        Ok(Server { process: self.spawn()?, launch: self })
+    }
+
+    /// Starts the server on a copy of the cached template, which is much faster than initialising a data directory.
+    pub fn start(self) -> Result<Server> {
+        let name = format!("template-{:?}-{}", self.kind, self.installation.version).to_lowercase();
+        let template = install::once(&name, |cached| {
+            install::step(&format!("initialising a data directory for {}", self.installation));
+            // Not in the cache itself: the user that runs PostgreSQL may be unable to write there.
+            let first = Self::new(self.kind, Durability::Lazy, &[])?;
+            let dir = if self.kind.is_postgres() {
+                postgres::initialise(first)?
+            } else {
+                mysql::initialise(first)?
+            };
+            copy(&dir.join("data"), &cached.join("data"))
+        })?;
+        self.start_from(&template.join("data"))
+    }
+}
+
+/// A server process with its files.
+pub(super) struct Server {
+    // Fields drop in order: the process must be gone before its directory is removed.
+    process: Process,
+    pub launch: Launch,
+}
+
+/// A running database server.
+pub struct Database {
+    /// `None` only during `drop`.
+    server: Option<Server>,
+    lease: Option<pool::Lease>,
 }
 
 impl Database {
-    /// A server of this kind with lazy commits.
+    /// A server in its initial state, for the caller alone. It may come from the pool, and returns there when dropped.
+    pub fn lease(kind: Kind) -> Result<Self> {
+        let (server, lease) = pool::lease(kind)?;
+        Ok(Self { server: Some(server), lease })
+    }
+
+    /// Starts a new server with lazy commits.
     pub fn start(kind: Kind) -> Result<Self> {
         Self::start_with(kind, Durability::Lazy)
     }
 
-    /// A server of this kind.
+    /// Starts a new server.
     pub fn start_with(kind: Kind, durability: Durability) -> Result<Self> {
-        match kind {
-            Kind::Maria => super::Maria::start_with(durability),
-            Kind::MySql => super::MySql::start_with(durability),
-            Kind::Pg15 | Kind::Pg18 => super::Postgres::start_with(kind, durability),
-        }
+        Launch::new(kind, durability, &[])?.start().map(Self::unpooled)
+    }
+
+    /// Starts a new server with lazy commits and extra options: flags for MySQL and MariaDB (`--tls-version=`), or
+    /// settings for PostgreSQL (`ssl=on`).
+    pub fn start_with_options(kind: Kind, options: &[&str]) -> Result<Self> {
+        Launch::new(kind, Durability::Lazy, options)?.start().map(Self::unpooled)
+    }
+
+    /// Gets one server of each kind from `start`, in parallel.
+    pub fn each<const N: usize>(
+        kinds: [Kind; N],
+        start: impl Fn(Kind) -> Result<Self> + Sync,
+    ) -> Result<[Self; N]> {
+        let start = &start;
+        let started: Result<Vec<Self>> = std::thread::scope(|scope| {
+            let threads = kinds.map(|kind| scope.spawn(move || start(kind)));
+            threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
+        });
+        Ok(started?.try_into().unwrap_or_else(|_| unreachable!("one server per kind")))
+    }
+
+    fn unpooled(server: Server) -> Self {
+        Self { server: Some(server), lease: None }
+    }
+
+    fn server(&self) -> &Server {
+        self.server.as_ref().expect("present until dropped")
+    }
+
+    fn process(&mut self) -> &mut Process {
+        &mut self.server.as_mut().expect("present until dropped").process
     }
 
     /// Its kind.
     pub fn kind(&self) -> Kind {
-        self.kind
+        self.server().launch.kind
     }
 
     /// Its port on 127.0.0.1.
     pub fn port(&self) -> u16 {
-        self.port
+        self.server().launch.port
     }
 
-    /// Its process number.
+    /// Its process id.
     pub fn pid(&self) -> u32 {
-        self.process.pid()
+        self.server().process.pid()
     }
 
-    /// Kills it like a power cut would; `restart` brings it back with what was on disk.
+    /// Kills it with SIGKILL. `restart` brings it back with what it had written.
     pub fn kill9(&mut self) {
-        match self.kind {
-            Kind::Maria | Kind::MySql => self.process.kill9(),
-            Kind::Pg15 | Kind::Pg18 => self.process.kill9_family(),
-        }
+        if self.kind().is_postgres() { self.process().kill9_with_children() } else { self.process().kill9() }
     }
 
-    /// Ends it in good order and starts it again, as for an upgrade.
-    pub fn reboot(&mut self) -> Result<()> {
-        self.stop()?;
-        self.process = (self.run)()?;
-        Ok(())
-    }
-
-    /// Asks it to end, and waits until it has, whoever is connected.
-    fn stop(&mut self) -> Result<()> {
-        match self.kind {
-            Kind::Maria | Kind::MySql => self.process.stop().map(drop),
-            // SIGTERM would wait for the clients to leave.
-            Kind::Pg15 | Kind::Pg18 => self.process.stop_by("INT").map(drop),
-        }
-    }
-
-    /// Starts it again on the same port and folder.
+    /// Kills it, if it runs, and starts it again with the same port and directory.
     pub fn restart(&mut self) -> Result<()> {
         self.kill9();
-        self.process = (self.run)()?;
+        self.respawn()
+    }
+
+    /// Shuts it down cleanly and starts it again.
+    pub fn reboot(&mut self) -> Result<()> {
+        self.stop()?;
+        self.respawn()
+    }
+
+    /// Starts a second server on a copy of this server's data. This server restarts for the copy. Its later commits are
+    /// missing from the copy, as they would be after a failover that loses them.
+    pub fn fork(&mut self) -> Result<Self> {
+        self.stop()?;
+        let copy = Launch::new(self.kind(), Durability::Lazy, &[])?.start_from(&self.server().launch.data());
+        self.respawn()?;
+        copy.map(Self::unpooled)
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        // On SIGTERM, PostgreSQL would wait for its clients to disconnect.
+        let signal = if self.kind().is_postgres() { "INT" } else { "TERM" };
+        self.process().stop_by(signal).map(drop)
+    }
+
+    fn respawn(&mut self) -> Result<()> {
+        *self.process() = self.server().launch.spawn()?;
         Ok(())
     }
 
-    /// Another server, with the data that this one has now; this one is started anew for it. What is committed here
-    /// from now on is not there, as after a failover that lost it.
-    pub fn twin(&mut self) -> Result<Self> {
-        self.stop()?;
-        let data = self.dir.join("data");
-        let twin = match self.kind {
-            Kind::Maria => super::Maria::start_from(&data, Durability::Lazy, &[]),
-            Kind::MySql => super::MySql::start_from(&data, Durability::Lazy, &[]),
-            kind @ (Kind::Pg15 | Kind::Pg18) => {
-                super::Postgres::start_from(kind, &data, Durability::Lazy, &[])
-            }
-        };
-        self.process = (self.run)()?;
-        twin
-    }
-
-    /// Its folder.
+    /// Its directory. The data directory is `data` in it.
     pub fn dir(&self) -> &Path {
-        self.dir.path()
+        self.server().launch.dir.path()
     }
 
-    /// The address that a proxy's configuration needs, with the service account.
+    /// Its URL for a proxy's configuration, with the service account.
     pub fn url(&self) -> String {
-        Self::url_at(self.kind, self.port)
+        Self::url_at(self.kind(), self.port())
     }
 
-    /// The same for a server that is reached by another port.
+    /// The URL of a server of this kind on any port.
     pub fn url_at(kind: Kind, port: u16) -> String {
         let (user, password) = SERVICE;
         match kind {
@@ -173,79 +257,25 @@ impl Database {
         }
     }
 
-    /// The vendor's command line client, without arguments yet.
+    /// The vendor's command-line client, without arguments.
     pub fn client(&self) -> Command {
-        match &self.client {
-            Client::Maria(path) => Command::new(path),
-            Client::MySql(chroot) => chroot.command("mysql"),
-            Client::Postgres(programs) => programs.client("psql"),
-        }
+        Command::new(&self.server().launch.installation.client)
     }
 
-    /// Another of the vendor's client programs (`pgbench`); only PostgreSQL's are in a folder that is known.
+    /// Another of the vendor's programs, such as `pgbench`.
     pub fn program(&self, name: &str) -> Command {
-        match &self.client {
-            Client::Postgres(programs) => programs.client(name),
-            Client::Maria(_) | Client::MySql(_) => panic!("{name} is no program of {:?}", self.kind),
+        Command::new(self.server().launch.installation.server.with_file_name(name))
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        if let (Some(server), Some(lease)) = (self.server.take(), self.lease.take()) {
+            pool::release(server, lease);
         }
     }
 }
 
-/// Flags that both kinds understand.
-pub(super) fn common_flags(port: u16, dir: &Path, durability: Durability) -> Vec<String> {
-    let flush = match durability {
-        Durability::Lazy => 0,
-        Durability::Full => 1,
-    };
-    let dir = dir.display();
-    let own = [
-        "--no-defaults".to_owned(),
-        format!("--datadir={dir}/data"),
-        // Servers that share /tmp now and then meet there.
-        format!("--tmpdir={dir}"),
-        format!("--socket={dir}/socket"),
-        format!("--pid-file={dir}/pid"),
-        format!("--port={port}"),
-        format!("--innodb-flush-log-at-trx-commit={flush}"),
-    ];
-    let same = [
-        "--user=root",
-        "--bind-address=127.0.0.1",
-        "--skip-name-resolve",
-        // A test may be busy with another of its connections while one signs in.
-        "--connect-timeout=120",
-        "--skip-log-bin",
-        "--character-set-server=utf8mb4",
-        "--innodb-buffer-pool-size=64M",
-        "--innodb-lock-wait-timeout=10",
-        "--max-allowed-packet=64M",
-        "--max-connections=400",
-        "--local-infile=ON",
-    ];
-    own.into_iter().chain(same.map(str::to_owned)).collect()
-}
-
-/// Statements, one a line, that make the users.
-pub(super) fn users() -> String {
-    let (service, secret) = SERVICE;
-    let (app, password) = APP;
-    format!(
-        "CREATE USER {service}@'%' IDENTIFIED BY '{secret}';\n\
-         GRANT ALL PRIVILEGES ON *.* TO {service}@'%' WITH GRANT OPTION;\n\
-         CREATE USER {app}@'%' IDENTIFIED BY '{password}';\n\
-         GRANT ALL PRIVILEGES ON `shop%`.* TO {app}@'%';\n"
-    )
-}
-
-/// Whether a server speaks on this port: it greets first.
-pub(super) fn greets(port: u16) -> Option<()> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-    stream.read_exact(&mut [0; 5]).ok()
-}
-
-/// Copies a prepared data folder.
-pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
-    install::run(Command::new("cp").args(["-a", "--sparse=always", "--reflink=auto"]).arg(from).arg(to))
-        .map(drop)
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    install::run(Command::new("cp").args(["-a", "--reflink=auto"]).arg(from).arg(to)).map(drop)
 }

@@ -1,89 +1,98 @@
-//! Starts a private MySQL 9 in its chroot.
+//! Initialises and starts MySQL and MariaDB servers.
 
-use super::database::{Client, Database, Durability, Kind, common_flags, copy, greets, users};
-use super::ports;
+use super::database::{APP, Durability, Kind, Launch, SERVICE};
 use super::process::Process;
-use super::scratch::{Scratch, unique};
-use crate::install::{self, chroot::Chroot};
-use crate::{Context, Result};
-use std::path::Path;
+use super::temp_dir::TempDir;
+use crate::{Context, Result, install};
+use std::io::Read;
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
 
-/// MySQL 9.
-pub struct MySql;
+const COMMON_FLAGS: [&str; 10] = [
+    "--bind-address=127.0.0.1",
+    "--skip-name-resolve",
+    // A test may be busy with another connection while this one authenticates.
+    "--connect-timeout=120",
+    "--skip-log-bin",
+    "--character-set-server=utf8mb4",
+    "--innodb-buffer-pool-size=64M",
+    "--innodb-lock-wait-timeout=10",
+    "--max-allowed-packet=64M",
+    "--max-connections=600",
+    "--local-infile=ON",
+];
 
-const TEMPLATE: &str = "template";
+/// A small redo log keeps the template small.
+const MYSQL_REDO_LOG: &str = "--innodb-redo-log-capacity=32M";
+const MARIADB_REDO_LOG: &str = "--innodb-log-file-size=8M";
 
-impl MySql {
-    /// Starts one with lazy commits.
-    pub fn start() -> Result<Database> {
-        Self::start_with(Durability::Lazy)
-    }
-
-    /// Starts one.
-    pub fn start_with(durability: Durability) -> Result<Database> {
-        Self::start_as(durability, &[])
-    }
-
-    /// Starts one with more flags and lazy commits.
-    pub fn start_with_flags(flags: &[&str]) -> Result<Database> {
-        Self::start_as(Durability::Lazy, flags)
-    }
-
-    fn start_as(durability: Durability, flags: &[&str]) -> Result<Database> {
-        let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let chroot = install::mysql::chroot()?;
-        Self::start_from(&template(&chroot)?.join("data"), durability, &flags)
-    }
-
-    /// Starts one on a copy of this data folder.
-    pub(super) fn start_from(data: &Path, durability: Durability, flags: &[String]) -> Result<Database> {
-        let flags = flags.to_vec();
-        let chroot = install::mysql::chroot()?;
-        let name = unique("server");
-        let dir = Scratch::adopt(chroot.outside(&name));
-        std::fs::create_dir_all(dir.path()).or_fail(dir.path().display())?;
-        copy(data, &dir.join("data"))?;
-        // Holds the server's identity: a copy makes its own.
-        let identity = dir.join("data/auto.cnf");
-        if identity.exists() {
-            std::fs::remove_file(&identity).or_fail(identity.display())?;
-        }
-        let (port, inside) = (ports::free(), chroot.clone());
-        let start = move || run(&inside, &name, port, durability, &flags);
-        let (process, client) = (start()?, Client::MySql(chroot));
-        Ok(Database { kind: Kind::MySql, port, process, dir, client, run: Box::new(start) })
-    }
-}
-
-fn run(chroot: &Chroot, name: &str, port: u16, durability: Durability, more: &[String]) -> Result<Process> {
-    let mut command = chroot.command("mysqld");
-    command.args(common_flags(port, &chroot.inside(name), durability));
-    command.args(["--secure-file-priv=NULL", "--mysqlx=OFF", "--innodb-redo-log-capacity=32M"]).args(more);
-    let mut process = Process::start("mysqld", &mut command, &chroot.outside(name).join("log"))?;
-    process.until("ready", || greets(port))?;
+/// Starts the server and waits until it accepts connections.
+pub(super) fn spawn(launch: &Launch) -> Result<Process> {
+    let (dir, port) = (launch.dir.path().display(), launch.port);
+    let mut command = with_data_dir(Command::new(&launch.installation.server), launch);
+    command.args([
+        // Servers that share a tmpdir delete each other's files when they start.
+        format!("--tmpdir={dir}"),
+        format!("--socket={dir}/socket"),
+        format!("--pid-file={dir}/pid"),
+        format!("--port={port}"),
+        format!("--innodb-flush-log-at-trx-commit={}", u8::from(launch.durability == Durability::Full)),
+    ]);
+    command.args(COMMON_FLAGS);
+    let name = if launch.kind == Kind::MySql {
+        command.args(["--secure-file-priv=NULL", "--mysqlx=OFF", MYSQL_REDO_LOG]);
+        "mysqld"
+    } else {
+        command.arg(MARIADB_REDO_LOG);
+        "mariadbd"
+    };
+    let mut process = Process::start(name, command.args(&launch.options), &launch.dir.join("log"))?;
+    process.until("ready", || sends_greeting(port))?;
     Ok(process)
 }
 
-/// An initialised data folder with the users, made once.
-fn template(chroot: &Chroot) -> Result<std::path::PathBuf> {
-    // The folder is named by where it lies in the cache, and while unfinished it is `template.tmp` in the same place.
-    install::once(&format!("mysql-9/srv/{TEMPLATE}"), |dir| {
-        install::step("initialising a MySQL data folder");
-        let name = format!("{TEMPLATE}.tmp");
-        let data = format!("--datadir={}/data", chroot.inside(&name).display());
-        let mut init = chroot.command("mysqld");
-        install::run(init.args(["--no-defaults", "--initialize-insecure", "--user=root", &data]))?;
-        make_users(chroot, &name, dir)?;
-        // Holds the server's identity: each copy must make its own.
-        let identity = dir.join("data/auto.cnf");
-        std::fs::remove_file(&identity).or_fail(identity.display())
-    })
+/// Creates a data directory with the tests' accounts.
+pub(super) fn initialise(mut launch: Launch) -> Result<TempDir> {
+    let mut init;
+    if launch.kind == Kind::MySql {
+        init = with_data_dir(Command::new(&launch.installation.server), &launch);
+        init.args(["--initialize-insecure", MYSQL_REDO_LOG]);
+    } else {
+        let script = install::program("mariadb-install-db", &["mariadb-server"])?;
+        init = with_data_dir(Command::new(script), &launch);
+        init.args(["--auth-root-authentication-method=normal", "--skip-test-db", MARIADB_REDO_LOG]);
+    }
+    install::run(init.arg(format!("--tmpdir={}", launch.dir.path().display())))?;
+    let file = launch.dir.join("accounts.sql");
+    std::fs::write(&file, accounts()).or_fail(file.display())?;
+    launch.options.push(format!("--init-file={}", file.display()));
+    spawn(&launch)?.stop()?;
+    Ok(launch.dir)
 }
 
-fn make_users(chroot: &Chroot, name: &str, dir: &Path) -> Result<()> {
-    let file = dir.join("users.sql");
-    std::fs::write(&file, users()).or_fail(file.display())?;
-    let flag = format!("--init-file={}/users.sql", chroot.inside(name).display());
-    let mut process = run(chroot, name, ports::free(), Durability::Full, &[flag])?;
-    process.stop().map(drop)
+fn with_data_dir(mut command: Command, launch: &Launch) -> Command {
+    command.arg("--no-defaults").arg(format!("--datadir={}", launch.data().display()));
+    if install::is_root() {
+        command.arg("--user=root");
+    }
+    command
+}
+
+/// One statement per line, as `--init-file` requires.
+fn accounts() -> String {
+    let (service, secret) = SERVICE;
+    let (app, password) = APP;
+    format!(
+        "CREATE USER {service}@'%' IDENTIFIED BY '{secret}';\n\
+         GRANT ALL PRIVILEGES ON *.* TO {service}@'%' WITH GRANT OPTION;\n\
+         CREATE USER {app}@'%' IDENTIFIED BY '{password}';\n\
+         GRANT ALL PRIVILEGES ON `shop%`.* TO {app}@'%';\n"
+    )
+}
+
+fn sends_greeting(port: u16) -> Option<()> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
+    stream.read_exact(&mut [0; 5]).ok()
 }

@@ -1,6 +1,6 @@
 //! One child process with its log file. Dropped means killed.
 
-use super::{janitor, logs};
+use super::{logs, reaper};
 use crate::{Context, Failure, Result, wait};
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -23,7 +23,7 @@ impl Process {
         logs::show_on_panic(log);
         command.process_group(0).stdin(Stdio::null()).stdout(file).stderr(twin);
         let child = command.spawn().or_fail(format!("cannot start {name}"))?;
-        janitor::group(child.id());
+        reaper::group(child.id());
         Ok(Self { name: name.to_owned(), child, log: log.to_owned() })
     }
 
@@ -43,9 +43,9 @@ impl Process {
                 return Err(self.failure(&format!("ended ({status}) before {what}")));
             }
             if deadline.is_over() {
-                return Err(self.failure(&format!("not {what} in {} s", wait::PATIENCE.as_secs())));
+                return Err(self.failure(&format!("not {what} in {} s", wait::TIMEOUT.as_secs())));
             }
-            std::thread::sleep(wait::STEP);
+            std::thread::sleep(wait::POLL_INTERVAL);
         }
     }
 
@@ -70,7 +70,7 @@ impl Process {
             if let Some(status) = self.exit_status() {
                 return Ok(status);
             }
-            std::thread::sleep(wait::STEP);
+            std::thread::sleep(wait::POLL_INTERVAL);
         }
         Err(self.failure("still runs, though it should have ended"))
     }
@@ -80,7 +80,7 @@ impl Process {
         // Both fail only for a process that has ended already.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        janitor::ended(self.child.id());
+        reaper::ended(self.child.id());
     }
 
     /// Asks it to end and waits until it has.
@@ -97,7 +97,7 @@ impl Process {
 
     /// Kills it together with its children at the same instant, and waits until all are gone. A server of many
     /// processes would else live on in its children for a while, and could not be started again.
-    pub fn kill9_family(&mut self) {
+    pub fn kill9_with_children(&mut self) {
         let pid = self.pid();
         let children =
             std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
@@ -115,7 +115,7 @@ impl Process {
             !status.is_empty() && !status.contains(") Z ")
         };
         while children.iter().any(|child| alive(&child)) && !deadline.is_over() {
-            std::thread::sleep(wait::STEP);
+            std::thread::sleep(wait::POLL_INTERVAL);
         }
     }
 

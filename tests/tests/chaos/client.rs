@@ -1,8 +1,8 @@
 //! Clients that move money between databases, whatever happens, and remember what they heard.
 
-use crate::city::{City, KINDS};
+use crate::cluster::{Cluster, KINDS};
 use crate::ledger::{ACCOUNTS, SCHEMA};
-use atone_tests::session::{Session, Told};
+use atone_tests::session::{ServerError, Session};
 use atone_tests::{Context, wait};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -16,7 +16,7 @@ const CLIENTS: u64 = 6;
 /// After this a transaction that nobody ends is rolled back.
 const TIMEOUT_MS: u32 = 6_000;
 /// A client that is answered nothing goes elsewhere.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Errors by which the end of a transaction is told: it was rolled back, or never was.
@@ -49,8 +49,8 @@ pub struct Till {
 }
 
 impl Till {
-    pub fn open(city: &City) -> Self {
-        let ports = city.proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
+    pub fn open(cluster: &Cluster) -> Self {
+        let ports = cluster.proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
         let silence = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
         Self { ports: Arc::new(ports), closed: Arc::default(), commits: Arc::default(), silence }
     }
@@ -84,7 +84,7 @@ impl Till {
         let mut attempts = Vec::new();
         while !client.till.closed.load(Relaxed) {
             let mut begun = None;
-            let moved = tokio::time::timeout(PATIENCE, client.transfer(&mut begun)).await;
+            let moved = tokio::time::timeout(TIMEOUT, client.transfer(&mut begun)).await;
             let heard = match moved {
                 Ok(Ok(heard)) => heard,
                 // What was under way in these sessions ends with them.
@@ -111,8 +111,8 @@ pub struct Crowd {
 
 impl Crowd {
     /// They begin.
-    pub fn enter(city: &City, random: &mut StdRng) -> Self {
-        let till = Till::open(city);
+    pub fn enter(cluster: &Cluster, random: &mut StdRng) -> Self {
+        let till = Till::open(cluster);
         let working = (0..CLIENTS).map(|_| tokio::spawn(till.clone().work(random.random()))).collect();
         Self { till, working }
     }
@@ -136,7 +136,7 @@ struct Client {
 }
 
 impl Client {
-    async fn ask(&mut self, side: usize, sql: &str) -> Result<String, Told> {
+    async fn query(&mut self, side: usize, sql: &str) -> Result<String, ServerError> {
         if self.sessions[side].is_none() {
             let proxy = self.random.random_range(0..self.till.ports.len());
             let port = self.till.ports[proxy][side];
@@ -144,19 +144,19 @@ impl Client {
             self.sessions[side] = Some(session.map_err(|error| (String::new(), error.to_string()))?);
         }
         let session = self.sessions[side].as_mut().expect("it was just opened");
-        let rows = session.ask(sql).await?;
+        let rows = session.query(sql).await?;
         Ok(rows.into_iter().flatten().next().unwrap_or_default())
     }
 
     /// Moves money between two or three databases.
-    async fn transfer(&mut self, begun: &mut Option<String>) -> Result<Heard, Told> {
+    async fn transfer(&mut self, begun: &mut Option<String>) -> Result<Heard, ServerError> {
         let mut sides = vec![0, 1, 2];
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
-        let xid = self.ask(sides[0], &format!("SELECT atone_begin('chaos', {TIMEOUT_MS})")).await?;
+        let xid = self.query(sides[0], &format!("SELECT atone_begin('chaos', {TIMEOUT_MS})")).await?;
         *begun = Some(xid.clone());
         for side in &sides[1..] {
-            self.ask(*side, &format!("SELECT atone_join('{xid}')")).await?;
+            self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
         }
         let amount = self.random.random_range(1..50);
         let mut fine = true;
@@ -167,20 +167,20 @@ impl Client {
         let commits = fine && self.random.random_bool(0.85);
         let end = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
         let last = sides[self.random.random_range(0..sides.len())];
-        let heard = match self.ask(last, end).await.as_deref() {
+        let heard = match self.query(last, end).await.as_deref() {
             Ok("committed") => Heard::Committed,
             Ok("rolled_back" | "rolling_back") => Heard::RolledBack,
             Err((code, _)) if OVER.contains(&code.as_str()) => Heard::RolledBack,
             Ok(_) | Err(_) => Heard::Nothing,
         };
         for side in sides {
-            self.ask(side, "SELECT atone_leave()").await?;
+            self.query(side, "SELECT atone_leave()").await?;
         }
         Ok(heard)
     }
 
     /// One local transaction: the account, and a line in the ledger. False: refused, and to be rolled back.
-    async fn book(&mut self, side: usize, xid: &str, share: i64, sides: usize) -> Result<bool, Told> {
+    async fn book(&mut self, side: usize, xid: &str, share: i64, sides: usize) -> Result<bool, ServerError> {
         let id = self.random.random_range(0..ACCOUNTS);
         let statements = [
             "BEGIN".to_owned(),
@@ -189,12 +189,12 @@ impl Client {
             "COMMIT".to_owned(),
         ];
         for statement in statements {
-            match self.ask(side, &statement).await {
+            match self.query(side, &statement).await {
                 Ok(_) => {}
                 // The connection has gone, or nobody knows.
                 Err((code, message)) if code.is_empty() => return Err((code, message)),
                 Err(_) => {
-                    self.ask(side, "ROLLBACK").await?;
+                    self.query(side, "ROLLBACK").await?;
                     return Ok(false);
                 }
             }

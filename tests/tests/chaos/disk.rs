@@ -3,7 +3,7 @@
 use atone_tests::api::atone;
 use atone_tests::servers::Coordinator;
 use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::scratch::Scratch;
+use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::{Context, Result, install};
 use std::path::PathBuf;
 use std::process::Command;
@@ -32,7 +32,7 @@ const AGAIN: &str = "umount disk && mv left image && mount -o loop image disk";
 const ANSWERED: usize = 30;
 
 /// The disk.
-pub struct Disk(Scratch);
+pub struct Disk(TempDir);
 
 /// Is all that a coordinator has answered on its disk, where nothing has written it back yet but the coordinator's own syncs?
 pub fn keeps_what_was_answered(profile: Profile) -> Result<()> {
@@ -57,7 +57,7 @@ pub fn keeps_what_was_answered(profile: Profile) -> Result<()> {
 impl Disk {
     /// None where this user may not mount one.
     pub fn mount() -> Result<Option<Self>> {
-        let place = Scratch::new("disk")?;
+        let place = TempDir::new("disk")?;
         let mounted = Command::new("sh").args(["-c", MAKE]).current_dir(place.path()).output();
         Ok(mounted.is_ok_and(|output| output.status.success()).then_some(Self(place)))
     }

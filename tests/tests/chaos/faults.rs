@@ -1,8 +1,8 @@
 //! What goes wrong, and how it is mended.
 
-use crate::city::City;
+use crate::cluster::Cluster;
 use crate::ledger::SCHEMA;
-use crate::ways::Cut;
+use crate::links::Cut;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
@@ -72,7 +72,7 @@ fn signal(name: &str, pid: u32) -> Result<()> {
 
 impl Fault {
     /// All that this machine can have, and that have this in their name.
-    pub fn all(city: &City, name: &str) -> Vec<Self> {
+    pub fn all(cluster: &Cluster, name: &str) -> Vec<Self> {
         let mut possible = vec![
             Self::LeaderDies,
             Self::FollowerDies,
@@ -86,8 +86,8 @@ impl Fault {
             Self::DatabaseRestarts,
             Self::PowerCut,
         ];
-        possible.extend(city.ways.cuts().iter().copied().map(Self::Cut));
-        if city.disk.is_some() {
+        possible.extend(cluster.links.cuts().iter().copied().map(Self::Cut));
+        if cluster.disk.is_some() {
             possible.extend([Self::DiskIsFull, Self::DiskIsSlow]);
         }
         possible.retain(|fault| fault.to_string().contains(name));
@@ -95,71 +95,71 @@ impl Fault {
     }
 
     /// Lets it happen, last so long, and be mended.
-    pub async fn strike(self, city: &mut City, lasts: Duration) -> Result<()> {
-        let count = city.coordinators.len();
-        let leader = city.leader().unwrap_or_default();
+    pub async fn strike(self, cluster: &mut Cluster, lasts: Duration) -> Result<()> {
+        let count = cluster.coordinators.len();
+        let leader = cluster.leader().unwrap_or_default();
         let follower = (leader + 1) % count;
         // Some time decides, so that each of several is hit now and then.
         let any = lasts.subsec_micros() as usize / 1_000;
         match self {
-            Self::LeaderDies => die(city, &[leader], lasts).await,
-            Self::FollowerDies => die(city, &[follower], lasts).await,
-            Self::CoordinatorsDie => die(city, &(0..count).collect::<Vec<_>>(), lasts).await,
+            Self::LeaderDies => die(cluster, &[leader], lasts).await,
+            Self::FollowerDies => die(cluster, &[follower], lasts).await,
+            Self::CoordinatorsDie => die(cluster, &(0..count).collect::<Vec<_>>(), lasts).await,
             Self::LeaderRestarts => {
-                let coordinator = &mut city.coordinators[leader];
+                let coordinator = &mut cluster.coordinators[leader];
                 coordinator.stop()?;
                 coordinator.restart()
             }
             Self::LeaderHangs => {
-                let pid = city.coordinators[leader].pid()?;
+                let pid = cluster.coordinators[leader].pid()?;
                 hang(pid, lasts).await
             }
             Self::Cut(cut) => {
-                city.ways.cut(cut, leader, true)?;
+                cluster.links.cut(cut, leader, true)?;
                 tokio::time::sleep(lasts).await;
-                city.ways.cut(cut, leader, false)
+                cluster.links.cut(cut, leader, false)
             }
-            Self::DiskIsFull => fill(city, lasts).await,
-            Self::DiskIsSlow => city.disk.as_ref().or_fail("there is no small disk")?.stall(lasts).await,
+            Self::DiskIsFull => fill(cluster, lasts).await,
+            Self::DiskIsSlow => cluster.disk.as_ref().or_fail("there is no small disk")?.stall(lasts).await,
             Self::ProxyDies => {
-                let which = any % city.proxies.len();
-                city.proxies[which].kill9();
+                let which = any % cluster.proxies.len();
+                cluster.proxies[which].kill9();
                 tokio::time::sleep(lasts).await;
-                city.proxies[which].restart()
+                cluster.proxies[which].restart()
             }
             Self::ProxyHangs => {
-                let which = any % city.proxies.len();
-                let pid = city.proxies[which].pid()?;
+                let which = any % cluster.proxies.len();
+                let pid = cluster.proxies[which].pid()?;
                 hang(pid, lasts).await
             }
             Self::DatabaseDies => {
-                let which = any % city.databases.len();
-                city.databases[which].kill9();
+                let which = any % cluster.databases.len();
+                cluster.databases[which].kill9();
                 tokio::time::sleep(lasts).await;
-                city.databases[which].restart()
+                cluster.databases[which].restart()
             }
             Self::DatabaseDiesInCommit => {
-                let which = any % city.databases.len();
-                until_it_commits(&city.databases[which]).await;
-                city.databases[which].kill9();
+                let which = any % cluster.databases.len();
+                until_it_commits(&cluster.databases[which]).await;
+                cluster.databases[which].kill9();
                 tokio::time::sleep(lasts).await;
-                city.databases[which].restart()
+                cluster.databases[which].restart()
             }
             Self::DatabaseRestarts => {
-                let which = any % city.databases.len();
-                city.databases[which].reboot()
+                let which = any % cluster.databases.len();
+                cluster.databases[which].reboot()
             }
             Self::PowerCut => {
-                city.proxies.iter_mut().for_each(|proxy| proxy.kill9());
-                city.coordinators.iter_mut().for_each(|coordinator| coordinator.kill9());
-                city.databases.iter_mut().for_each(|database| database.kill9());
-                for database in &mut city.databases {
+                cluster.proxies.iter_mut().for_each(|proxy| proxy.kill9());
+                cluster.coordinators.iter_mut().for_each(|coordinator| coordinator.kill9());
+                cluster.databases.iter_mut().for_each(|database| database.kill9());
+                for database in &mut cluster.databases {
                     database.restart()?;
                 }
-                for coordinator in &mut city.coordinators {
+                for coordinator in &mut cluster.coordinators {
                     coordinator.restart()?;
                 }
-                city.proxies.iter_mut().try_for_each(|proxy| proxy.restart())
+                cluster.proxies.iter_mut().try_for_each(|proxy| proxy.restart())
             }
         }
     }
@@ -177,16 +177,16 @@ async fn until_it_commits(database: &Database) {
     };
     let look = async {
         let mut session = Session::open_as(SERVICE, database.kind(), database.port(), SCHEMA).await.ok()?;
-        while session.ask(committing).await.ok()?.first()?.first()? == "0" {}
+        while session.query(committing).await.ok()?.first()?.first()? == "0" {}
         Some(())
     };
     let _ = tokio::time::timeout(Duration::from_secs(1), look).await;
 }
 
-async fn die(city: &mut City, who: &[usize], lasts: Duration) -> Result<()> {
-    who.iter().for_each(|index| city.coordinators[*index].kill9());
+async fn die(cluster: &mut Cluster, who: &[usize], lasts: Duration) -> Result<()> {
+    who.iter().for_each(|index| cluster.coordinators[*index].kill9());
     tokio::time::sleep(lasts).await;
-    who.iter().try_for_each(|index| city.coordinators[*index].restart())
+    who.iter().try_for_each(|index| cluster.coordinators[*index].restart())
 }
 
 async fn hang(pid: u32, lasts: Duration) -> Result<()> {
@@ -196,11 +196,11 @@ async fn hang(pid: u32, lasts: Duration) -> Result<()> {
 }
 
 /// The last node has the small disk. It ends when it finds no room, which may be later than this lasts.
-async fn fill(city: &mut City, lasts: Duration) -> Result<()> {
-    let disk = city.disk.as_ref().or_fail("there is no small disk")?;
+async fn fill(cluster: &mut Cluster, lasts: Duration) -> Result<()> {
+    let disk = cluster.disk.as_ref().or_fail("there is no small disk")?;
     disk.fill()?;
     tokio::time::sleep(lasts).await;
     disk.clear()?;
-    let last = city.coordinators.len() - 1;
-    city.coordinators[last].restart()
+    let last = cluster.coordinators.len() - 1;
+    cluster.coordinators[last].restart()
 }

@@ -1,7 +1,7 @@
 //! The tables, and what must be true of them when everything is well again.
 
-use crate::city::{City, KINDS};
 use crate::client::{Attempt, Heard};
+use crate::cluster::{Cluster, KINDS};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::{Rows, Session};
@@ -42,9 +42,9 @@ pub async fn open(databases: &[Database]) -> Result<()> {
     Ok(())
 }
 
-async fn ask(database: &Database, sql: &str) -> Result<Rows> {
+async fn query(database: &Database, sql: &str) -> Result<Rows> {
     let mut session = Session::open(database.kind(), database.port(), SCHEMA).await?;
-    session.ask(sql).await.map_err(|(_, message)| message).or_fail(sql)
+    session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)
 }
 
 /// How many undo records are left, open transactions, those of the proxies too, and sessions of the clients. Only the service
@@ -66,20 +66,20 @@ async fn left(database: &Database) -> Result<[String; 3]> {
     };
     let sessions = format!("{sessions} = '{}'", APP.0);
     let mut count = async |sql: &str| {
-        let rows = session.ask(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
+        let rows = session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
         rows.into_iter().flatten().next().or_fail(sql)
     };
     Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
 /// Waits until all coordinators are there, and nothing is under way any more.
-async fn calm(city: &City) {
+async fn wait_until_idle(cluster: &Cluster) {
     wait::until("nothing is left of any transaction", async || {
-        let api = city.api().or_fail("no node leads")?;
-        let (_, cluster) = api.get("/v1/cluster")?;
-        let up = cluster["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "up");
-        if up.count() != city.coordinators.len() {
-            return Err(Failure::new(format!("not all nodes are up: {cluster}")));
+        let api = cluster.api().or_fail("no node leads")?;
+        let (_, members) = api.get("/v1/cluster")?;
+        let up = members["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "up");
+        if up.count() != cluster.coordinators.len() {
+            return Err(Failure::new(format!("not all nodes are up: {members}")));
         }
         for status in ["active", "rolling_back", "blocked"] {
             let (_, body) = api.get(&format!("/v1/transactions?status={status}&limit=5"))?;
@@ -91,7 +91,7 @@ async fn calm(city: &City) {
         if !locks.is_empty() {
             return Err(Failure::new(format!("{locks:?}")));
         }
-        for database in &city.databases {
+        for database in &cluster.databases {
             let left = left(database).await?;
             if left != ["0"; 3] {
                 let ([records, open, sessions], kind) = (left, database.kind());
@@ -100,7 +100,7 @@ async fn calm(city: &City) {
                 )));
             }
         }
-        for proxy in &city.proxies {
+        for proxy in &cluster.proxies {
             let (_, numbers) = proxy.http().get_text("/metrics")?;
             let open = numbers.lines().find_map(|line| line.strip_prefix("atone_proxy_sessions_open "));
             if open != Some("0") {
@@ -113,18 +113,18 @@ async fn calm(city: &City) {
 }
 
 /// What is not as it must be.
-pub async fn judge(city: &City, attempts: &[Attempt]) -> Result<Vec<String>> {
-    calm(city).await;
+pub async fn judge(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<String>> {
+    wait_until_idle(cluster).await;
     let mut violations = Vec::new();
     // By transaction: in how many databases it should be, and in which it is.
     let mut ledger: BTreeMap<String, (usize, Vec<Kind>)> = BTreeMap::new();
     let mut sum = 0;
-    for database in &city.databases {
-        for row in ask(database, "SELECT xid, sides FROM ledger").await? {
+    for database in &cluster.databases {
+        for row in query(database, "SELECT xid, sides FROM ledger").await? {
             let sides = row[1].parse().or_fail("a number")?;
             ledger.entry(row[0].clone()).or_insert((sides, Vec::new())).1.push(database.kind());
         }
-        let total = ask(database, "SELECT SUM(balance) FROM account").await?;
+        let total = query(database, "SELECT SUM(balance) FROM account").await?;
         sum += total[0][0].parse::<i64>().or_fail("a sum")?;
     }
     let all = BALANCE * i64::from(ACCOUNTS) * KINDS.len() as i64;

@@ -11,19 +11,19 @@
 //! that were answered "rolled back" are not, no money was made or lost, and nothing is left: no lock, no undo record, no open
 //! transaction or session. Before all, a coordinator's disk is looked at as a power cut would leave it. Networks that lose packets and slow disks are real ones, for which one must be root; else there are fewer faults.
 
-mod city;
 mod client;
+mod cluster;
 mod disk;
 mod faults;
 mod ledger;
+mod links;
 mod report;
 mod upgrade;
-mod ways;
 
 use atone_tests::servers::binaries::Profile;
-use atone_tests::{Context, Result};
-use city::City;
+use atone_tests::{Context, Result, tier};
 use client::Crowd;
+use cluster::Cluster;
 use faults::Fault;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -31,6 +31,8 @@ use report::Report;
 use std::path::absolute;
 use std::time::{Duration, Instant};
 
+/// The duration of a run in the quick and in the full tier.
+const MINUTES: (f64, f64) = (0.25, 3.0);
 /// How long the city runs undisturbed before the first fault, and after each.
 const PEACE: Duration = Duration::from_millis(1500);
 /// After so long all is looked at, and goes on.
@@ -47,7 +49,8 @@ struct Wanted {
 
 /// None: something else than this test.
 fn wanted(arguments: &[String]) -> Option<Wanted> {
-    let mut wanted = Wanted { minutes: 1.0, fault: String::new(), profile: Profile::OWN };
+    let mut wanted =
+        Wanted { minutes: tier::pick(MINUTES.0, MINUTES.1), fault: String::new(), profile: Profile::OWN };
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         match argument.as_str() {
@@ -60,8 +63,9 @@ fn wanted(arguments: &[String]) -> Option<Wanted> {
                 let folder =
                     rest.next().expect("--upgrade-from takes the folder of a former release's programs");
                 let folder = absolute(folder).expect("a folder").into_boxed_path();
-                wanted.profile = Profile::Former(Box::leak(folder));
+                wanted.profile = Profile::Previous(Box::leak(folder));
             }
+            "--skip" | "--test-threads" => drop(rest.next()),
             "--list" => {
                 println!("chaos: test");
                 return None;
@@ -78,7 +82,8 @@ fn wanted(arguments: &[String]) -> Option<Wanted> {
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let Some(wanted) = wanted(&arguments) else { return };
-    let own_network = city::leave_the_world(wanted.profile).unwrap_or_else(|error| panic!("{error}"));
+    let own_network =
+        cluster::enter_private_network(wanted.profile).unwrap_or_else(|error| panic!("{error}"));
     let given = std::env::var("ATONE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or_else(rand::random::<u64>);
     println!("ATONE_SEED={seed}, for {} min", wanted.minutes);
@@ -96,24 +101,24 @@ async fn run(wanted: Wanted, seed: u64, own_network: bool) -> Result<Report> {
     let time = Duration::from_secs_f64(60.0 * minutes);
     let mut random = StdRng::seed_from_u64(seed);
     disk::keeps_what_was_answered(profile).or_fail("after a power cut")?;
-    let mut city = City::begin(own_network, profile).await.or_fail("the city does not begin")?;
-    println!("{}", city.ways);
-    if city.disk.is_none() {
+    let mut cluster = Cluster::begin(own_network, profile).await.or_fail("the city does not begin")?;
+    println!("{}", cluster.links);
+    if cluster.disk.is_none() {
         println!("no disk is full or slow: this user may mount none");
     }
     let mut report = Report::default();
-    if let Profile::Former(_) = profile {
-        upgrade::upgrade(&mut city, &mut random, time, &mut report).await?;
-        report.violations = ledger::judge(&city, &report.attempts).await?;
+    if let Profile::Previous(_) = profile {
+        upgrade::upgrade(&mut cluster, &mut random, time, &mut report).await?;
+        report.violations = ledger::judge(&cluster, &report.attempts).await?;
         return Ok(report);
     }
-    let faults = Fault::all(&city, &fault);
+    let faults = Fault::all(&cluster, &fault);
     assert!(!faults.is_empty(), "no fault that this machine can have has {fault:?} in its name");
     let end = Instant::now() + time;
     while Instant::now() < end && report.violations.is_empty() {
         let pause = end.min(Instant::now() + ROUND);
-        round(&mut city, &mut random, &faults, pause, &mut report).await?;
-        report.violations = ledger::judge(&city, &report.attempts).await?;
+        round(&mut cluster, &mut random, &faults, pause, &mut report).await?;
+        report.violations = ledger::judge(&cluster, &report.attempts).await?;
         println!("{} transactions, {} violations", report.attempts.len(), report.violations.len());
     }
     Ok(report)
@@ -121,19 +126,19 @@ async fn run(wanted: Wanted, seed: u64, own_network: bool) -> Result<Report> {
 
 /// Clients work, and things go wrong, until then.
 async fn round(
-    city: &mut City,
+    cluster: &mut Cluster,
     random: &mut StdRng,
     faults: &[Fault],
     end: Instant,
     report: &mut Report,
 ) -> Result<()> {
-    let crowd = Crowd::enter(city, random);
+    let crowd = Crowd::enter(cluster, random);
     while Instant::now() < end {
         tokio::time::sleep(PEACE).await;
         crowd.till.longest_silence();
         let fault = faults[random.random_range(0..faults.len())];
         let lasts = Duration::from_millis(random.random_range(200..3_000));
-        fault.strike(city, lasts).await.or_fail(fault)?;
+        fault.strike(cluster, lasts).await.or_fail(fault)?;
         let mended = Instant::now();
         crowd.till.next_commit().await;
         report.note(fault.to_string(), crowd.till.longest_silence(), mended.elapsed());

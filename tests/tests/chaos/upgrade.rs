@@ -1,8 +1,8 @@
 //! From a former release to this one while clients work, as the README tells an operator: the coordinators that follow, the
 //! one that leads, then the proxies, each when the one before is up again.
 
-use crate::city::City;
 use crate::client::{Crowd, Till};
+use crate::cluster::Cluster;
 use crate::report::Report;
 use atone_tests::api::atone;
 use atone_tests::servers::binaries::{Profile, binaries};
@@ -16,26 +16,26 @@ const PEACE: Duration = Duration::from_secs(5);
 
 /// Upgrades all, and lets clients work on for so long.
 pub async fn upgrade(
-    city: &mut City,
+    cluster: &mut Cluster,
     random: &mut StdRng,
     then: Duration,
     report: &mut Report,
 ) -> Result<()> {
     let new = binaries(Profile::OWN)?;
-    let crowd = Crowd::enter(city, random);
+    let crowd = Crowd::enter(cluster, random);
     note(report, "the former release".to_owned(), &crowd.till).await;
-    let mut old: Vec<usize> = (0..city.coordinators.len()).collect();
+    let mut old: Vec<usize> = (0..cluster.coordinators.len()).collect();
     while !old.is_empty() {
-        let leader = city.leader().or_fail("no coordinator leads")?;
+        let leader = cluster.leader().or_fail("no coordinator leads")?;
         let next = old.iter().position(|index| *index != leader).unwrap_or_default();
         let index = old.remove(next);
         let part = if index == leader { "leads" } else { "follows" };
         crowd.till.longest_silence();
-        city.coordinators[index].replace(new.coordinator.clone())?;
-        is_up(city, index).await;
+        cluster.coordinators[index].replace(new.coordinator.clone())?;
+        is_up(cluster, index).await;
         note(report, format!("coordinator {}, which {part}", index + 1), &crowd.till).await;
     }
-    for (proxy, number) in city.proxies.iter_mut().zip(1..) {
+    for (proxy, number) in cluster.proxies.iter_mut().zip(1..) {
         crowd.till.longest_silence();
         proxy.replace(new.proxy.clone())?;
         note(report, format!("proxy {number}"), &crowd.till).await;
@@ -47,9 +47,9 @@ pub async fn upgrade(
 }
 
 /// Waits until another coordinator shows it so.
-async fn is_up(city: &City, index: usize) {
-    let address = city.coordinators[index].grpc();
-    let other = city.coordinators[(index + 1) % city.coordinators.len()].url();
+async fn is_up(cluster: &Cluster, index: usize) {
+    let address = cluster.coordinators[index].grpc();
+    let other = cluster.coordinators[(index + 1) % cluster.coordinators.len()].url();
     wait::until("the coordinator is up again", async || {
         let (_, shown, error) = atone(&other, &["--json", "cluster", "status"])?;
         let status: Value = serde_json::from_str(&shown).or_fail(error)?;

@@ -1,8 +1,8 @@
 //! Accounts in both databases, transfers within and between them, and audits, which read all of them under locks.
 
+use crate::fixture::{Fixture, Schema};
 use crate::link::{Pair, Stopped};
-use crate::settled::{Told, outcome};
-use crate::stage::{Room, Stage};
+use crate::settled::{ServerError, outcome};
 use atone_tests::history::Outcome;
 use atone_tests::history::bank::{Balances, Bank, Transfer};
 use atone_tests::session::Rows;
@@ -18,62 +18,64 @@ const TRIES: u32 = 6;
 /// What a client did.
 #[derive(Default)]
 struct Work {
-    transfers: Vec<(Transfer, Option<Told>)>,
+    transfers: Vec<(Transfer, Option<ServerError>)>,
     audits: Vec<(String, Balances)>,
 }
 
 struct Client {
     pair: Pair,
-    room: Room,
+    schema: Schema,
     random: StdRng,
     /// The transfer under way.
     moves: Vec<(String, i64)>,
 }
 
-/// Runs all of it, in a room of its own.
-pub async fn run(stage: &Stage, name: &str, clients: u64, each: u32, seed: u64) -> Bank {
+/// Runs all of it, in a schema of its own.
+pub async fn run(fixture: &Fixture, name: &str, clients: u64, each: u32, seed: u64) -> Bank {
     let rows: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = format!(
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL); INSERT INTO account VALUES {}",
         rows.join(", ")
     );
-    let room = stage.room(name, &tables, false).await.expect("a room");
-    let mut direct = Pair::direct(&room).await;
-    let mut bank = Bank { opening: all(&mut direct, &room).await, ..Bank::default() };
+    let schema = fixture.schema(name, &tables, false).await.expect("a room");
+    let mut direct = Pair::direct(&schema).await;
+    let mut bank = Bank { opening: all(&mut direct, &schema).await, ..Bank::default() };
     let clients: Vec<_> =
-        (0..clients).map(|number| tokio::spawn(client(number, room.clone(), each, seed))).collect();
+        (0..clients).map(|number| tokio::spawn(client(number, schema.clone(), each, seed))).collect();
     for client in clients {
         let work = client.await.expect("the client does not panic");
         bank.audits.extend(work.audits);
         for (mut transfer, global) in work.transfers {
-            if let Some(told) = global {
-                transfer.outcome = outcome(stage, &told).await;
+            if let Some(reported) = global {
+                transfer.outcome = outcome(fixture, &reported).await;
             }
             bank.transfers.push(transfer);
         }
     }
-    bank.closing = all(&mut direct, &room).await;
+    bank.closing = all(&mut direct, &schema).await;
     bank
 }
 
-async fn all(pair: &mut Pair, room: &Room) -> Balances {
+async fn all(pair: &mut Pair, schema: &Schema) -> Balances {
     let mut balances = Balances::new();
     for (side, link) in pair.links.iter_mut().enumerate() {
-        let rows = link.ask("SELECT id, balance FROM account").await.expect("the accounts");
-        balances.extend(named(room, side, &rows));
+        let rows = link.query("SELECT id, balance FROM account").await.expect("the accounts");
+        balances.extend(named(schema, side, &rows));
     }
     balances
 }
 
-fn named(room: &Room, side: usize, rows: &Rows) -> Vec<(String, i64)> {
+fn named(schema: &Schema, side: usize, rows: &Rows) -> Vec<(String, i64)> {
     let number = |text: &String| text.parse::<i64>().expect("a number");
-    rows.iter().map(|row| (room.name(side, row[0].parse().expect("a number")), number(&row[1]))).collect()
+    rows.iter()
+        .map(|row| (schema.row_name(side, row[0].parse().expect("a number")), number(&row[1])))
+        .collect()
 }
 
-async fn client(number: u64, room: Room, each: u32, seed: u64) -> Work {
-    let pair = Pair::through(&room, number).await;
+async fn client(number: u64, schema: Schema, each: u32, seed: u64) -> Work {
+    let pair = Pair::through(&schema, number).await;
     let random = StdRng::seed_from_u64(seed ^ ((number + 1) << 32));
-    let mut client = Client { pair, room, random, moves: Vec::new() };
+    let mut client = Client { pair, schema, random, moves: Vec::new() };
     let mut work = Work::default();
     for turn in 0..each {
         match client.random.random_range(0..10) {
@@ -95,15 +97,15 @@ async fn client(number: u64, room: Room, each: u32, seed: u64) -> Work {
 
 impl Client {
     /// Between two accounts anywhere, in a local transaction each.
-    async fn global(&mut self) -> (Transfer, Option<Told>) {
+    async fn global(&mut self) -> (Transfer, Option<ServerError>) {
         let (side, other) = (self.random.random_range(0..2), self.random.random_range(0..2));
         let xid = self.pair.begin(side).await.expect("it begins");
         let fine = self.between(side, other).await.is_ok();
         let commits = fine && self.random.random_bool(0.82);
-        let told = self.pair.end(self.random.random_range(0..2), commits).await.ok();
+        let reported = self.pair.end(self.random.random_range(0..2), commits).await.ok();
         let moves = std::mem::take(&mut self.moves);
         let transfer = Transfer { name: format!("global-{xid}"), moves, outcome: Outcome::Unknown };
-        (transfer, Some(Told { xid, told }))
+        (transfer, Some(ServerError { xid, reported }))
     }
 
     async fn between(&mut self, from: usize, to: usize) -> Result<(), Stopped> {
@@ -113,7 +115,7 @@ impl Client {
     }
 
     /// Between two accounts of one database, in one local transaction outside global ones.
-    async fn local(&mut self, name: String) -> (Transfer, Option<Told>) {
+    async fn local(&mut self, name: String) -> (Transfer, Option<ServerError>) {
         let (side, commits) = (self.random.random_range(0..2), self.random.random_bool(0.85));
         let ended = self.transfer_locally(side, commits).await;
         let outcome = if ended.is_ok() && commits { Outcome::Committed } else { Outcome::RolledBack };
@@ -121,14 +123,14 @@ impl Client {
     }
 
     async fn transfer_locally(&mut self, side: usize, commits: bool) -> Result<(), Stopped> {
-        self.pair.links[side].ask("BEGIN").await?;
+        self.pair.links[side].query("BEGIN").await?;
         let ended = self.between(side, side).await;
         let end = if ended.is_ok() && commits { "COMMIT" } else { "ROLLBACK" };
-        let told = self.pair.links[side].ask(end).await.map(drop);
-        if told.is_err() {
-            self.pair.links[side].ask("ROLLBACK").await?;
+        let reported = self.pair.links[side].query(end).await.map(drop);
+        if reported.is_err() {
+            self.pair.links[side].query("ROLLBACK").await?;
         }
-        ended.and(told)
+        ended.and(reported)
     }
 
     /// Adds to some account: blindly, or by what it reads under a lock.
@@ -139,12 +141,12 @@ impl Client {
             true => format!("UPDATE account SET balance = balance + {amount} WHERE id = {id}"),
             false => {
                 let read = format!("SELECT id, balance FROM account WHERE id = {id} FOR UPDATE");
-                let balance = named(&self.room, side, &link.ask(&read).await?)[0].1 + amount;
+                let balance = named(&self.schema, side, &link.query(&read).await?)[0].1 + amount;
                 format!("UPDATE account SET balance = {balance} WHERE id = {id}")
             }
         };
         link.run(&write, prepared).await?;
-        self.moves.push((self.room.name(side, id), amount));
+        self.moves.push((self.schema.row_name(side, id), amount));
         Ok(())
     }
 
@@ -156,12 +158,12 @@ impl Client {
         let mut fine = true;
         for side in [side, 1 - side] {
             let lock = ["FOR UPDATE", "FOR SHARE"][self.random.random_range(0..2)];
-            let lock = match self.room.kinds[side] {
+            let lock = match self.schema.kinds[side] {
                 atone_tests::servers::Kind::Maria if lock == "FOR SHARE" => "LOCK IN SHARE MODE",
                 _ => lock,
             };
-            match self.pair.links[side].ask(&format!("SELECT id, balance FROM account {lock}")).await {
-                Ok(rows) => balances.extend(named(&self.room, side, &rows)),
+            match self.pair.links[side].query(&format!("SELECT id, balance FROM account {lock}")).await {
+                Ok(rows) => balances.extend(named(&self.schema, side, &rows)),
                 Err(_) => fine = false,
             }
             if !fine {

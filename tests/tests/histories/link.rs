@@ -1,11 +1,11 @@
 //! An application's sessions, one with each database, and what may stop them.
 
-use crate::stage::Room;
+use crate::fixture::Schema;
 use atone_tests::Result as Made;
 use atone_tests::failure::Context;
 use atone_tests::servers::Kind;
-use atone_tests::session::{Rows, Session, Told};
-use atone_tests::wait::{Deadline, STEP};
+use atone_tests::session::{Rows, ServerError, Session};
+use atone_tests::wait::{Deadline, POLL_INTERVAL};
 
 /// Errors after which a driver tries the whole transaction again: lock waits, deadlocks, and 1792 and 25006, by which
 /// somebody who works for a global transaction hears that it has been ended.
@@ -48,7 +48,7 @@ impl Link {
                 Ok(link) => return link,
                 Err(error) => assert!(mortal && !deadline.is_over(), "port {port}: {error}"),
             }
-            tokio::time::sleep(STEP).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -70,22 +70,22 @@ impl Link {
         };
         for (set, wanted) in [(patience, true), (strict, how.strict), (other, how.other)] {
             if wanted {
-                session.ask(set).await.map_err(|(_, message)| message).or_fail(set)?;
+                session.query(set).await.map_err(|(_, message)| message).or_fail(set)?;
             }
         }
         Ok(Self { session, mortal })
     }
 
     /// Runs a statement as text.
-    pub async fn ask(&mut self, sql: &str) -> Result<Rows, Stopped> {
-        let answer = self.session.ask(sql).await;
+    pub async fn query(&mut self, sql: &str) -> Result<Rows, Stopped> {
+        let answer = self.session.query(sql).await;
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
     /// Runs a statement that answers no rows, as text or prepared.
     pub async fn run(&mut self, sql: &str, prepared: bool) -> Result<(), Stopped> {
         if !prepared {
-            return self.ask(sql).await.map(drop);
+            return self.query(sql).await.map(drop);
         }
         let answer = self.session.execute(sql).await;
         answer.map_err(|error| self.stopped(sql, &error))
@@ -100,7 +100,7 @@ impl Link {
     }
 
     /// What fails in any other way is a failure of the test.
-    fn stopped(&self, sql: &str, (code, message): &Told) -> Stopped {
+    fn stopped(&self, sql: &str, (code, message): &ServerError) -> Stopped {
         let code = code.as_str();
         if AGAIN.contains(&code) {
             return Stopped::Refused;
@@ -123,19 +123,19 @@ pub struct Pair {
 
 impl Pair {
     /// Every other client has other isolation levels.
-    pub async fn through(room: &Room, client: u64) -> Self {
+    pub async fn through(schema: &Schema, client: u64) -> Self {
         let how = How { other: client % 2 == 1, strict: !client.is_multiple_of(3) };
-        Self::open(room.through, room, how, room.mortal).await
+        Self::open(schema.through, schema, how, schema.mortal).await
     }
 
-    pub async fn direct(room: &Room) -> Self {
-        Self::open(room.direct, room, How::default(), false).await
+    pub async fn direct(schema: &Schema) -> Self {
+        Self::open(schema.direct, schema, How::default(), false).await
     }
 
-    async fn open(ports: [u16; 2], room: &Room, how: How, mortal: bool) -> Self {
+    async fn open(ports: [u16; 2], schema: &Schema, how: How, mortal: bool) -> Self {
         let links = [
-            Link::opened(room.kinds[0], ports[0], &room.schema, how, mortal).await,
-            Link::opened(room.kinds[1], ports[1], &room.schema, how, mortal).await,
+            Link::opened(schema.kinds[0], ports[0], &schema.name, how, mortal).await,
+            Link::opened(schema.kinds[1], ports[1], &schema.name, how, mortal).await,
         ];
         Self {
             links,
@@ -148,20 +148,20 @@ impl Pair {
     /// Begins a global transaction on this side, and joins it on the other.
     pub async fn begin(&mut self, side: usize) -> Result<String, Stopped> {
         let begin = format!("SELECT atone_begin('history', {})", self.timeout);
-        let rows = self.links[side].ask(&begin).await?;
+        let rows = self.links[side].query(&begin).await?;
         let xid = rows[0][0].clone();
-        self.links[1 - side].ask(&format!("SELECT atone_join('{xid}')")).await?;
+        self.links[1 - side].query(&format!("SELECT atone_join('{xid}')")).await?;
         Ok(xid)
     }
 
     /// Ends it from this side, and tells its status.
     pub async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
         let call = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
-        let told = self.links[side].ask(call).await.map(|rows| rows[0][0].clone());
-        if told != Err(Stopped::Lost) {
-            self.links[1 - side].ask("SELECT atone_leave()").await?;
-            self.links[side].ask("SELECT atone_leave()").await?;
+        let reported = self.links[side].query(call).await.map(|rows| rows[0][0].clone());
+        if reported != Err(Stopped::Lost) {
+            self.links[1 - side].query("SELECT atone_leave()").await?;
+            self.links[side].query("SELECT atone_leave()").await?;
         }
-        told
+        reported
     }
 }

@@ -1,9 +1,9 @@
 //! Lists that are appended to and read, by global transactions over both databases and by local ones, some of which are
 //! rolled back, all at the same time; and the history of it.
 
+use crate::fixture::{Fixture, Schema};
 use crate::link::{Pair, Stopped};
-use crate::settled::{Told, outcome};
-use crate::stage::{Room, Stage};
+use crate::settled::{ServerError, outcome};
 use crate::steps::Steps;
 use crate::tally::Tally;
 use atone_tests::history::{History, Key, Op, Outcome, Transaction, Value};
@@ -39,7 +39,7 @@ impl Shape {
 /// A transaction of which it is not known yet what became of it, if it is a global one.
 struct Done {
     transaction: Transaction,
-    global: Option<Told>,
+    global: Option<ServerError>,
 }
 
 /// What a client has done.
@@ -49,50 +49,50 @@ struct Work {
     refusals: u32,
 }
 
-/// Runs all of it, in a room of its own.
-pub async fn run(stage: &mut Stage, name: &str, shape: Shape, seed: u64) -> History {
+/// Runs all of it, in a schema of its own.
+pub async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> History {
     let rows: Vec<String> = (0..shape.lists).map(|id| format!("({id}, '')")).collect();
     let tables = format!(
         "CREATE TABLE list (id INT PRIMARY KEY, v TEXT NOT NULL); INSERT INTO list VALUES {}",
         rows.join(", ")
     );
-    let room = stage.room(name, &tables, shape.deaths > 0).await.expect("a room");
+    let schema = fixture.schema(name, &tables, shape.deaths > 0).await.expect("a room");
     let values = Arc::new(AtomicU64::new(1));
     let clients: Vec<_> = (0..shape.clients)
-        .map(|number| tokio::spawn(client(number, room.clone(), shape, seed, Arc::clone(&values))))
+        .map(|number| tokio::spawn(client(number, schema.clone(), shape, seed, Arc::clone(&values))))
         .collect();
     let mut random = StdRng::seed_from_u64(seed);
     for _ in 0..shape.deaths {
         tokio::time::sleep(Duration::from_millis(random.random_range(300..1500))).await;
         let [proxy, coordinator] = [[true, false], [false, true], [true, true]][random.random_range(0..3)];
-        tokio::task::block_in_place(|| stage.die(proxy, coordinator)).expect("they start again");
+        tokio::task::block_in_place(|| fixture.die(proxy, coordinator)).expect("they start again");
     }
     let (mut history, mut refusals) = (History::default(), 0);
     for client in clients {
         let work = client.await.expect("the client does not panic");
         refusals += work.refusals;
         for Done { mut transaction, global } in work.done {
-            if let Some(told) = global {
-                transaction.outcome = outcome(stage, &told).await;
+            if let Some(reported) = global {
+                transaction.outcome = outcome(fixture, &reported).await;
             }
             history.transactions.push(transaction);
         }
     }
-    let mut direct = Pair::direct(&room).await;
+    let mut direct = Pair::direct(&schema).await;
     for (side, link) in direct.links.iter_mut().enumerate() {
-        for row in link.ask("SELECT id, v FROM list").await.expect("the lists") {
+        for row in link.query("SELECT id, v FROM list").await.expect("the lists") {
             let id = row[0].parse().expect("a number");
-            history.end.insert(Key(room.name(side, id)), Shape::parse(&row[1]));
+            history.end.insert(Key(schema.row_name(side, id)), Shape::parse(&row[1]));
         }
     }
     println!("{name}: {refusals} transactions were refused something; {}", Tally::of(&history));
     history
 }
 
-async fn client(number: u64, room: Room, shape: Shape, seed: u64, values: Arc<AtomicU64>) -> Work {
+async fn client(number: u64, schema: Schema, shape: Shape, seed: u64, values: Arc<AtomicU64>) -> Work {
     let random = StdRng::seed_from_u64(seed ^ ((number + 1) << 32));
-    let pair = Pair::through(&room, number).await;
-    let mut client = Client { steps: Steps::new(pair, room, shape, random, values), number };
+    let pair = Pair::through(&schema, number).await;
+    let mut client = Client { steps: Steps::new(pair, schema, shape, random, values), number };
     let mut work = Work::default();
     for turn in 0..shape.each {
         let name = format!("local-{number}-{turn}");
@@ -104,7 +104,7 @@ async fn client(number: u64, room: Room, shape: Shape, seed: u64, values: Arc<At
         work.refusals += u32::from(stopped.is_some());
         work.done.extend(done);
         if stopped == Some(Stopped::Lost) {
-            client.steps.pair = Pair::through(&client.steps.room, client.number).await;
+            client.steps.pair = Pair::through(&client.steps.schema, client.number).await;
         }
     }
     let taken_back = std::mem::take(&mut client.steps.taken_back).into_iter();
@@ -141,15 +141,15 @@ impl Client {
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         let commits = stopped.is_none() && steps.commits();
-        let mut told = None;
+        let mut reported = None;
         if stopped != Some(Stopped::Lost) {
             match steps.pair.end(steps.random.random_range(0..2), commits).await {
-                Ok(status) => told = Some(status),
+                Ok(status) => reported = Some(status),
                 Err(why) => stopped = Some(why),
             }
         }
         let transaction = self.transaction(format!("global-{xid}"), Outcome::Unknown);
-        (Some(Done { transaction, global: Some(Told { xid, told }) }), stopped)
+        (Some(Done { transaction, global: Some(ServerError { xid, reported }) }), stopped)
     }
 
     async fn local_block(&mut self, name: String) -> (Option<Done>, Option<Stopped>) {

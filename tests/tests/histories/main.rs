@@ -4,19 +4,20 @@
 //! `ATONE_HISTORY_SEED` repeats a run's choices (not its timing).
 
 mod bank;
+mod fixture;
 mod link;
 mod lists;
 mod planted;
+mod property;
 mod settled;
-mod stage;
 mod steps;
 mod tally;
 
 use atone_tests::history::{Anomaly, History, Outcome, check};
 use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::{Profile, binaries};
+use fixture::Fixture;
 use lists::Shape;
-use stage::Stage;
 use tally::Tally;
 use tokio::sync::{OnceCell, RwLock, RwLockReadGuard};
 
@@ -48,16 +49,16 @@ fn assert_clean(name: &str, seed: u64, history: &History, anomalies: &[Anomaly])
     }
     let path = format!("{}/{name}-{seed}.history", env!("CARGO_TARGET_TMPDIR"));
     std::fs::write(&path, history.to_string()).expect("the history can be kept");
-    let told: Vec<String> = anomalies.iter().take(10).map(Anomaly::to_string).collect();
+    let reported: Vec<String> = anomalies.iter().take(10).map(Anomaly::to_string).collect();
     let count = anomalies.len();
-    panic!("ATONE_HISTORY_SEED={seed}, {path}: {count} anomalies\n{}", told.join("\n"));
+    panic!("ATONE_HISTORY_SEED={seed}, {path}: {count} anomalies\n{}", reported.join("\n"));
 }
 
 async fn lists_are_clean(name: &str, kinds: [Kind; 2], shape: Shape, failpoints: &str) {
     let _programs = programs(Profile::Debug).await;
     let seed = seed();
-    let mut stage = Stage::start(Profile::Debug, kinds, failpoints).expect("the servers start");
-    let history = lists::run(&mut stage, name, shape, seed).await;
+    let mut fixture = Fixture::start(Profile::Debug, kinds, failpoints).expect("the servers start");
+    let history = lists::run(&mut fixture, name, shape, seed).await;
     assert_clean(name, seed, &history, &check(&history));
     Tally::of(&history).must_mean_something(shape);
 }
@@ -101,9 +102,9 @@ async fn deaths() {
 async fn bank() {
     let _programs = programs(Profile::Debug).await;
     let seed = seed();
-    let stage = Stage::start(Profile::Debug, [Kind::Maria, Kind::Pg15], "").expect("the servers start");
+    let fixture = Fixture::start(Profile::Debug, [Kind::Maria, Kind::Pg15], "").expect("the servers start");
     let (clients, each) = (6, 50);
-    let bank = bank::run(&stage, "bank", clients, each, seed).await;
+    let bank = bank::run(&fixture, "bank", clients, each, seed).await;
     let ended = |outcome| bank.transfers.iter().filter(|transfer| transfer.outcome == outcome).count();
     let (committed, rolled_back) = (ended(Outcome::Committed), ended(Outcome::RolledBack));
     let audits = bank.audits.len();

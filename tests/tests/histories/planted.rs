@@ -1,8 +1,8 @@
 //! Bugs put in on purpose (`atone_protocol::planted`): the check must find each, and by more than that Atone itself says
 //! that a rollback is blocked.
 
+use crate::fixture::Fixture;
 use crate::lists::{self, Shape};
-use crate::stage::Stage;
 use crate::{programs, seed};
 use atone_tests::history::{Kind as Anomaly, check};
 use atone_tests::servers::Kind;
@@ -36,12 +36,12 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
     let _programs = programs(Profile::Planted(bug)).await;
     let seed = seed();
     let kinds = [Kind::Maria, Kind::Pg15];
-    let mut stage = Stage::start(Profile::Planted(bug), kinds, failpoints).expect("the servers start");
+    let mut fixture = Fixture::start(Profile::Planted(bug), kinds, failpoints).expect("the servers start");
     let mut found: BTreeMap<Anomaly, usize> = BTreeMap::new();
     for attempt in 0..ATTEMPTS {
         // What is blocked keeps everybody out, so that some anomalies are seen only where nothing is rolled back.
         let shape = if attempt % 2 == 0 { ROLLING_BACK } else { committing };
-        let history = lists::run(&mut stage, &format!("{bug}_{attempt}"), shape, seed ^ attempt).await;
+        let history = lists::run(&mut fixture, &format!("{bug}_{attempt}"), shape, seed ^ attempt).await;
         for anomaly in check(&history) {
             let count = found.entry(anomaly.kind).or_default();
             if *count == 0 {
@@ -61,6 +61,7 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
 async fn check_before_the_row_lock() {
     // The bug asks about whole tables, and seldom finds one free.
     let shape = Shape { lists: 1, rollbacks: 0, ..ROLLING_BACK };
@@ -68,12 +69,14 @@ async fn check_before_the_row_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
 async fn release_at_the_rollback_decision() {
     // Between the decision and the undo. Who commits is not concerned: there is nothing else to be found.
     is_found("release_at_rollback_decision", "tc.before_dispatch=pause:150", ROLLING_BACK, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
 async fn stale_lock_read() {
     let shape = Shape { each: 20, rollbacks: 0, pause: 30, ..ROLLING_BACK };
     is_found("stale_lock_read", "", shape, &CIRCLES).await;

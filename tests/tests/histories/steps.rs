@@ -1,8 +1,8 @@
 //! What a client does with lists, statement by statement, and what it keeps of it.
 
+use crate::fixture::Schema;
 use crate::link::{Pair, Stopped};
 use crate::lists::Shape;
-use crate::stage::Room;
 use atone_tests::history::{Key, Op, Outcome, Reading, Transaction, Value};
 use atone_tests::servers::Kind;
 use rand::Rng;
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// A client at work.
 pub struct Steps {
     pub pair: Pair,
-    pub room: Room,
+    pub schema: Schema,
     pub shape: Shape,
     pub random: StdRng,
     /// The next value to append, of all clients.
@@ -28,13 +28,13 @@ pub struct Steps {
 type Ended = Result<(), Stopped>;
 
 impl Steps {
-    pub fn new(pair: Pair, room: Room, shape: Shape, random: StdRng, values: Arc<AtomicU64>) -> Self {
-        Self { pair, room, shape, random, values, ops: Vec::new(), taken_back: Vec::new() }
+    pub fn new(pair: Pair, schema: Schema, shape: Shape, random: StdRng, values: Arc<AtomicU64>) -> Self {
+        Self { pair, schema, shape, random, values, ops: Vec::new(), taken_back: Vec::new() }
     }
 
     /// A local transaction of several statements; and whether its end was asked for.
     pub async fn block(&mut self, side: usize, commits: bool) -> (bool, Ended) {
-        if let Err(stopped) = self.pair.links[side].ask("BEGIN").await {
+        if let Err(stopped) = self.pair.links[side].query("BEGIN").await {
             return (false, Err(stopped));
         }
         let mut ended = Ok(());
@@ -52,11 +52,11 @@ impl Steps {
             return (false, ended);
         }
         let end = if ended.is_ok() && commits { "COMMIT" } else { "ROLLBACK" };
-        let mut told = self.pair.links[side].ask(end).await.map(drop);
-        if told == Err(Stopped::Refused) && end == "COMMIT" {
-            told = self.pair.links[side].ask("ROLLBACK").await.and(told);
+        let mut reported = self.pair.links[side].query(end).await.map(drop);
+        if reported == Err(Stopped::Refused) && end == "COMMIT" {
+            reported = self.pair.links[side].query("ROLLBACK").await.and(reported);
         }
-        (true, ended.and(told))
+        (true, ended.and(reported))
     }
 
     /// Anything that may be done inside a global transaction.
@@ -105,7 +105,7 @@ impl Steps {
         let prepared = self.random.random_bool(0.3);
         let ended = self.pair.links[side].run(sql, prepared).await;
         if ended != Err(Stopped::Refused) {
-            let append = |id: &u32| Op::Append(Key(self.room.name(side, *id)), value);
+            let append = |id: &u32| Op::Append(Key(self.schema.row_name(side, *id)), value);
             self.ops.extend(lists.iter().map(append));
         }
         ended
@@ -129,7 +129,7 @@ impl Steps {
     /// Is what statements do not tell found there, inside a global transaction too? At READ COMMITTED only.
     fn searches(&self, side: usize) -> bool {
         let default = !self.pair.other_isolation;
-        match self.room.kinds[side] {
+        match self.schema.kinds[side] {
             Kind::MySql | Kind::Maria => false,
             Kind::Pg15 | Kind::Pg18 => default,
         }
@@ -141,7 +141,7 @@ impl Steps {
         let (id, value) = (self.list(), self.value());
         let longer = self.pair.links[side].behind("v", &format!("{value},"));
         let update = format!("UPDATE list SET v = {longer} WHERE id = {id}");
-        let sql = match self.room.kinds[side] {
+        let sql = match self.schema.kinds[side] {
             Kind::MySql | Kind::Maria => {
                 format!("UPDATE list JOIN (SELECT {id} AS one) other ON list.id = other.one SET v = {longer}")
             }
@@ -165,7 +165,7 @@ impl Steps {
 
     /// Appends, and takes it back to a savepoint.
     async fn take_back(&mut self, side: usize) -> Ended {
-        self.pair.links[side].ask("SAVEPOINT before_it").await?;
+        self.pair.links[side].query("SAVEPOINT before_it").await?;
         let start = self.ops.len();
         let appended = self.append(side).await;
         let ops = self.ops.split_off(start);
@@ -174,7 +174,7 @@ impl Steps {
             self.taken_back.push(Transaction { name, ops, outcome: Outcome::RolledBack });
         }
         appended?;
-        self.pair.links[side].ask("ROLLBACK TO SAVEPOINT before_it").await.map(drop)
+        self.pair.links[side].query("ROLLBACK TO SAVEPOINT before_it").await.map(drop)
     }
 
     async fn read(&mut self, side: usize) -> Ended {
@@ -184,7 +184,7 @@ impl Steps {
 
     async fn read_all(&mut self, side: usize) -> Ended {
         let lock = self.lock(side, true);
-        for row in self.pair.links[side].ask(&format!("SELECT id, v FROM list {lock}")).await? {
+        for row in self.pair.links[side].query(&format!("SELECT id, v FROM list {lock}")).await? {
             self.keep(side, row[0].parse().expect("a number"), &row[1], Reading::Locking);
         }
         Ok(())
@@ -197,7 +197,7 @@ impl Steps {
     }
 
     fn lock(&self, side: usize, share: bool) -> &'static str {
-        match (self.room.kinds[side], share) {
+        match (self.schema.kinds[side], share) {
             (_, false) => "FOR UPDATE",
             (Kind::Maria, true) => "LOCK IN SHARE MODE",
             (Kind::MySql | Kind::Pg15 | Kind::Pg18, true) => "FOR SHARE",
@@ -212,13 +212,13 @@ impl Steps {
         reading: Reading,
     ) -> Result<String, Stopped> {
         let mut rows =
-            self.pair.links[side].ask(&format!("SELECT v FROM list WHERE id = {id} {lock}")).await?;
+            self.pair.links[side].query(&format!("SELECT v FROM list WHERE id = {id} {lock}")).await?;
         let text = rows.swap_remove(0).swap_remove(0);
         self.keep(side, id, &text, reading);
         Ok(text)
     }
 
     fn keep(&mut self, side: usize, id: u32, text: &str, reading: Reading) {
-        self.ops.push(Op::Read(reading, Key(self.room.name(side, id)), Shape::parse(text)));
+        self.ops.push(Op::Read(reading, Key(self.schema.row_name(side, id)), Shape::parse(text)));
     }
 }

@@ -4,7 +4,7 @@
 //! and inside one that rolls back, which must answer the same and leave what was there before, byte for byte.
 
 use atone_tests::postgres::message::{Message, line};
-use atone_tests::postgres::{PgRoom, PgWorld, Raw};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
 
 /// A table for tests that need just one, and one that points at it.
@@ -35,9 +35,9 @@ impl Mode {
     }
 }
 
-/// A room of the shared world.
-pub async fn room(kind: Kind, name: &str, tables: &str) -> PgRoom<'static> {
-    PgWorld::shared().room(kind, name, tables).await
+/// A schema of the shared fixture.
+pub async fn schema(kind: Kind, name: &str, tables: &str) -> PgSchema<'static> {
+    PgFixture::shared().schema(kind, name, tables).await
 }
 
 /// Runs a case in every mode on both servers.
@@ -47,31 +47,31 @@ pub async fn check(name: &str, tables: &str, statements: &[&str]) {
 
 /// Runs a case in some modes on both servers.
 pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
-    for kind in Kind::POSTGRES {
-        let room = same_room(kind, name);
+    for kind in Kind::postgres_versions() {
+        let schema = existing_schema(kind, name);
         for &mode in modes {
-            check_in(&room, tables, statements, mode).await;
+            check_in(&schema, tables, statements, mode).await;
         }
     }
 }
 
 /// Runs a case in one mode on one server.
 pub async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
-    check_in(&same_room(kind, name), tables, statements, mode).await;
+    check_in(&existing_schema(kind, name), tables, statements, mode).await;
 }
 
-async fn check_in(room: &PgRoom<'_>, tables: &str, statements: &[&str], mode: Mode) {
-    let place = format!("{} on {:?}, {mode:?}", room.schema, room.kind);
-    let prepare = async || room.prepare(tables).await.unwrap_or_else(|error| panic!("{place}: {error}"));
+async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode: Mode) {
+    let place = format!("{} on {:?}, {mode:?}", schema.name, schema.kind);
+    let prepare = async || schema.prepare(tables).await.unwrap_or_else(|error| panic!("{place}: {error}"));
     prepare().await;
-    let expected = run(&mut room.raw(false).await.unwrap(), statements, mode).await;
-    let right = room.dump().await;
+    let expected = run(&mut schema.raw(false).await.unwrap(), statements, mode).await;
+    let right = schema.dump().await;
 
     for end in ["rolled_back", "committed"] {
         prepare().await;
-        let before = room.dump().await;
+        let before = schema.dump().await;
         assert_ne!(before, right, "{place}: the case changes nothing");
-        let mut app = room.raw(true).await.unwrap();
+        let mut app = schema.raw(true).await.unwrap();
         let xid = app.one("SELECT atone_begin()").await.unwrap();
         let got = run(&mut app, statements, mode).await;
         for ((statement, got), expected) in statements.iter().zip(&got).zip(&expected) {
@@ -80,13 +80,13 @@ async fn check_in(room: &PgRoom<'_>, tables: &str, statements: &[&str], mode: Mo
                 "{place}, before it is {end}: the left is through the proxy, the right direct, of: {statement}"
             );
         }
-        assert_eq!(room.dump().await, right, "{place}: phase one left something else");
+        assert_eq!(schema.dump().await, right, "{place}: phase one left something else");
         let word = if end == "committed" { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
         let status = app.one(word).await.unwrap();
-        assert_eq!(status, end, "{place}: {:?}", room.world.api().transaction(&xid));
-        assert_eq!(room.calm(&xid).await, end, "{place}");
+        assert_eq!(status, end, "{place}: {:?}", schema.fixture.api().transaction(&xid));
+        assert_eq!(schema.wait_until_idle(&xid).await, end, "{place}");
         let wanted = if end == "committed" { &right } else { &before };
-        assert_eq!(&room.dump().await, wanted, "{place}: {end}, but the tables are not as they should be");
+        assert_eq!(&schema.dump().await, wanted, "{place}: {end}, but the tables are not as they should be");
     }
 }
 
@@ -102,17 +102,17 @@ pub async fn run(raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> 
             Mode::Prepared => raw.prepared(statement, 1).await,
             Mode::PreparedLocal => raw.prepared(statement, 0).await,
         };
-        answers.push(told(&answer.unwrap_or_else(|error| panic!("{statement}: {error}"))));
+        answers.push(reported(&answer.unwrap_or_else(|error| panic!("{statement}: {error}"))));
     }
     if mode.is_local() {
-        answers.push(told(&raw.query("COMMIT").await.unwrap()));
+        answers.push(reported(&raw.query("COMMIT").await.unwrap()));
     }
     answers
 }
 
 /// An answer as one line, without the places in the server's source that errors name: the proxy prepares what the
 /// client says as text.
-fn told(answer: &[Message]) -> String {
+fn reported(answer: &[Message]) -> String {
     let line = line(answer);
     match (line.find(" F=\""), line.find(" R=\"")) {
         (Some(from), Some(to)) => {
@@ -134,7 +134,7 @@ pub fn error_in(answer: &[Message]) -> (String, String) {
     error.map(|error| (error.field('C'), error.field('M'))).unwrap_or_default()
 }
 
-/// A room that is there already, for another task of the same test.
-pub fn same_room(kind: Kind, name: &str) -> PgRoom<'static> {
-    PgRoom::new(PgWorld::shared(), kind, name)
+/// A schema that is there already, for another task of the same test.
+pub fn existing_schema(kind: Kind, name: &str) -> PgSchema<'static> {
+    PgSchema::new(PgFixture::shared(), kind, name)
 }

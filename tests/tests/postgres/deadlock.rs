@@ -1,15 +1,15 @@
 //! Those who wait for each other, one in the database and one at the coordinator; and how long one waits.
 
-use crate::case::{TABLE, error_in, error_of, room};
-use atone_tests::postgres::{PgRoom, Raw};
+use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 use std::time::Instant;
 
 /// A session that has row 1 at the coordinator, and one that has row 2 in the database and now wants row 1: its COMMIT is under
 /// way and waits.
-async fn facing(room: &PgRoom<'_>, global: bool) -> (Raw, Raw, [String; 2]) {
-    let (mut one, mut two) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+async fn facing(schema: &PgSchema<'_>, global: bool) -> (Raw, Raw, [String; 2]) {
+    let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
     let first = one.one("SELECT atone_begin('one')").await.unwrap();
     assert_eq!(error_of(&mut one, "UPDATE t SET v = 11 WHERE id = 1").await, Default::default());
     let second = match global {
@@ -25,13 +25,13 @@ async fn facing(room: &PgRoom<'_>, global: bool) -> (Raw, Raw, [String; 2]) {
         assert_eq!(error_of(&mut two, statement).await, Default::default(), "{statement}");
     }
     two.send(&query("COMMIT")).await.unwrap();
-    waited_for(room, &first).await;
+    waited_for(schema, &first).await;
     (one, two, [first, second])
 }
 
 /// Until somebody waits for a key of this transaction.
-async fn waited_for(room: &PgRoom<'_>, xid: &str) {
-    let api = room.world.api();
+async fn waited_for(schema: &PgSchema<'_>, xid: &str) {
+    let api = schema.fixture.api();
     wait::until("somebody waits", async || {
         let locks = api.locks(&format!("xid={xid}")).unwrap();
         if locks.iter().any(|lock| lock["waiting"] == 1) { Ok(()) } else { Err(locks) }
@@ -49,10 +49,10 @@ fn query(sql: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_database() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for global in [true, false] {
-            let room = room(kind, "deadlock_mixed", TABLE).await;
-            let (mut one, mut two, [first, second]) = facing(&room, global).await;
+            let schema = schema(kind, "deadlock_mixed", TABLE).await;
+            let (mut one, mut two, [first, second]) = facing(&schema, global).await;
             let begun = Instant::now();
             one.send(&query("UPDATE t SET v = 21 WHERE id = 2")).await.unwrap();
             let refused = two.until(b'Z').await.unwrap();
@@ -83,9 +83,9 @@ async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_
 
 #[tokio::test]
 async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "deadlock_global", TABLE).await;
-        let (mut one, mut two) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "deadlock_global", TABLE).await;
+        let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let first = one.one("SELECT atone_begin()").await.unwrap();
         let second = two.one("SELECT atone_begin()").await.unwrap();
         for (session, id) in [(&mut one, 1), (&mut two, 2)] {
@@ -94,7 +94,7 @@ async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
             assert_eq!(error_of(session, &update).await, Default::default());
         }
         one.send(&query("UPDATE t SET v = v + 1 WHERE id = 2")).await.unwrap();
-        waited_for(&room, &second).await;
+        waited_for(&schema, &second).await;
         let (state, message) = error_of(&mut two, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(state, "40P01", "{kind:?}: {message}");
         let circle = format!("deadlock: {second} waits for {first} waits for {second}");
@@ -109,9 +109,9 @@ async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
 
 #[tokio::test]
 async fn a_session_says_how_long_it_waits() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "lock_wait", TABLE).await;
-        let (mut one, mut two) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "lock_wait", TABLE).await;
+        let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let first = one.one("SELECT atone_begin()").await.unwrap();
         assert_eq!(error_of(&mut one, "UPDATE t SET v = 11 WHERE id = 1").await, Default::default());
         // Not at all: nobody is ever seen waiting.
@@ -130,7 +130,7 @@ async fn a_session_says_how_long_it_waits() {
         // Long enough for the first to end meanwhile.
         assert_eq!(error_of(&mut two, "SET atone.lock_wait TO '3s'").await, Default::default());
         two.send(&query("UPDATE t SET v = 12 WHERE id = 1")).await.unwrap();
-        waited_for(&room, &first).await;
+        waited_for(&schema, &first).await;
         assert_eq!(one.one("SELECT atone_commit()").await.unwrap(), "committed");
         assert_eq!(error_in(&two.until(b'Z').await.unwrap()), Default::default(), "{kind:?}");
         assert_eq!(two.one("SELECT v FROM t WHERE id = 1").await.unwrap(), "12", "{kind:?}");

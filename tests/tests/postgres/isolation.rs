@@ -1,9 +1,9 @@
 //! `atone.isolation = 'read_committed'`: plain reads see nothing of a global transaction that is not decided, and nothing that
 //! was undone while they read.
 
-use crate::case::{error_in, error_of, room};
+use crate::case::{error_in, error_of, schema};
 use atone_tests::postgres::message::{self, Message, line, message};
-use atone_tests::postgres::{PgRoom, Raw, script::play};
+use atone_tests::postgres::{PgSchema, Raw, script::play};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
@@ -56,15 +56,15 @@ async fn run(raw: &mut Raw, sql: &str) {
 }
 
 /// A session that wants to see what is decided, and waits for it.
-async fn strict(room: &PgRoom<'_>) -> Raw {
-    let mut raw = room.raw(true).await.unwrap();
+async fn strict(schema: &PgSchema<'_>) -> Raw {
+    let mut raw = schema.raw(true).await.unwrap();
     run(&mut raw, "SET atone.isolation = 'read_committed'").await;
     run(&mut raw, "SET atone.lock_wait = '3s'").await;
     raw
 }
 
-async fn writer(room: &PgRoom<'_>, writes: &[&str]) -> (Raw, String) {
-    let mut raw = room.raw(true).await.unwrap();
+async fn writer(schema: &PgSchema<'_>, writes: &[&str]) -> (Raw, String) {
+    let mut raw = schema.raw(true).await.unwrap();
     let xid = raw.one("SELECT atone_begin('writer')").await.unwrap();
     for write in writes {
         run(&mut raw, write).await;
@@ -75,9 +75,9 @@ async fn writer(room: &PgRoom<'_>, writes: &[&str]) -> (Raw, String) {
 /// The setting's name may be a parameter, and a read may lock what cannot be told.
 #[tokio::test]
 async fn whatever_way_it_is_wanted_and_read() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "wanted", TABLES).await;
-        let (mut writer, _) = writer(&room, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "wanted", TABLES).await;
+        let (mut writer, _) = writer(&schema, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
         for read in [
             "SELECT v FROM t WHERE id = 1",
             "SELECT w FROM seen FOR UPDATE",
@@ -87,8 +87,8 @@ async fn whatever_way_it_is_wanted_and_read() {
                 "Q SET atone.lock_wait = '50ms'\nP - SELECT set_config($1, $2, false)\nB - - atone.isolation | read_committed\nE -\nS
                  P - {read}\nB - -\nE -\nS\nQ {read}"
             );
-            let told = play(&script, async || room.raw(true).await).await.unwrap().join("\n");
-            assert_eq!(told.matches("55P03").count(), 2, "{kind:?}: {read}: {told}");
+            let reported = play(&script, async || schema.raw(true).await).await.unwrap().join("\n");
+            assert_eq!(reported.matches("55P03").count(), 2, "{kind:?}: {read}: {reported}");
         }
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
     }
@@ -125,15 +125,15 @@ async fn read(raw: &mut Raw, sql: &str, how: How) -> String {
 
 #[tokio::test]
 async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for end in ["committed", "rolled_back"] {
-            let room = room(kind, "isolation_waits", TABLES).await;
-            let mut loose = room.raw(true).await.unwrap();
+            let schema = schema(kind, "isolation_waits", TABLES).await;
+            let mut loose = schema.raw(true).await.unwrap();
             let mut before = Vec::new();
             for sql in READS {
                 before.push(read(&mut loose, sql, How::Query).await);
             }
-            let (mut writer, xid) = writer(&room, &WRITES).await;
+            let (mut writer, xid) = writer(&schema, &WRITES).await;
             for (sql, before) in READS.iter().zip(&before) {
                 // By default they are seen, and nobody waits.
                 assert_ne!(&read(&mut loose, sql, How::Query).await, before, "{kind:?}: {sql}");
@@ -144,7 +144,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
                     if how == How::Prepared && sql.starts_with("COPY") {
                         continue;
                     }
-                    let mut raw = strict(&room).await;
+                    let mut raw = strict(&schema).await;
                     readers.push((sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await })));
                 }
             }
@@ -153,7 +153,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
             // Tables that nobody writes are read at once, and its own changes by himself.
-            let mut other = strict(&room).await;
+            let mut other = strict(&schema).await;
             run(&mut other, "SELECT * FROM other").await;
             run(&mut writer, "SET atone.isolation = 'read_committed'").await;
             assert_eq!(writer.one("SELECT sum(v) FROM t").await.unwrap(), "81");
@@ -161,7 +161,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
                 "committed" => assert_eq!(writer.one("SELECT atone_commit()").await.unwrap(), end),
                 _ => assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), end),
             }
-            room.calm(&xid).await;
+            schema.wait_until_idle(&xid).await;
             for (sql, how, reader) in readers {
                 let right = read(&mut loose, sql, How::Query).await;
                 assert_eq!(reader.await.unwrap(), right, "{kind:?}, {end}, {how:?}: {sql}");
@@ -171,46 +171,49 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
 }
 
 /// A proxy that pauses between a read and the question whether it may be given.
-fn pausing(room: &PgRoom<'_>) -> Proxy {
-    let mut proxy =
-        Proxy::start(Profile::Debug, Some(&room.world.coordinator.grpc()), &[room.world.database(room.kind)])
-            .unwrap();
+fn pausing(schema: &PgSchema<'_>) -> Proxy {
+    let mut proxy = Proxy::start(
+        Profile::Debug,
+        Some(&schema.fixture.coordinator.grpc()),
+        &[schema.fixture.database(schema.kind)],
+    )
+    .unwrap();
     proxy.restart_with("proxy.before_check_read=pause:1500").unwrap();
     proxy
 }
 
-async fn through(proxy: &Proxy, room: &PgRoom<'_>, more: &str) -> Raw {
-    let options = format!("-c search_path={} {more}", room.schema);
-    Raw::connect(proxy.port(room.kind), APP, SHOP, &[("options", &options)]).await.unwrap()
+async fn through(proxy: &Proxy, schema: &PgSchema<'_>, more: &str) -> Raw {
+    let options = format!("-c search_path={} {more}", schema.name);
+    Raw::connect(proxy.port(schema.kind), APP, SHOP, &[("options", &options)]).await.unwrap()
 }
 
 #[tokio::test]
 async fn what_was_undone_just_before_the_question_is_read_again() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_undone", TABLES).await;
-        let proxy = pausing(&room);
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_undone", TABLES).await;
+        let proxy = pausing(&schema);
         // The setting may come with the session.
         let option = "-c atone.isolation=read_committed";
-        let again = through(&proxy, &room, option).await;
-        let mut fixed = through(&proxy, &room, option).await;
+        let again = through(&proxy, &schema, option).await;
+        let mut fixed = through(&proxy, &schema, option).await;
         run(&mut fixed, "BEGIN ISOLATION LEVEL REPEATABLE READ").await;
-        let mut wrote = through(&proxy, &room, option).await;
+        let mut wrote = through(&proxy, &schema, option).await;
         run(&mut wrote, "BEGIN").await;
         run(&mut wrote, "UPDATE other SET t_id = 9 WHERE id = 4").await;
-        let mut cursor = through(&proxy, &room, option).await;
+        let mut cursor = through(&proxy, &schema, option).await;
         run(&mut cursor, "BEGIN").await;
-        let (mut writer, xid) = writer(&room, &WRITES).await;
+        let (mut writer, xid) = writer(&schema, &WRITES).await;
         run(&mut cursor, "DECLARE c CURSOR FOR SELECT v FROM t").await;
-        let ask = |mut raw: Raw, sql: &'static str| {
+        let query = |mut raw: Raw, sql: &'static str| {
             tokio::spawn(async move { raw.query(sql).await.map(|answer| (rows(&answer), raw)).unwrap() })
         };
-        let again = ask(again, "SELECT sum(v) FROM t");
-        let fixed = ask(fixed, "SELECT sum(v) FROM t");
-        let wrote = ask(wrote, "SELECT sum(v) FROM t");
-        let cursor = ask(cursor, "FETCH 1 FROM c");
+        let again = query(again, "SELECT sum(v) FROM t");
+        let fixed = query(fixed, "SELECT sum(v) FROM t");
+        let wrote = query(wrote, "SELECT sum(v) FROM t");
+        let cursor = query(cursor, "FETCH 1 FROM c");
         tokio::time::sleep(Duration::from_millis(400)).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
         assert!(!again.is_finished(), "{kind:?}: the machine is too slow for this pause");
         let (answer, mut again) = again.await.unwrap();
         assert!(answer.contains("60") && !answer.contains("81"), "{kind:?}: {answer}");
@@ -224,10 +227,10 @@ async fn what_was_undone_just_before_the_question_is_read_again() {
 
 #[tokio::test]
 async fn the_setting_is_the_servers_and_has_two_values() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_setting", TABLES).await;
-        let (mut writer, _) = writer(&room, &WRITES[..1]).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_setting", TABLES).await;
+        let (mut writer, _) = writer(&schema, &WRITES[..1]).await;
+        let mut raw = schema.raw(true).await.unwrap();
         run(&mut raw, "SET atone.lock_wait = 0").await;
         let sum = "SELECT sum(v) FROM t";
         for wrong in ["SET atone.isolation = 'serializable'", "SET LOCAL atone.isolation TO nonsense"] {
@@ -271,9 +274,9 @@ async fn the_setting_is_the_servers_and_has_two_values() {
 
 #[tokio::test]
 async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_with_the_rollback() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_refused", TABLES).await;
-        let mut raw = strict(&room).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_refused", TABLES).await;
+        let mut raw = strict(&schema).await;
         let (state, message) = error_of(&mut raw, "SELECT * FROM kept").await;
         assert!(state == "0A000" && message.contains("isolation_refused.kept"), "{kind:?}: {message}");
         let large = "SELECT repeat('x', 1000000) FROM t, generate_series(1, 30)";
@@ -290,37 +293,37 @@ async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_wi
         assert_eq!(error_of(&mut raw, "SELECT v / 0 FROM t").await.0, "22012", "{kind:?}");
         assert_eq!(error_of(&mut raw, "SELECT nothing FROM t").await.0, "42703", "{kind:?}");
 
-        let (mut writer, xid) = writer(&room, &WRITES).await;
+        let (mut writer, xid) = writer(&schema, &WRITES).await;
         run(&mut raw, "BEGIN").await;
         run(&mut raw, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let waiting = tokio::spawn(async move {
-            let told = error_of(&mut raw, "SELECT sum(v) FROM t").await;
-            (told, raw)
+            let reported = error_of(&mut raw, "SELECT sum(v) FROM t").await;
+            (reported, raw)
         });
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         let ((state, message), mut raw) = waiting.await.unwrap();
         assert_eq!(state, "40001", "{kind:?}: {message}");
         run(&mut raw, "ROLLBACK").await;
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
         assert_eq!(raw.one("SELECT sum(v) FROM t").await.unwrap(), "60", "{kind:?}");
     }
 }
 
 #[tokio::test]
 async fn it_does_not_need_local_writes_to_be_guarded() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_pass", TABLES).await;
-        let coordinator = room.world.coordinator.grpc();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_pass", TABLES).await;
+        let coordinator = schema.fixture.coordinator.grpc();
         let more = "local_writes = \"pass\"";
-        let databases = [room.world.database(kind)];
+        let databases = [schema.fixture.database(kind)];
         let proxy = Proxy::start_with(Profile::Debug, Some(&coordinator), &databases, more).unwrap();
-        let mut raw = through(&proxy, &room, "-c atone.isolation=read_committed").await;
-        let (mut writer, _) = writer(&room, &WRITES).await;
+        let mut raw = through(&proxy, &schema, "-c atone.isolation=read_committed").await;
+        let (mut writer, _) = writer(&schema, &WRITES).await;
         run(&mut raw, "SET atone.lock_wait = 0").await;
         for how in [How::Query, How::Prepared] {
-            let told = read(&mut raw, "SELECT sum(v) FROM t", how).await;
-            assert!(told.contains("55P03"), "{kind:?}, {how:?}: {told}");
+            let reported = read(&mut raw, "SELECT sum(v) FROM t", how).await;
+            assert!(reported.contains("55P03"), "{kind:?}, {how:?}: {reported}");
         }
         let (state, _) = error_of(&mut raw, "SELECT 1; SELECT sum(v) FROM t").await;
         assert_eq!(state, "0A000", "{kind:?}");
@@ -347,15 +350,15 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 
 #[tokio::test]
 async fn portals_and_pipelines_of_drivers_are_held_back_too() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_portals", TABLES).await;
-        let mut raw = strict(&room).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_portals", TABLES).await;
+        let mut raw = strict(&schema).await;
         let sync = message(b'S', b"");
         let flush = message(b'H', b"");
         let prepare = message::parse("s", "SELECT v FROM t ORDER BY id", &[]);
         raw.send(&[prepare, sync.clone()].concat()).await.unwrap();
         raw.until(b'Z').await.unwrap();
-        let (mut writer, xid) = writer(&room, &WRITES[..3]).await;
+        let (mut writer, xid) = writer(&schema, &WRITES[..3]).await;
         // Bound and described before, executed for one row at a time.
         let first = [
             message::bind("p", "s", &[], &[0]),
@@ -374,7 +377,7 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
             answer.iter().filter(|m| m.kind == b'D').flat_map(Message::texts).collect()
         };
         assert_eq!(values(&answer), ["10", "20"], "{kind:?}: {}", line(&answer));
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
         raw.send(&[message::execute("p", 0), sync.clone()].concat()).await.unwrap();
         assert_eq!(values(&raw.until(b'Z').await.unwrap()), ["30"], "{kind:?}");
         // Reads and a write in one pipeline.
@@ -396,16 +399,16 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
 
 #[tokio::test]
 async fn a_reader_in_a_global_transaction_yields_in_a_circle_and_one_who_goes_waits_no_more() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "isolation_circle", TABLES).await;
-        let (mut writer, xid) = writer(&room, &WRITES[..1]).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "isolation_circle", TABLES).await;
+        let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
         run(&mut writer, "SET atone.lock_wait = '3s'").await;
-        let mut reader = strict(&room).await;
+        let mut reader = strict(&schema).await;
         reader.one("SELECT atone_begin('reader')").await.unwrap();
         run(&mut reader, "UPDATE other SET t_id = 9 WHERE id = 4").await;
         let reading = tokio::spawn(async move {
-            let told = error_of(&mut reader, "SELECT v FROM t").await;
-            (told, reader)
+            let reported = error_of(&mut reader, "SELECT v FROM t").await;
+            (reported, reader)
         });
         tokio::time::sleep(Duration::from_millis(200)).await;
         let writing = tokio::spawn(async move {
@@ -417,12 +420,12 @@ async fn a_reader_in_a_global_transaction_yields_in_a_circle_and_one_who_goes_wa
         assert_eq!(reader.one("SELECT atone_commit()").await.unwrap(), "committed");
         let mut writer = writing.await.unwrap();
         // One who goes.
-        let mut gone = strict(&room).await;
+        let mut gone = strict(&schema).await;
         let mut frame = message::message(b'Q', b"SELECT v FROM t\0");
         frame.extend(message::message(b'X', b""));
         gone.send(&frame).await.unwrap();
         drop(gone);
         assert_eq!(writer.one("SELECT atone_commit()").await.unwrap(), "committed");
-        assert_eq!(room.calm(&xid).await, "committed");
+        assert_eq!(schema.wait_until_idle(&xid).await, "committed");
     }
 }

@@ -1,6 +1,6 @@
 //! Keys of every type that a key may have, and tables that have none.
 
-use crate::case::{Mode, check, check_modes, error_of, room};
+use crate::case::{Mode, check, check_modes, error_of, schema};
 use crate::local_writes::holding;
 use atone_tests::servers::Kind;
 
@@ -115,10 +115,10 @@ async fn values_that_are_equal_and_not_the_same() {
 /// Equal values are one lock, whatever their bytes are.
 #[tokio::test]
 async fn equal_values_are_one_lock() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for (at, (of, values, equal, other)) in MADE.into_iter().enumerate() {
-            let room = room(kind, &format!("lock_{at}"), &tables(of, values)).await;
-            let (mut first, mut second) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+            let schema = schema(kind, &format!("lock_{at}"), &tables(of, values)).await;
+            let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
             first.one("SELECT atone_begin()").await.unwrap();
             second.one("SELECT atone_begin()").await.unwrap();
             for gone in [
@@ -161,29 +161,30 @@ async fn values_that_only_the_server_compares_are_held() {
         INSERT INTO stay VALUES (1, 7, '[1,5)');
         CREATE TABLE shift (id int PRIMARY KEY, hours int4range, EXCLUDE USING gist (hours WITH &&) WHERE (id < 3));
         INSERT INTO shift VALUES (1, '[1,5)')";
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "keys_of_the_server", "").await;
-        room.service()
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "keys_of_the_server", "").await;
+        schema
+            .service()
             .await
             .unwrap()
             .batch_execute("CREATE EXTENSION IF NOT EXISTS btree_gist")
             .await
             .unwrap();
-        room.prepare(tables).await.unwrap();
+        schema.prepare(tables).await.unwrap();
         for (table, taken, free) in [
             ("mail", "(2, 'ADA')", "(3, 'Bob'), (4, NULL)"),
             ("nick", "(2, 'ada')", "(3, 'Bob')"),
             ("stay", "(2, 7, '[4,6)')", "(3, 8, '[4,6)')"),
             ("shift", "(2, '[4,6)')", "(3, '[4,6)')"),
         ] {
-            let mut holder = holding(&room, &format!("DELETE FROM {table}")).await;
-            let mut others = [room.raw(true).await.unwrap(), holding(&room, "SELECT 1").await];
+            let mut holder = holding(&schema, &format!("DELETE FROM {table}")).await;
+            let mut others = [schema.raw(true).await.unwrap(), holding(&schema, "SELECT 1").await];
             for other in &mut others {
-                let told = error_of(other, &format!("INSERT INTO {table} VALUES {taken}")).await;
-                assert_eq!(told.0, "55P03", "{kind:?}: {table}: {told:?}");
+                let reported = error_of(other, &format!("INSERT INTO {table} VALUES {taken}")).await;
+                assert_eq!(reported.0, "55P03", "{kind:?}: {table}: {reported:?}");
             }
-            let told = error_of(&mut others[0], &format!("INSERT INTO {table} VALUES {free}")).await;
-            assert_eq!(told, Default::default(), "{kind:?}: {table}");
+            let reported = error_of(&mut others[0], &format!("INSERT INTO {table} VALUES {free}")).await;
+            assert_eq!(reported, Default::default(), "{kind:?}: {table}");
             assert_eq!(
                 holder.one("SELECT atone_rollback()").await.unwrap(),
                 "rolled_back",
@@ -199,9 +200,9 @@ async fn an_index_that_the_proxy_cannot_compute_is_refused_until_it_can() {
     let tables = "CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE RETURN abs($1);
         CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN inner_one($1); END';
         CREATE TABLE u (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON u (f(n))";
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "keys_uncomputed", tables).await;
-        let (mut local, mut global) = (room.raw(true).await.unwrap(), holding(&room, "SELECT 1").await);
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "keys_uncomputed", tables).await;
+        let (mut local, mut global) = (schema.raw(true).await.unwrap(), holding(&schema, "SELECT 1").await);
         assert_eq!(error_of(&mut local, "INSERT INTO u VALUES (1, 1)").await, Default::default());
         let (state, message) = error_of(&mut global, "DELETE FROM u").await;
         assert!(state == "0A000" && message.contains("inner_one"), "{kind:?}: {state} {message}");

@@ -1,6 +1,6 @@
 //! Writers outside global transactions whose sessions are not the usual ones: what names and strings mean to them, and their rights.
 
-use crate::case::{TABLE, error_in, error_of, room};
+use crate::case::{TABLE, error_in, error_of, schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::message;
 use atone_tests::servers::Kind;
@@ -10,10 +10,10 @@ const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 /// Drivers and dumps say how strings are read, and from then on a backslash before a quote is nothing special.
 #[tokio::test]
 async fn a_backslash_hides_no_write() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_strings", TABLE).await;
-        let mut holder = holding(&room, HELD).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_strings", TABLE).await;
+        let mut holder = holding(&schema, HELD).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET standard_conforming_strings = on; SET atone.lock_wait = 0").await.unwrap();
         for write in [
             r"UPDATE t SET v = 6, s = 'C:\' WHERE id = 1",
@@ -31,17 +31,17 @@ async fn a_backslash_hides_no_write() {
 /// Nor where it is something special, nor a text that is not UTF-8.
 #[tokio::test]
 async fn no_spelling_hides_a_write() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_spellings", TABLE).await;
-        let mut holder = holding(&room, HELD).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_spellings", TABLE).await;
+        let mut holder = holding(&schema, HELD).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         raw.query("SET standard_conforming_strings = off; SET escape_string_warning = off").await.unwrap();
         let escaped =
             [r"UPDATE t SET s = 'a\'; ' WHERE id = #", r"SELECT 'a\'; '; UPDATE t SET v = 6 WHERE id = #"];
         for write in escaped {
-            let (state, told) = error_of(&mut raw, &write.replace('#', "1")).await;
-            assert_eq!(state, "55P03", "{kind:?}: {write}: {told}");
+            let (state, reported) = error_of(&mut raw, &write.replace('#', "1")).await;
+            assert_eq!(state, "55P03", "{kind:?}: {write}: {reported}");
             assert_eq!(
                 error_of(&mut raw, &write.replace('#', "2")).await,
                 Default::default(),
@@ -83,11 +83,11 @@ async fn no_procedure_hides_a_write() {
         CREATE PROCEDURE twice(at int) LANGUAGE plpgsql AS
             $$BEGIN UPDATE t SET v = v + 1 WHERE id = 3; COMMIT; UPDATE t SET v = v + 1 WHERE id = at; END$$"
     );
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_procedures", &tables).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_procedures", &tables).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
-        let mut holder = holding(&room, HELD).await;
+        let mut holder = holding(&schema, HELD).await;
         // What was committed before, and is still in the counts, is not told to be undone.
         raw.query("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
         for text in ["UPDATE t SET v = v + 1 WHERE id = 3", "DO $$BEGIN COMMIT; END$$"].repeat(3) {
@@ -118,9 +118,9 @@ async fn no_procedure_hides_a_write() {
 /// Who waits for a long procedure reads what it says meanwhile.
 #[tokio::test]
 async fn notices_come_when_they_are_raised() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_notices", TABLE).await;
-        let (mut raw, mut other) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_notices", TABLE).await;
+        let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         other.one("SELECT 1 FROM pg_advisory_lock(4711)").await.unwrap();
         let text = "DO $$BEGIN RAISE NOTICE 'half'; PERFORM pg_advisory_lock(4711); END$$";
         raw.send(&message(b'Q', &[text.as_bytes(), b"\0"].concat())).await.unwrap();
@@ -133,18 +133,18 @@ async fn notices_come_when_they_are_raised() {
 /// A setting that ends with its local transaction is the former one again, however it ends.
 #[tokio::test]
 async fn settings_that_come_back_are_noted() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_settings", TABLE).await;
-        let mut holder = holding(&room, HELD).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_settings", TABLE).await;
+        let mut holder = holding(&schema, HELD).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0; SET standard_conforming_strings = off").await.unwrap();
         for end in ["ROLLBACK", "COMMIT"] {
             for text in ["BEGIN", "SET LOCAL standard_conforming_strings = on", "UPDATE t SET v = 1 / 0", end]
             {
                 raw.query(text).await.unwrap();
             }
-            let (state, told) = error_of(&mut raw, r"UPDATE t SET s = 'a\'; ' WHERE id = 1").await;
-            assert_eq!(state, "55P03", "{kind:?}: {end}: {told}");
+            let (state, reported) = error_of(&mut raw, r"UPDATE t SET s = 'a\'; ' WHERE id = 1").await;
+            assert_eq!(state, "55P03", "{kind:?}: {end}: {reported}");
         }
         // Behind an error of the client's own, one of ours has nothing to add.
         let wrong = error_of(&mut raw, "SET atone.lock_wait = '1 hour'").await;
@@ -160,14 +160,14 @@ async fn settings_that_come_back_are_noted() {
 /// A name may mean another table for one local transaction, or by what a procedure says.
 #[tokio::test]
 async fn names_mean_what_they_mean_now() {
-    for kind in Kind::POSTGRES {
-        let room = room(
+    for kind in Kind::postgres_versions() {
+        let schema = schema(
             kind,
             "local_names",
             "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)",
         )
         .await;
-        let service = room.service().await.unwrap();
+        let service = schema.service().await.unwrap();
         service
             .batch_execute(
                 "DROP SCHEMA IF EXISTS other_names CASCADE; CREATE SCHEMA other_names;
@@ -178,9 +178,9 @@ async fn names_mean_what_they_mean_now() {
             )
             .await
             .unwrap();
-        let here = format!("SET search_path = {}", room.schema);
+        let here = format!("SET search_path = {}", schema.name);
         let (ours, theirs) = ("UPDATE t SET v = v + 1 WHERE id = 1", "UPDATE t SET v = v + 1 WHERE k = 1");
-        let mut raw = room.raw(true).await.unwrap();
+        let mut raw = schema.raw(true).await.unwrap();
         for script in [
             &["BEGIN", "SET LOCAL search_path = other_names", theirs, "COMMIT", ours][..],
             &[
@@ -210,10 +210,10 @@ async fn nothing_beside_it_hides_a_function_that_writes() {
     let tables = format!(
         "{TABLE}; CREATE FUNCTION bump(at int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at RETURNING v'"
     );
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_notified", &tables).await;
-        let mut holder = holding(&room, HELD).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_notified", &tables).await;
+        let mut holder = holding(&schema, HELD).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         for read in [
             "SELECT bump(1), pg_notify('c', 'x')",
@@ -230,17 +230,17 @@ async fn nothing_beside_it_hides_a_function_that_writes() {
 /// Where the rows that were written cannot be looked at, the whole table is waited for, as for a lock.
 #[tokio::test]
 async fn what_may_not_be_looked_at_is_waited_for() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_rights", TABLE).await;
-        let service = room.service().await.unwrap();
-        let mut holder = holding(&room, HELD).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_rights", TABLE).await;
+        let service = schema.service().await.unwrap();
+        let mut holder = holding(&schema, HELD).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         let merge = "MERGE INTO t USING (SELECT 2 AS id) n ON t.id = n.id WHEN MATCHED THEN UPDATE SET v = 0";
         let locked = format!("BEGIN; LOCK TABLE t; {merge}; COMMIT");
         assert_eq!(error_of(&mut raw, &locked).await.0, "55P03", "{kind:?}");
         raw.query("ROLLBACK").await.unwrap();
-        let revoke = format!("REVOKE ALL ON {0}.t FROM app; GRANT INSERT ON {0}.t TO app", room.schema);
+        let revoke = format!("REVOKE ALL ON {0}.t FROM app; GRANT INSERT ON {0}.t TO app", schema.name);
         service.batch_execute(&revoke).await.unwrap();
         let insert = "INSERT INTO t VALUES (99, 1)";
         let (state, message) = error_of(&mut raw, insert).await;
@@ -257,9 +257,9 @@ async fn a_commit_that_was_stopped_leaves_nothing_open() {
     let tables = format!(
         "{TABLE}; DO $$BEGIN FOR n IN 1..3000 LOOP EXECUTE format('CREATE TABLE many%s ()', n); END LOOP; END$$"
     );
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_stopped", &tables).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_stopped", &tables).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let merge = "MERGE INTO t USING (SELECT 2 AS id) n ON t.id = n.id WHEN MATCHED THEN UPDATE SET v = 0";
         for (first, statement) in [("", merge), ("SELECT atone_begin()", "SELECT v FROM t")] {
             for statement in [first, "BEGIN", statement, "SET LOCAL statement_timeout = 1"] {

@@ -1,8 +1,8 @@
 //! Writers outside global transactions, and rows that a global transaction has locked: they wait, or fail, as they would
 //! before a row lock, and never write over what may be undone.
 
-use crate::case::{TABLE, error_in, error_of, room};
-use atone_tests::postgres::{PgRoom, Raw, message};
+use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::{PgSchema, Raw, message};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
@@ -30,8 +30,8 @@ fn tables() -> String {
 }
 
 /// A session that has run this inside a global transaction that is not decided yet.
-pub async fn holding(room: &PgRoom<'_>, write: &str) -> Raw {
-    let mut raw = room.raw(true).await.unwrap();
+pub async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
+    let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin('holder')").await.unwrap();
     assert_eq!(error_of(&mut raw, write).await, Default::default(), "{write}");
     raw
@@ -39,7 +39,7 @@ pub async fn holding(room: &PgRoom<'_>, write: &str) -> Raw {
 
 #[tokio::test]
 async fn nobody_writes_over_a_locked_row() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for (held, local, free) in [
             (
                 "UPDATE t SET v = 5 WHERE id = 1",
@@ -138,9 +138,9 @@ async fn nobody_writes_over_a_locked_row() {
             ),
         ] {
             let place = format!("{kind:?}: {held} | {local}");
-            let room = room(kind, "local_over", &tables()).await;
-            let mut writer = room.raw(true).await.unwrap();
-            let mut holder = holding(&room, held).await;
+            let schema = schema(kind, "local_over", &tables()).await;
+            let mut writer = schema.raw(true).await.unwrap();
+            let mut holder = holding(&schema, held).await;
             let (state, message) = error_of(&mut writer, local).await;
             assert_eq!(state, "55P03", "{place}: {message}");
             assert!(message.contains("is locked by global transaction"), "{place}: {message}");
@@ -157,10 +157,10 @@ async fn nobody_writes_over_a_locked_row() {
 
 #[tokio::test]
 async fn a_commit_that_meets_a_lock_rolls_back() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_block", TABLE).await;
-        let mut holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
-        let mut writer = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_block", TABLE).await;
+        let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut writer = schema.raw(true).await.unwrap();
         for sql in [
             "BEGIN",
             "UPDATE t SET v = 7 WHERE id = 2",
@@ -187,40 +187,40 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 
 #[tokio::test]
 async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for rolls_back in [false, true] {
-            let room = room(kind, "local_waits", TABLE).await;
-            let mut holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
-            let mut writer = room.raw(true).await.unwrap();
+            let schema = schema(kind, "local_waits", TABLE).await;
+            let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+            let mut writer = schema.raw(true).await.unwrap();
             let waiting = tokio::spawn(async move {
-                let mut told = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
+                let mut reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
                 // The default patience is half a second; a busy machine may need more than one try.
                 for _ in 0..20 {
-                    if told.0 == "55P03" {
-                        told = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
+                    if reported.0 == "55P03" {
+                        reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
                     }
                 }
-                (writer, told)
+                (writer, reported)
             });
             atone_tests::wait::until("the writer waits", async || {
-                let locks = room.world.api().locks("table=shop_local_waits.t").unwrap();
+                let locks = schema.fixture.api().locks("table=shop_local_waits.t").unwrap();
                 let waits = locks.iter().any(|lock| lock["waiting"] == 1);
                 if waits || waiting.is_finished() { Ok(()) } else { Err("nobody".to_owned()) }
             })
             .await;
             let end = if rolls_back { "SELECT atone_rollback()" } else { "SELECT atone_commit()" };
             let ended = holder.one(end).await.unwrap();
-            let (mut writer, told) = waiting.await.unwrap();
+            let (mut writer, reported) = waiting.await.unwrap();
             let value = writer.one("SELECT v FROM t WHERE id = 1").await.unwrap();
             if rolls_back {
                 assert_eq!(ended, "rolled_back", "{kind:?}");
                 assert!(
-                    told.0 == "40001" && value == "10" || told.0.is_empty() && value == "11",
-                    "{kind:?}: {told:?} {value}"
+                    reported.0 == "40001" && value == "10" || reported.0.is_empty() && value == "11",
+                    "{kind:?}: {reported:?} {value}"
                 );
             } else {
                 assert_eq!(
-                    (ended.as_str(), told, value.as_str()),
+                    (ended.as_str(), reported, value.as_str()),
                     ("committed", Default::default(), "6"),
                     "{kind:?}"
                 );
@@ -231,15 +231,15 @@ async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
 
 #[tokio::test]
 async fn prepared_writes_and_copies_are_guarded_too() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_prepared", TABLE).await;
-        let app = room.app().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_prepared", TABLE).await;
+        let app = schema.app().await;
         let update = app.prepare("UPDATE t SET v = v + $1 WHERE id = $2").await.unwrap();
-        let mut holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let refused = app.execute(&update, &[&1_i32, &1_i32]).await.unwrap_err();
         assert_eq!(refused.code().map(|c| c.code()), Some("55P03"), "{kind:?}: {refused:?}");
         assert_eq!(app.execute(&update, &[&1_i32, &2_i32]).await.unwrap(), 1, "{kind:?}");
-        let mut copier = room.raw(true).await.unwrap();
+        let mut copier = schema.raw(true).await.unwrap();
         copier.send(&message::message(b'Q', &message::texts(&["COPY t (id, v) FROM STDIN"]))).await.unwrap();
         copier.until(b'G').await.unwrap();
         let rows = [message::message(b'd', b"70\t1\n71\t2\n"), message::message(b'c', b"")].concat();
@@ -254,18 +254,18 @@ async fn prepared_writes_and_copies_are_guarded_too() {
 
 #[tokio::test]
 async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
-    let room = room(Kind::Pg15, "local_mode", TABLE).await;
-    let world = room.world;
-    let options = format!("-c search_path={}", room.schema);
+    let schema = schema(Kind::Pg15, "local_mode", TABLE).await;
+    let fixture = schema.fixture;
+    let options = format!("-c search_path={}", schema.name);
     let connect = async |port| Raw::connect(port, APP, SHOP, &[("options", options.as_str())]).await.unwrap();
     let letting = Proxy::start_with(
         Profile::Debug,
-        Some(&world.coordinator.grpc()),
-        &[&world.ledger],
+        Some(&fixture.coordinator.grpc()),
+        &[&fixture.ledger],
         "local_writes = \"pass\"",
     )
     .unwrap();
-    let _holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+    let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
     let mut writer = connect(letting.port(Kind::Pg15)).await;
     assert_eq!(error_of(&mut writer, "UPDATE t SET v = 6 WHERE id = 1").await, Default::default());
     // As the global transaction left it, so that it can be undone.
@@ -275,20 +275,20 @@ async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for (mode, state) in [("guard", "08006"), ("pass", "")] {
         let more = format!("local_writes = \"{mode}\"");
-        let lonely = Proxy::start_with(Profile::Debug, Some(&nobody), &[&world.ledger], &more).unwrap();
+        let lonely = Proxy::start_with(Profile::Debug, Some(&nobody), &[&fixture.ledger], &more).unwrap();
         let mut writer = connect(lonely.port(Kind::Pg15)).await;
-        let (got, told) = error_of(&mut writer, "UPDATE t SET v = v WHERE id = 3").await;
-        assert_eq!(got, state, "{mode}: {told}");
+        let (got, reported) = error_of(&mut writer, "UPDATE t SET v = v WHERE id = 3").await;
+        assert_eq!(got, state, "{mode}: {reported}");
         assert_eq!(writer.one("SELECT v FROM t WHERE id = 3").await.unwrap(), "30", "{mode}");
     }
 }
 
 #[tokio::test]
 async fn whatever_ends_a_pipeline_is_checked() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_pipeline", TABLE).await;
-        let before = room.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
-        let _holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_pipeline", TABLE).await;
+        let before = schema.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
+        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let update = |id: u8| {
             let text = format!("UPDATE t SET v = v + 1 WHERE id = {id}");
             [message::parse("", &text, &[]), message::bind("", "", &[], &[]), message::execute("", 0)]
@@ -306,7 +306,7 @@ async fn whatever_ends_a_pipeline_is_checked() {
             query("VACUUM t"),
             [commit, sync.clone()].concat(),
         ] {
-            let mut writer = room.raw(true).await.unwrap();
+            let mut writer = schema.raw(true).await.unwrap();
             writer.send(&[update(2), update(1), end.clone()].concat()).await.unwrap();
             let mut answer = writer.until(b'Z').await.unwrap();
             // On 18 a simple Query within a pipeline does not end it.
@@ -317,7 +317,7 @@ async fn whatever_ends_a_pipeline_is_checked() {
             let (state, message) = error_in(&answer);
             assert!(["55P03", "25001"].contains(&state.as_str()), "{kind:?}: {end:?}: {state} {message}");
             drop(writer);
-            let after = room.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
+            let after = schema.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
             assert_eq!(after, before, "{kind:?}: {end:?}");
         }
     }
@@ -325,21 +325,21 @@ async fn whatever_ends_a_pipeline_is_checked() {
 
 #[tokio::test]
 async fn one_prepared_statement_serves_outside_and_inside() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_inside", TABLE).await;
-        let app = room.app().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_inside", TABLE).await;
+        let app = schema.app().await;
         let update = app.prepare("UPDATE t SET v = v + $1, s = 'new' WHERE id = 1").await.unwrap();
         let read = app.prepare("SELECT v, s FROM t WHERE id = 1 FOR UPDATE").await.unwrap();
         for round in 0..2 {
             assert_eq!(app.execute(&update, &[&1_i32]).await.unwrap(), 1, "{kind:?}");
             app.batch_execute("UPDATE t SET s = 'one' WHERE id = 1").await.unwrap();
-            let before = room.dump().await;
+            let before = schema.dump().await;
             let xid = atone_tests::postgres::sql::begin(&app).await.unwrap();
             assert_eq!(app.execute(&update, &[&5_i32]).await.unwrap(), 1, "{kind:?}");
             assert_eq!(app.query_one(&read, &[]).await.unwrap().get::<_, i32>(0), 16 + round, "{kind:?}");
             assert_eq!(atone_tests::postgres::sql::rollback(&app).await.unwrap(), "rolled_back", "{kind:?}");
-            room.calm(&xid).await;
-            assert_eq!(room.dump().await, before, "{kind:?}");
+            schema.wait_until_idle(&xid).await;
+            assert_eq!(schema.dump().await, before, "{kind:?}");
             assert_eq!(app.query_one(&read, &[]).await.unwrap().get::<_, &str>(1), "one", "{kind:?}");
         }
     }
@@ -347,10 +347,10 @@ async fn one_prepared_statement_serves_outside_and_inside() {
 
 #[tokio::test]
 async fn a_transaction_that_is_prepared_is_checked_before() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_phases", TABLE).await;
-        let _holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
-        let mut writer = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_phases", TABLE).await;
+        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut writer = schema.raw(true).await.unwrap();
         for sql in ["BEGIN", "UPDATE t SET v = 6 WHERE id = 1"] {
             assert_eq!(error_of(&mut writer, sql).await, Default::default(), "{kind:?}: {sql}");
         }
@@ -367,10 +367,10 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
         "{TABLE}; CREATE TABLE many (id int PRIMARY KEY, v int);
         INSERT INTO many SELECT g, 0 FROM generate_series(1, 100100) g"
     );
-    let room = room(Kind::Pg15, "local_many", &tables).await;
-    let mut writer = room.raw(true).await.unwrap();
+    let schema = schema(Kind::Pg15, "local_many", &tables).await;
+    let mut writer = schema.raw(true).await.unwrap();
     assert_eq!(error_of(&mut writer, "UPDATE many SET v = 1").await, Default::default());
-    let mut holder = holding(&room, "UPDATE many SET v = 2 WHERE id = 100100").await;
+    let mut holder = holding(&schema, "UPDATE many SET v = 2 WHERE id = 100100").await;
     let (state, message) = error_of(&mut writer, "UPDATE many SET v = 3").await;
     assert_eq!(state, "55P03", "{message}");
     assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
@@ -380,11 +380,11 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
 /// From 18 on a simple Query within a pipeline does not end it: what comes behind is no part of a block of the client's.
 #[tokio::test]
 async fn a_query_within_a_pipeline_does_not_hide_a_write() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_within", TABLE).await;
-        let _holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_within", TABLE).await;
+        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for read in ["SELECT 2", "SELECT 2; SELECT 3", "", "SET work_mem = 1000"] {
-            let mut writer = room.raw(true).await.unwrap();
+            let mut writer = schema.raw(true).await.unwrap();
             let run = |name: &str, sql: &str| {
                 let parse = message::parse(name, sql, &[]);
                 [parse, message::bind("", name, &[], &[]), message::execute("", 0)].concat()
@@ -403,11 +403,11 @@ async fn a_query_within_a_pipeline_does_not_hide_a_write() {
 /// Whether a block is open is told by the server at a Sync only.
 #[tokio::test]
 async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "local_ended", TABLE).await;
-        let _holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "local_ended", TABLE).await;
+        let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for end in ["COMMIT", "ROLLBACK", "/* x */ end", "ABORT WORK"] {
-            let mut writer = room.raw(true).await.unwrap();
+            let mut writer = schema.raw(true).await.unwrap();
             for sql in ["BEGIN", "SELECT 1"] {
                 assert_eq!(error_of(&mut writer, sql).await, Default::default());
             }

@@ -1,12 +1,12 @@
 //! SELECT … FOR UPDATE and its sisters: inside a global transaction they take the global locks, outside they wait until nobody
 //! holds them; what they return is never undone later.
 
-use crate::case::{TABLE, error_in, error_of, room};
-use atone_tests::postgres::{PgRoom, Raw, message, script::play};
+use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::{PgSchema, Raw, message, script::play};
 use atone_tests::servers::Kind;
 
-async fn inside(room: &PgRoom<'_>, sql: &str) -> Raw {
-    let mut raw = room.raw(true).await.unwrap();
+async fn inside(schema: &PgSchema<'_>, sql: &str) -> Raw {
+    let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin('reader')").await.unwrap();
     assert_eq!(error_of(&mut raw, sql).await, Default::default(), "{sql}");
     raw
@@ -25,12 +25,12 @@ const READS: [&str; 7] = [
 
 #[tokio::test]
 async fn a_global_transaction_holds_what_it_has_read_for_update() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_holds", TABLE).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_holds", TABLE).await;
+        let before = schema.dump().await;
         for read in READS {
-            let mut reader = inside(&room, read).await;
-            let mut other = room.raw(true).await.unwrap();
+            let mut reader = inside(&schema, read).await;
+            let mut other = schema.raw(true).await.unwrap();
             let (state, message) = error_of(&mut other, "DELETE FROM c; DELETE FROM t WHERE id = 1").await;
             assert_eq!(state, "55P03", "{kind:?}: {read}: {message}");
             assert_eq!(
@@ -47,8 +47,8 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
                 _ => ("SELECT atone_rollback()", "rolled_back"),
             };
             assert_eq!(reader.one(end).await.unwrap(), ended, "{kind:?}: {read}");
-            room.calm(&xid).await;
-            assert_eq!(room.dump().await, before, "{kind:?}: {read}");
+            schema.wait_until_idle(&xid).await;
+            assert_eq!(schema.dump().await, before, "{kind:?}: {read}");
             assert_eq!(
                 error_of(&mut other, "UPDATE t SET v = v WHERE id = 1").await,
                 Default::default(),
@@ -61,9 +61,9 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
 /// Within a local transaction a portal may be run long after it was bound.
 #[tokio::test]
 async fn a_portal_meets_locks_whenever_it_is_run() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_portals", TABLE).await;
-        let mut holder = inside(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_portals", TABLE).await;
+        let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         for (text, parts) in [
             ("UPDATE t SET v = 7 WHERE id = 1", ""),
             ("SELECT v FROM t WHERE id = 1 FOR UPDATE", ""),
@@ -72,8 +72,8 @@ async fn a_portal_meets_locks_whenever_it_is_run() {
             let script = format!(
                 "Q SET atone.lock_wait = '50ms'\nQ BEGIN\nP s {text}\nB p s\nS\n{parts}E p\nS\nQ COMMIT\nQ SELECT 'end'"
             );
-            let told = play(&script, async || room.raw(true).await).await.unwrap().join("\n");
-            assert!(told.contains("55P03") && told.contains("end"), "{kind:?}: {text}: {told}");
+            let reported = play(&script, async || schema.raw(true).await).await.unwrap().join("\n");
+            assert!(reported.contains("55P03") && reported.contains("end"), "{kind:?}: {text}: {reported}");
         }
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
     }
@@ -81,21 +81,21 @@ async fn a_portal_meets_locks_whenever_it_is_run() {
 
 #[tokio::test]
 async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_shares", TABLE).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_shares", TABLE).await;
         for read in [
             "SELECT * FROM t WHERE id = 1 FOR SHARE",
             "BEGIN; SELECT c.id, t.* FROM c JOIN t ON t.id = c.t_id FOR KEY SHARE OF t; COMMIT",
         ] {
-            let (mut one, mut two) = (inside(&room, read).await, inside(&room, read).await);
+            let (mut one, mut two) = (inside(&schema, read).await, inside(&schema, read).await);
             // Readers outside may share it too.
-            let mut other = room.raw(true).await.unwrap();
+            let mut other = schema.raw(true).await.unwrap();
             assert_eq!(
                 error_of(&mut other, "SELECT v FROM t WHERE id = 1 FOR SHARE").await,
                 Default::default(),
                 "{kind:?}: {read}"
             );
-            let mut writer = inside(&room, "SELECT 1").await;
+            let mut writer = inside(&schema, "SELECT 1").await;
             for writes in [&mut other, &mut writer, &mut two] {
                 let (state, message) = error_of(writes, "UPDATE t SET v = 11 WHERE id = 1").await;
                 assert_eq!(state, "55P03", "{kind:?}: {read}: {message}");
@@ -121,13 +121,13 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
 
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_restored", TABLE).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_restored", TABLE).await;
         for (round, read) in READS.iter().chain(&["SELECT * FROM t WHERE id = 1 FOR SHARE"]).enumerate() {
-            let mut holder = inside(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+            let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
             let mut readers = Vec::new();
             for bound in [false, true] {
-                let mut reader = room.raw(true).await.unwrap();
+                let mut reader = schema.raw(true).await.unwrap();
                 if bound {
                     reader.one("SELECT atone_begin()").await.unwrap();
                 }
@@ -147,13 +147,13 @@ async fn what_is_returned_is_never_undone() {
             );
             for reader in readers {
                 let (mut reader, answer) = reader.await.unwrap();
-                let (state, told) = error_in(&answer);
+                let (state, reported) = error_in(&answer);
                 let rows: Vec<_> =
                     answer.iter().filter(|m| m.kind == b'D').flat_map(message::Message::texts).collect();
                 if state.is_empty() {
                     assert!(!rows.contains(&"5".to_owned()), "{kind:?}: {read}: {rows:?}");
                 } else {
-                    assert!(["55P03", "40001"].contains(&state.as_str()), "{kind:?}: {read}: {told}");
+                    assert!(["55P03", "40001"].contains(&state.as_str()), "{kind:?}: {read}: {reported}");
                     assert!(
                         !rows.contains(&"5".to_owned()),
                         "{kind:?}: {read}: rows before the error: {rows:?}"
@@ -168,19 +168,19 @@ async fn what_is_returned_is_never_undone() {
 
 #[tokio::test]
 async fn a_read_within_a_local_transaction_holds_until_its_end() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_block", TABLE).await;
-        let mut reader = inside(&room, "BEGIN").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "read_block", TABLE).await;
+        let mut reader = inside(&schema, "BEGIN").await;
         assert_eq!(reader.one("SELECT v FROM t WHERE id = 1 FOR UPDATE").await.unwrap(), "10");
         assert_eq!(error_of(&mut reader, "SAVEPOINT s").await, Default::default());
         assert_eq!(reader.one("SELECT v FROM t WHERE id = 2 FOR UPDATE").await.unwrap(), "20");
         for sql in ["ROLLBACK TO s", "UPDATE t SET v = 31 WHERE id = 3", "COMMIT"] {
             assert_eq!(error_of(&mut reader, sql).await, Default::default(), "{kind:?}: {sql}");
         }
-        let mut other = room.raw(true).await.unwrap();
+        let mut other = schema.raw(true).await.unwrap();
         let (first, _) = error_of(&mut other, "UPDATE t SET v = 5 WHERE id = 1").await;
-        let (second, told) = error_of(&mut other, "UPDATE t SET v = 21 WHERE id = 2").await;
-        assert_eq!((first.as_str(), second.as_str()), ("55P03", ""), "{kind:?}: {told}");
+        let (second, reported) = error_of(&mut other, "UPDATE t SET v = 21 WHERE id = 2").await;
+        assert_eq!((first.as_str(), second.as_str()), ("55P03", ""), "{kind:?}: {reported}");
         assert_eq!(reader.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         assert_eq!(
             other.one("SELECT string_agg(v::text, ' ' ORDER BY id) FROM t").await.unwrap(),
@@ -191,9 +191,10 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 
 #[tokio::test]
 async fn rows_that_cannot_be_told_are_refused_inside() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
-        let mut inside = inside(&room, "SELECT 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema =
+            schema(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
+        let mut inside = inside(&schema, "SELECT 1").await;
         for read in [
             "SELECT * FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
             "SELECT * FROM (SELECT * FROM t WHERE id = 1 FOR UPDATE) x",
@@ -203,8 +204,11 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
             "BEGIN; DECLARE x CURSOR FOR SELECT * FROM t WHERE id = 1 FOR UPDATE",
             "ROLLBACK; PREPARE x AS SELECT * FROM t WHERE id = 1 FOR UPDATE; EXECUTE x",
         ] {
-            let (state, told) = error_of(&mut inside, read).await;
-            assert!(state == "0A000" && told.starts_with("atone: "), "{kind:?}: {read}: {state} {told}");
+            let (state, reported) = error_of(&mut inside, read).await;
+            assert!(
+                state == "0A000" && reported.starts_with("atone: "),
+                "{kind:?}: {read}: {state} {reported}"
+            );
         }
     }
 }
@@ -212,8 +216,9 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
 /// Outside no row of a table may be held in which such a read has locked some.
 #[tokio::test]
 async fn rows_that_cannot_be_told_are_waited_for_outside() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "read_untold", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
+    for kind in Kind::postgres_versions() {
+        let schema =
+            schema(kind, "read_untold", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
         let cursor = "Q BEGIN\nQ DECLARE x CURSOR FOR SELECT v FROM t ORDER BY id FOR UPDATE\n";
         let reads = [
             "Q SELECT v FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE".to_owned(),
@@ -230,19 +235,19 @@ async fn rows_that_cannot_be_told_are_waited_for_outside() {
         ];
         let run = async |read: &str| {
             let script = format!("Q SET atone.lock_wait = '50ms'\n{read}\nQ SELECT 'end'");
-            play(&script, async || room.raw(true).await).await.unwrap().join("\n")
+            play(&script, async || schema.raw(true).await).await.unwrap().join("\n")
         };
         for read in &reads {
             let free = run(read).await;
             assert!(free.contains("10") && !free.contains("atone: "), "{kind:?}: {read}: {free}");
-            let mut holder = inside(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+            let mut holder = inside(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
             let held = run(read).await;
             assert!(held.contains("55P03") && held.contains("end"), "{kind:?}: {read}: {held}");
             assert!(!held.contains("\"5\"") && !held.contains("D 5"), "{kind:?}: {read}: {held}");
             assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
         }
         // A row that others only share with the tables read is nobody's matter.
-        let holder = inside(&room, "UPDATE c SET t_id = 1 WHERE id = 1").await;
+        let holder = inside(&schema, "UPDATE c SET t_id = 1 WHERE id = 1").await;
         let other = run("Q SELECT v FROM (SELECT * FROM t WHERE id = 2 FOR UPDATE) x, c").await;
         assert!(other.contains("20") && !other.contains("atone: "), "{kind:?}: {other}");
         drop(holder);

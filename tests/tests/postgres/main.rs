@@ -1,47 +1,49 @@
-//! What an application sees of Atone on PostgreSQL 15 and 18, through the proxy and the coordinator as processes.
+//! What an application sees through the proxy on PostgreSQL.
 //!
-//! One binary, so that all of it shares one set of servers; each test has its own schema in them.
+//! The tests share one fixture, and each has its own schema in it.
 
-mod battery;
-mod battery_blocks;
-mod battery_extended;
-mod battery_local;
-mod battery_pipelines;
-mod battery_simple;
+mod bank;
+mod blocked_rollbacks;
+mod capture_edge_cases;
 mod case;
+mod concurrent_writers;
 mod conflict;
-mod counted;
+mod cross_database;
 mod deadlock;
-mod dirty;
-mod given;
-mod honest;
+mod differential;
+mod differential_blocks;
+mod differential_extended;
+mod differential_local_writes;
+mod differential_pipelines;
+mod differential_simple;
+mod dirty_writes;
+mod extension_keys;
+mod foreign_keys;
 mod isolation;
 mod keys;
-mod keys_of_extensions;
-mod local;
-mod local_corners;
+mod local_ddl;
+mod local_edge_cases;
 mod local_sessions;
-mod local_tables;
+mod local_transactions;
 mod local_writes;
 mod locking_reads;
-mod meanings;
-mod mixed;
+mod name_cache;
 mod names;
 mod pipelines;
 mod prepared;
-mod reads;
-mod references;
 mod refused;
-mod resolved;
 mod round_trips;
 mod savepoints;
+mod server_settings;
+mod service_account;
 mod session;
 mod skip_locked;
 mod startup;
 mod statements;
-mod together;
+mod tls;
 mod triggers;
 mod types;
-mod unseen;
-mod unseen_names;
+mod uncaptured_writes;
+mod untracked_statements;
 mod unusual_writes;
+mod writing_functions;

@@ -1,6 +1,6 @@
 //! Names: quoted, mixed case, keywords, aliases, other schemas, and search paths of every kind.
 
-use crate::case::{Mode, check, check_modes, error_of, room};
+use crate::case::{Mode, check, check_modes, error_of, schema};
 use atone_tests::servers::Kind;
 
 #[tokio::test]
@@ -78,9 +78,9 @@ async fn a_path_with_names_of_the_servers() {
 
 #[tokio::test]
 async fn the_proxys_own_schema_is_out_of_bounds() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "own_schema", "CREATE TABLE q (id int PRIMARY KEY)").await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "own_schema", "CREATE TABLE q (id int PRIMARY KEY)").await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
         raw.query("INSERT INTO q VALUES (1)").await.unwrap();
         for statement in [

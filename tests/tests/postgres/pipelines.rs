@@ -1,7 +1,7 @@
 //! What becomes of a global transaction when a simple Query within a pipeline is the last that a local transaction hears, and
 //! when it is rolled back in the middle of one.
 
-use crate::case::{TABLE, error_in, room};
+use crate::case::{TABLE, error_in, schema};
 use atone_tests::postgres::Raw;
 use atone_tests::postgres::message::{bind, execute, message, parse};
 use atone_tests::servers::Kind;
@@ -18,10 +18,10 @@ async fn insert_and_query(raw: &mut Raw) -> u8 {
 /// there, whoever asks.
 #[tokio::test]
 async fn what_the_server_loses_is_not_committed() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for own in [true, false] {
-            let room = room(kind, "lost_in_pipelines", TABLE).await;
-            let mut raw = room.raw(true).await.unwrap();
+            let schema = schema(kind, "lost_in_pipelines", TABLE).await;
+            let mut raw = schema.raw(true).await.unwrap();
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
             raw.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
             let status = insert_and_query(&mut raw).await;
@@ -29,7 +29,7 @@ async fn what_the_server_loses_is_not_committed() {
             raw.send(&message(b'S', b"")).await.unwrap();
             let answer = raw.until(b'Z').await.unwrap();
             assert_eq!((answer.len(), answer[0].body[0]), (1, b'I'), "{answer:?}");
-            let mut other = room.raw(true).await.unwrap();
+            let mut other = schema.raw(true).await.unwrap();
             let commit = format!("SELECT atone_commit('{xid}')");
             if kind == Kind::Pg15 {
                 assert_eq!(other.one(&commit).await.unwrap(), "committed");
@@ -37,15 +37,15 @@ async fn what_the_server_loses_is_not_committed() {
                 continue;
             }
             let asker = if own {
-                let (state, told) = error_in(&raw.query("SELECT atone_commit()").await.unwrap());
-                assert!(state == "XX000" && told.contains("unexpected state"), "{state} {told}");
+                let (state, reported) = error_in(&raw.query("SELECT atone_commit()").await.unwrap());
+                assert!(state == "XX000" && reported.contains("unexpected state"), "{state} {reported}");
                 &mut raw
             } else {
                 &mut other
             };
-            let (_, told) = error_in(&asker.query(&commit).await.unwrap());
-            assert!(told.contains("failed") || told.contains("rolled back"), "{told}");
-            assert_eq!(room.calm(&xid).await, "rolled_back");
+            let (_, reported) = error_in(&asker.query(&commit).await.unwrap());
+            assert!(reported.contains("failed") || reported.contains("rolled back"), "{reported}");
+            assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
             assert_eq!(other.one("SELECT sum(v) FROM t").await.unwrap(), "60");
         }
     }
@@ -55,19 +55,19 @@ async fn what_the_server_loses_is_not_committed() {
 #[tokio::test]
 async fn a_rollback_in_the_middle_is_told_at_once() {
     for next in ["Q", "S", "P"] {
-        let room = room(Kind::Pg18, "rolled_back_in_pipelines", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+        let schema = schema(Kind::Pg18, "rolled_back_in_pipelines", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         raw.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         assert_eq!(insert_and_query(&mut raw).await, b'T');
-        room.world.api().rollback(&xid).unwrap();
+        schema.fixture.api().rollback(&xid).unwrap();
         // The row is free as soon as the session has heard of it.
         wait::until("the local transaction is undone", async || {
-            let mut other = room.raw(false).await.unwrap();
+            let mut other = schema.raw(false).await.unwrap();
             other.query("SET lock_timeout = '100ms'").await.unwrap();
-            let (state, told) =
+            let (state, reported) =
                 error_in(&other.query("INSERT INTO t VALUES (7) ON CONFLICT DO NOTHING").await.unwrap());
-            if state.is_empty() { Ok(()) } else { Err(told) }
+            if state.is_empty() { Ok(()) } else { Err(reported) }
         })
         .await;
         let answer = match next {
@@ -78,8 +78,8 @@ async fn a_rollback_in_the_middle_is_told_at_once() {
             }
             _ => raw.prepared("SELECT 1", 0).await.unwrap(),
         };
-        let (state, told) = error_in(&answer);
-        assert!(state == "25006" && told.contains(&xid), "{next}: {state} {told}");
+        let (state, reported) = error_in(&answer);
+        assert!(state == "25006" && reported.contains(&xid), "{next}: {state} {reported}");
         assert_eq!(answer.last().unwrap().body, b"I", "{next}: {answer:?}");
         assert_eq!(raw.query("SELECT 1").await.unwrap().last().unwrap().kind, b'Z');
     }

@@ -1,6 +1,6 @@
 //! Prepared statements with parameters, in text and in binary, inside a global transaction.
 
-use crate::case::{TABLE, room};
+use crate::case::{TABLE, schema};
 use atone_tests::postgres::script::play;
 use atone_tests::postgres::sql;
 use atone_tests::servers::Kind;
@@ -8,17 +8,17 @@ use atone_tests::servers::Kind;
 /// Plays a session directly, and inside a global transaction that is rolled back and inside one that commits; the
 /// answers are the same, and so are the tables.
 async fn check(name: &str, tables: &str, script: &str) {
-    for kind in Kind::POSTGRES {
-        let direct = room(kind, name, tables).await;
+    for kind in Kind::postgres_versions() {
+        let direct = schema(kind, name, tables).await;
         let expected = play(script, async || direct.raw(false).await).await.unwrap();
         let right = direct.dump().await;
         for end in ["rollback", "commit"] {
-            let room = room(kind, name, tables).await;
-            let before = room.dump().await;
+            let schema = schema(kind, name, tables).await;
+            let before = schema.dump().await;
             assert_ne!(before, right, "{name} on {kind:?}: the case changes nothing");
-            let xid = room.world.api().begin(name, 60_000).unwrap();
+            let xid = schema.fixture.api().begin(name, 60_000).unwrap();
             let got = play(script, async || {
-                let mut raw = room.raw(true).await?;
+                let mut raw = schema.raw(true).await?;
                 raw.one(&format!("SELECT atone_join('{xid}')")).await?;
                 Ok(raw)
             });
@@ -31,12 +31,12 @@ async fn check(name: &str, tables: &str, script: &str) {
                 );
             }
             assert_eq!(got.len(), expected.len(), "{name} on {kind:?}");
-            assert_eq!(room.dump().await, right, "{name} on {kind:?}: phase one");
-            let mut other = room.raw(true).await.unwrap();
+            assert_eq!(schema.dump().await, right, "{name} on {kind:?}: phase one");
+            let mut other = schema.raw(true).await.unwrap();
             let status = other.one(&format!("SELECT atone_{end}('{xid}')")).await.unwrap();
             let wanted = if status == "committed" { &right } else { &before };
-            assert_eq!(&room.dump().await, wanted, "{name} on {kind:?}: {status}");
-            assert_eq!(room.calm(&xid).await, status);
+            assert_eq!(&schema.dump().await, wanted, "{name} on {kind:?}: {status}");
+            assert_eq!(schema.wait_until_idle(&xid).await, status);
         }
     }
 }
@@ -87,10 +87,10 @@ async fn portals_and_flushes() {
 
 #[tokio::test]
 async fn prepared_before_and_run_inside() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "prepared_before", TABLE).await;
-        let before = room.dump().await;
-        let app = room.app().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "prepared_before", TABLE).await;
+        let before = schema.dump().await;
+        let app = schema.app().await;
         let update = app.prepare("UPDATE t SET v = $1, s = $2 WHERE id = $3 RETURNING id").await.unwrap();
         let insert = app.prepare("INSERT INTO t VALUES ($1, $2, NULL)").await.unwrap();
         app.execute(&insert, &[&50_i32, &1_i32]).await.unwrap();
@@ -101,7 +101,7 @@ async fn prepared_before_and_run_inside() {
             assert_eq!((rows.len(), rows[0].len(), rows[0].get::<_, i32>(0)), (1, 1, 1), "{kind:?}");
             assert_eq!(app.execute(&insert, &[&60_i32, &None::<i32>]).await.unwrap(), 1);
             assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{kind:?}");
-            assert_eq!(room.dump().await, before, "{kind:?}");
+            assert_eq!(schema.dump().await, before, "{kind:?}");
             // Outside again, the same statements are the server's own.
             assert_eq!(app.execute(&insert, &[&70_i32, &Some(1_i32)]).await.unwrap(), 1);
             app.execute("DELETE FROM t WHERE id = 70", &[]).await.unwrap();
@@ -111,10 +111,10 @@ async fn prepared_before_and_run_inside() {
 
 #[tokio::test]
 async fn a_drivers_own_transactions() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "driver_tx", TABLE).await;
-        let before = room.dump().await;
-        let mut app = room.app().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "driver_tx", TABLE).await;
+        let before = schema.dump().await;
+        let mut app = schema.app().await;
         let xid = app.query_one("SELECT atone_begin($1, $2)", &[&"driver", &"30000"]).await;
         let xid: String = match xid {
             Ok(row) => row.get("xid"),
@@ -124,13 +124,13 @@ async fn a_drivers_own_transactions() {
         transaction.execute("UPDATE t SET v = $1 WHERE id = $2", &[&5_i32, &2_i32]).await.unwrap();
         let nested = app_savepoint(transaction).await;
         nested.commit().await.unwrap();
-        assert_ne!(room.dump().await, before);
+        assert_ne!(schema.dump().await, before);
         let bound: Option<String> = app.query_one("SELECT atone_xid()", &[]).await.unwrap().get(0);
         assert_eq!(bound.as_deref(), Some(xid.as_str()));
         let status: String =
             app.query_one("SELECT atone_rollback($1) AS done", &[&xid]).await.unwrap().get("done");
-        assert_eq!((status.as_str(), room.dump().await), ("rolled_back", before), "{kind:?}");
-        room.calm(&xid).await;
+        assert_eq!((status.as_str(), schema.dump().await), ("rolled_back", before), "{kind:?}");
+        schema.wait_until_idle(&xid).await;
     }
 }
 
@@ -146,19 +146,19 @@ async fn app_savepoint(mut transaction: tokio_postgres::Transaction<'_>) -> toki
 /// A Sync commits an implicit local transaction: ours must not, when what it wrote is to be undone or has no undo record.
 #[tokio::test]
 async fn no_sync_of_ours_commits_a_pipeline() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "half_pipeline", TABLE).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "half_pipeline", TABLE).await;
+        let before = schema.dump().await;
         let write = "P - UPDATE t SET v = 999\nB - -\nE -\nH\n< C";
-        let mut other = room.raw(true).await.unwrap();
+        let mut other = schema.raw(true).await.unwrap();
         for last in ["SELECT atone_rollback()", "SET atone.xid = '%'"] {
             let xid = other.one("SELECT atone_begin()").await.unwrap();
             let last = last.replace('%', &xid);
             let script = format!("Q SELECT atone_join('{xid}')\n{write}\nP z {last}\nB z z\nE z\nS");
-            let log = play(&script, async || room.raw(true).await).await.unwrap();
-            assert_eq!(room.dump().await, before, "{kind:?}: {log:#?}");
+            let log = play(&script, async || schema.raw(true).await).await.unwrap();
+            assert_eq!(schema.dump().await, before, "{kind:?}: {log:#?}");
             other.query("SELECT atone_rollback()").await.unwrap();
-            assert_eq!(room.dump().await, before, "{kind:?}: {log:#?}");
+            assert_eq!(schema.dump().await, before, "{kind:?}: {log:#?}");
         }
     }
 }

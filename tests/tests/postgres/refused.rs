@@ -1,17 +1,17 @@
 //! What cannot be undone exactly is refused with 0A000 and a sentence, and nothing of it stays; what is harmless passes.
 
-use crate::case::{TABLE, error_in, error_of, room};
+use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::servers::Kind;
 
 /// Each statement is refused, in both protocols, alone and in a local transaction; the table is as before.
 async fn refused(name: &str, tables: &str, statements: &[&str]) {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, name, tables).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, name, tables).await;
+        let before = schema.dump().await;
         let mut failed = Vec::new();
         for statement in statements {
             for (local, prepared) in [(false, false), (false, true), (true, false), (true, true)] {
-                let mut raw = room.raw(true).await.unwrap();
+                let mut raw = schema.raw(true).await.unwrap();
                 let xid = raw.one("SELECT atone_begin()").await.unwrap();
                 if local {
                     raw.query("BEGIN").await.unwrap();
@@ -29,12 +29,12 @@ async fn refused(name: &str, tables: &str, statements: &[&str]) {
                     failed.push(format!("{statement} (local {local}, prepared {prepared}): {answer:?}"));
                 }
                 let status = raw.one("SELECT atone_rollback()").await.unwrap();
-                if room.dump().await != before || status != "rolled_back" {
+                if schema.dump().await != before || status != "rolled_back" {
                     failed.push(format!(
                         "{statement} (local {local}, prepared {prepared}) left something: {status}"
                     ));
                 }
-                room.calm(&xid).await;
+                schema.wait_until_idle(&xid).await;
             }
         }
         assert!(failed.is_empty(), "{name} on {kind:?}:\n{}", failed.join("\n"));
@@ -149,11 +149,11 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
     );
     let statements = ["SELECT * FROM sly_view", "SELECT ### 1", "SELECT count('x'::text)"];
     refused("refused_functions", &tables, &statements).await;
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "functions_named", &tables).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "functions_named", &tables).await;
+        let before = schema.dump().await;
         for local in [false, true] {
-            let mut raw = room.raw(true).await.unwrap();
+            let mut raw = schema.raw(true).await.unwrap();
             raw.one("SELECT atone_begin()").await.unwrap();
             if local {
                 raw.query("BEGIN").await.unwrap();
@@ -168,7 +168,7 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
             let named = message.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == '.'));
             assert!(named.into_iter().any(|word| word.ends_with(".c") || word == "c"), "{kind:?}: {message}");
             raw.one("SELECT atone_rollback()").await.unwrap();
-            assert_eq!(room.dump().await, before, "{kind:?}");
+            assert_eq!(schema.dump().await, before, "{kind:?}");
         }
     }
 }
@@ -176,24 +176,24 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
 /// A COPY behind a write that is refused is not begun: the client would send its rows for nothing.
 #[tokio::test]
 async fn a_copy_behind_a_refusal() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "refused_copy", &format!("{TABLE}; CREATE TABLE nokey (a int)")).await;
-        let before = room.dump().await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "refused_copy", &format!("{TABLE}; CREATE TABLE nokey (a int)")).await;
+        let before = schema.dump().await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
         let answer = raw.query("INSERT INTO nokey VALUES (1); COPY t FROM STDIN").await.unwrap();
         assert_eq!(error_in(&answer).0, "0A000", "{kind:?}: {answer:?}");
         assert!(!answer.iter().any(|message| message.kind == b'G'), "{kind:?}: {answer:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(room.dump().await, before, "{kind:?}");
+        assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
 
 #[tokio::test]
 async fn temporary_tables() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "temporary", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "temporary", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.query("CREATE TEMP TABLE tt (id int PRIMARY KEY)").await.unwrap();
         raw.query("CREATE TEMP TABLE c (id int PRIMARY KEY)").await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
@@ -215,10 +215,10 @@ async fn temporary_tables() {
 
 #[tokio::test]
 async fn a_refusal_leaves_the_session_well() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "refused_well", TABLE).await;
-        let before = room.dump().await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "refused_well", TABLE).await;
+        let before = schema.dump().await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         assert_eq!(error_of(&mut raw, "TRUNCATE c").await.0, "0A000");
@@ -238,16 +238,16 @@ async fn a_refusal_leaves_the_session_well() {
         assert_eq!(answer[0].body, b"ROLLBACK\0", "{kind:?}: {answer:?}");
         assert_eq!(raw.one("SELECT v FROM t WHERE id = 3").await.unwrap(), "30", "{kind:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        assert_eq!(room.dump().await, before, "{kind:?}");
-        room.calm(&xid).await;
+        assert_eq!(schema.dump().await, before, "{kind:?}");
+        schema.wait_until_idle(&xid).await;
     }
 }
 
 #[tokio::test]
 async fn harmless_things_pass() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "harmless", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "harmless", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         for statement in [
             "LISTEN chan",
@@ -280,22 +280,22 @@ async fn harmless_things_pass() {
             );
         }
         assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed");
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
     }
 }
 
 /// The client is told that all of the text has failed, whatever opened a block in it.
 #[tokio::test]
 async fn what_stands_before_prepare_transaction_is_undone_with_it() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "prepared_texts", TABLE).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "prepared_texts", TABLE).await;
+        let before = schema.dump().await;
         for text in [
             "UPDATE t SET v = 5; PREPARE TRANSACTION 'x'",
             "SET LOCAL lock_timeout = '1s'; UPDATE t SET v = 5; PREPARE TRANSACTION 'x'",
             "LOCK TABLE t IN SHARE MODE; UPDATE t SET v = 5; PREPARE TRANSACTION 'x'; UPDATE t SET v = 6",
         ] {
-            let mut raw = room.raw(true).await.unwrap();
+            let mut raw = schema.raw(true).await.unwrap();
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
             let (state, message) = error_of(&mut raw, text).await;
             assert!(
@@ -303,8 +303,8 @@ async fn what_stands_before_prepare_transaction_is_undone_with_it() {
                 "{kind:?}: {text}: {message}"
             );
             assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}: {text}");
-            assert_eq!(room.dump().await, before, "{kind:?}: {text}");
-            room.calm(&xid).await;
+            assert_eq!(schema.dump().await, before, "{kind:?}: {text}");
+            schema.wait_until_idle(&xid).await;
         }
     }
 }
@@ -325,20 +325,23 @@ async fn what_could_not_be_given_back() {
 /// The rows of a write come in the encoding that the statement before it has set.
 #[tokio::test]
 async fn an_encoding_that_changes_before_a_write() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "recoded", TABLE).await;
-        let before = room.dump().await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "recoded", TABLE).await;
+        let before = schema.dump().await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
         for text in [
             "SET client_encoding = 'LATIN1'; UPDATE t SET v = 1 WHERE id = 3",
             "SELECT set_config('client_encoding', 'LATIN1', false); UPDATE t SET v = 1 WHERE id = 3",
         ] {
-            let (state, told) = error_of(&mut raw, text).await;
-            assert!(state == "0A000" && told.contains("client_encoding"), "{kind:?}: {text}: {state} {told}");
+            let (state, reported) = error_of(&mut raw, text).await;
+            assert!(
+                state == "0A000" && reported.contains("client_encoding"),
+                "{kind:?}: {text}: {state} {reported}"
+            );
         }
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(room.dump().await, before, "{kind:?}");
+        assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
 
@@ -357,8 +360,8 @@ async fn more_than_an_undo_record_may_hold() {
     let kind = Kind::Pg15;
     let tables = "CREATE TABLE docs (id int PRIMARY KEY, body text);
         INSERT INTO docs SELECT n, repeat('x', 1 << 20) FROM generate_series(1, 300) n";
-    let room = room(kind, "too_large", tables).await;
-    let mut raw = room.raw(true).await.unwrap();
+    let schema = schema(kind, "too_large", tables).await;
+    let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin()").await.unwrap();
     let (state, message) = error_of(&mut raw, "UPDATE docs SET body = ''").await;
     assert_eq!(state, "54000", "{message}");

@@ -1,12 +1,12 @@
 //! What writers outside global transactions pay for being guarded: round trips to their database, counted on the wire.
 
-use crate::case::room;
+use crate::case::schema;
 use atone_tests::postgres::script::play;
-use atone_tests::postgres::{PgRoom, Raw};
+use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
-use atone_tests::servers::{Kind, Proxy, Turns};
+use atone_tests::servers::{Kind, Proxy, RoundTripCounter};
 use std::fmt::Write;
 
 const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT INTO t SELECT n, 0, n FROM generate_series(0, 99) n;
@@ -98,39 +98,40 @@ const SHAPES: &[(&str, usize)] = &[
     ),
 ];
 
-async fn connect(room: &PgRoom<'_>, port: u16) -> atone_tests::Result<Raw> {
-    let options = format!("-c search_path={}", room.schema);
+async fn connect(schema: &PgSchema<'_>, port: u16) -> atone_tests::Result<Raw> {
+    let options = format!("-c search_path={}", schema.name);
     Raw::connect(port, APP, SHOP, &[("options", &options)]).await.map(Raw::gathering)
 }
 
 /// The round trips of so many rounds, in a session of their own.
-async fn trips(kind: Kind, turns: &Turns, port: u16, shape: &str, rounds: usize) -> usize {
-    let room = room(kind, "round_trips", TABLES).await;
+async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &str, rounds: usize) -> usize {
+    let schema = schema(kind, "round_trips", TABLES).await;
     let mut script = PREPARED.to_owned();
     for round in 10..10 + rounds {
         let _ = writeln!(script, "{}", shape.replace('#', &round.to_string()));
     }
-    let before = turns.connections();
-    let log = play(&script, async || connect(&room, port).await).await.unwrap();
+    let before = round_trips.connections();
+    let log = play(&script, async || connect(&schema, port).await).await.unwrap();
     let unknown = |line: &String| line.contains("C=\"42") || line.contains("atone");
     assert!(!log.iter().any(unknown), "{kind:?}: {shape}: {log:#?}");
-    turns.most_since(before)
+    round_trips.most_since(before)
 }
 
 #[tokio::test]
 async fn guarded_writes_cost_what_is_promised() {
-    let first = room(Kind::Pg15, "round_trips", TABLES).await;
-    let turns = Kind::POSTGRES.map(|kind| (kind, Turns::to(first.world.database(kind).port()).unwrap()));
-    let databases = turns.each_ref().map(|(kind, turns)| (*kind, turns.port()));
+    let first = schema(Kind::Pg15, "round_trips", TABLES).await;
+    let round_trips =
+        Kind::POSTGRES.map(|kind| (kind, RoundTripCounter::to(first.fixture.database(kind).port()).unwrap()));
+    let databases = round_trips.each_ref().map(|(kind, round_trips)| (*kind, round_trips.port()));
     let proxy =
-        Proxy::start_at(Profile::Debug, Some(&first.world.coordinator.grpc()), &databases, "").unwrap();
+        Proxy::start_at(Profile::Debug, Some(&first.fixture.coordinator.grpc()), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, turns) in &turns {
+    for (kind, round_trips) in &round_trips {
         for (shape, extra) in SHAPES {
             let port = proxy.port(*kind);
             let commands = shape.lines().filter(|line| line.starts_with('Q') || *line == "S").count();
-            let trips = async |rounds| trips(*kind, turns, port, shape, rounds).await;
-            let each = Turns::in_a_round(commands + extra, trips).await;
+            let trips = async |rounds| trips(*kind, round_trips, port, shape, rounds).await;
+            let each = RoundTripCounter::in_a_round(commands + extra, trips).await;
             if each != commands + extra {
                 wrong
                     .push(format!("{kind:?}: {each} for {commands} commands, and not {extra} more: {shape}"));
@@ -143,18 +144,18 @@ async fn guarded_writes_cost_what_is_promised() {
 /// As applications do that connect for each request: what a session like it has learnt of names is confirmed, and not asked first.
 #[tokio::test]
 async fn a_new_session_pays_no_more() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "round_trips_new", TABLES).await;
-        let turns = Turns::to(room.world.database(kind).port()).unwrap();
-        let (coordinator, databases) = (room.world.coordinator.grpc(), [(kind, turns.port())]);
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "round_trips_new", TABLES).await;
+        let round_trips = RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap();
+        let (coordinator, databases) = (schema.fixture.coordinator.grpc(), [(kind, round_trips.port())]);
         let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
         let session = async |say: &str| {
-            let before = turns.connections();
-            play(say, async || connect(&room, proxy.port(kind)).await).await.unwrap();
-            turns.most_since(before)
+            let before = round_trips.connections();
+            play(say, async || connect(&schema, proxy.port(kind)).await).await.unwrap();
+            round_trips.most_since(before)
         };
         let (mut read, mut written) = (usize::MAX, usize::MAX);
-        for _ in 0..Turns::ATTEMPTS {
+        for _ in 0..RoundTripCounter::ATTEMPTS {
             read = read.min(session("Q SELECT v FROM t WHERE id = 1").await);
             written = written.min(session("Q UPDATE t SET v = v + 1 WHERE id = 1").await);
         }
@@ -165,20 +166,20 @@ async fn a_new_session_pays_no_more() {
 /// What a session knows of names grows old while it is idle.
 #[tokio::test]
 async fn an_idle_session_pays_no_more() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "round_trips_idle", TABLES).await;
-        let turns = Turns::to(room.world.database(kind).port()).unwrap();
-        let (coordinator, databases) = (room.world.coordinator.grpc(), [(kind, turns.port())]);
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "round_trips_idle", TABLES).await;
+        let round_trips = RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap();
+        let (coordinator, databases) = (schema.fixture.coordinator.grpc(), [(kind, round_trips.port())]);
         let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
         let block = "Q BEGIN\nQ UPDATE t SET v = 5 WHERE id = 1\nQ UPDATE s SET v = 5 WHERE code = 'k1'\nQ UPDATE e SET v = 5 WHERE id = 1\nQ COMMIT\n";
         let session = async |pause: &str| {
-            let before = turns.connections();
+            let before = round_trips.connections();
             let say = format!("{block}Q SELECT pg_sleep({pause})\n{block}");
-            play(&say, async || connect(&room, proxy.port(kind)).await).await.unwrap();
-            turns.most_since(before)
+            play(&say, async || connect(&schema, proxy.port(kind)).await).await.unwrap();
+            round_trips.most_since(before)
         };
         let (mut busy, mut idle) = (usize::MAX, usize::MAX);
-        for _ in 0..Turns::ATTEMPTS {
+        for _ in 0..RoundTripCounter::ATTEMPTS {
             busy = busy.min(session("0").await);
             idle = idle.min(session("5.5").await);
         }

@@ -1,6 +1,6 @@
 //! Savepoints inside a branch: what is rolled back to one is neither recorded nor locked.
 
-use crate::case::{Mode, TABLE, check_modes, error_of, room};
+use crate::case::{Mode, TABLE, check_modes, error_of, schema};
 use atone_tests::servers::Kind;
 
 const LOCAL: [Mode; 2] = [Mode::Local, Mode::PreparedLocal];
@@ -53,9 +53,9 @@ async fn an_error_and_back() {
 
 #[tokio::test]
 async fn rows_rolled_back_are_not_locked() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "savepoint_locks", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "savepoint_locks", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         for statement in [
             "BEGIN",
@@ -68,24 +68,24 @@ async fn rows_rolled_back_are_not_locked() {
         ] {
             assert_eq!(error_of(&mut raw, statement).await, Default::default(), "{kind:?}: {statement}");
         }
-        let locks = room.world.api().locks(&format!("xid={xid}")).unwrap();
+        let locks = schema.fixture.api().locks(&format!("xid={xid}")).unwrap();
         assert_eq!(locks.len(), 1, "{kind:?}: {locks:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
     }
 }
 
 #[tokio::test]
 async fn all_rolled_back_leaves_no_branch() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "savepoint_none", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "savepoint_none", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         for statement in ["BEGIN", "SAVEPOINT a", "UPDATE t SET v = 2", "ROLLBACK TO a", "COMMIT"] {
             assert_eq!(error_of(&mut raw, statement).await, Default::default(), "{kind:?}: {statement}");
         }
-        assert!(room.world.api().locks(&format!("xid={xid}")).unwrap().is_empty(), "{kind:?}");
+        assert!(schema.fixture.api().locks(&format!("xid={xid}")).unwrap().is_empty(), "{kind:?}");
         assert_eq!(raw.one("SELECT atone_commit()").await.unwrap(), "committed");
-        assert_eq!(room.calm(&xid).await, "committed");
+        assert_eq!(schema.wait_until_idle(&xid).await, "committed");
     }
 }

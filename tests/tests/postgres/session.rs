@@ -1,14 +1,14 @@
 //! The functions of Atone as a session sees them, and the setting that does the same.
 
-use crate::case::{TABLE, error_in, error_of, room};
+use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::message::line;
 use atone_tests::servers::Kind;
 
 #[tokio::test]
 async fn one_row_and_one_column() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_rows", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_rows", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let answer = raw.query("SELECT atone_xid()").await.unwrap();
         assert_eq!(line(&answer), "T xid(0.0 25 -1 -1 0); D NULL; C SELECT 1\\x00; Z I; ", "{kind:?}");
         let answer = raw.query("select ATONE_BEGIN ( 'name' , 30000 ) as \"My Xid\" ;").await.unwrap();
@@ -18,7 +18,7 @@ async fn one_row_and_one_column() {
             format!("T My Xid(0.0 25 -1 -1 0); D {xid}; C SELECT 1\\x00; Z I; "),
             "{kind:?}"
         );
-        let (_, body) = room.world.api().transaction(&xid).unwrap();
+        let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
         assert_eq!((&body["name"], &body["status"]), (&"name".into(), &"active".into()));
         for format in [0, 1] {
             let answer = raw.prepared("SELECT atone_xid()", format).await.unwrap();
@@ -40,10 +40,10 @@ async fn one_row_and_one_column() {
 
 #[tokio::test]
 async fn the_setting_joins_and_leaves() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_set", TABLE).await;
-        let before = room.dump().await;
-        let (mut first, mut second) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_set", TABLE).await;
+        let before = schema.dump().await;
+        let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let xid = first.one("SELECT atone_begin()").await.unwrap();
         for (set, reset) in [
             (format!("SET atone.xid = '{xid}'"), "RESET atone.xid"),
@@ -63,15 +63,15 @@ async fn the_setting_joins_and_leaves() {
         }
         assert_eq!(error_of(&mut second, "SET atone.xid = 'nonsense'").await.0, "55000", "{kind:?}");
         assert_eq!(first.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(room.dump().await, before, "{kind:?}");
+        assert_eq!(schema.dump().await, before, "{kind:?}");
     }
 }
 
 #[tokio::test]
 async fn misuse() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_misuse", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_misuse", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         for statement in [
             "SELECT atone_commit()",
             "SELECT atone_rollback()",
@@ -92,7 +92,7 @@ async fn misuse() {
         raw.query("BEGIN").await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         for statement in ["SELECT atone_begin()", "SELECT atone_join('01M7YPFQ5J46B9MY962QP1RJMY')"] {
-            let mut other = room.raw(true).await.unwrap();
+            let mut other = schema.raw(true).await.unwrap();
             other.query("BEGIN; SELECT 1").await.unwrap();
             let (state, message) = error_of(&mut other, statement).await;
             assert_eq!(state, "55000", "{kind:?}: {statement} inside an open transaction: {message}");
@@ -103,7 +103,7 @@ async fn misuse() {
         raw.query("BEGIN").await.unwrap();
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         for statement in ["SELECT atone_commit()", "SELECT atone_leave()", "RESET atone.xid"] {
-            let mut other = room.raw(true).await.unwrap();
+            let mut other = schema.raw(true).await.unwrap();
             other.one(&format!("SELECT atone_join('{xid}')")).await.unwrap();
             other.query("BEGIN; UPDATE t SET v = 1 WHERE id = 3").await.unwrap();
             other.query("UPDATE t SET v = 2 WHERE id = 3").await.unwrap();
@@ -117,11 +117,11 @@ async fn misuse() {
 
 #[tokio::test]
 async fn a_transaction_that_another_session_ended() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_ended", TABLE).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_ended", TABLE).await;
+        let before = schema.dump().await;
         for (end, local) in [("rollback", false), ("rollback", true), ("commit", false)] {
-            let (mut raw, mut other) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+            let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
             if local {
                 raw.query("BEGIN").await.unwrap();
@@ -142,14 +142,14 @@ async fn a_transaction_that_another_session_ended() {
                 "25006",
                 "{kind:?}, {end}"
             );
-            assert_eq!(room.dump().await, before, "{kind:?}, {end}, local {local}");
+            assert_eq!(schema.dump().await, before, "{kind:?}, {end}, local {local}");
             raw.one("SELECT atone_leave()").await.unwrap();
             assert_eq!(error_of(&mut raw, "UPDATE t SET v = 20 WHERE id = 2").await, Default::default());
-            room.calm(&xid).await;
+            schema.wait_until_idle(&xid).await;
         }
-        let (mut raw, mut other) = (room.raw(true).await.unwrap(), room.raw(true).await.unwrap());
+        let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let xid = raw.one("SELECT atone_begin('soon', 300)").await.unwrap();
-        room.calm(&xid).await;
+        schema.wait_until_idle(&xid).await;
         assert_eq!(
             error_of(&mut raw, "UPDATE t SET v = 77 WHERE id = 2").await.0,
             "25006",
@@ -165,12 +165,12 @@ async fn a_transaction_that_another_session_ended() {
 
 #[tokio::test]
 async fn a_reset_session_is_not_bound() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_reset", TABLE).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_reset", TABLE).await;
+        let mut raw = schema.raw(true).await.unwrap();
         for reset in ["DISCARD ALL", "RESET ALL"] {
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
-            raw.query(&format!("SET search_path = {}", room.schema)).await.unwrap();
+            raw.query(&format!("SET search_path = {}", schema.name)).await.unwrap();
             assert_eq!(error_of(&mut raw, "UPDATE t SET v = v + 1 WHERE id = 1").await, Default::default());
             assert_eq!(error_of(&mut raw, reset).await, Default::default(), "{kind:?}: {reset}");
             assert_eq!(raw.one("SELECT atone_xid()").await.unwrap(), "NULL", "{kind:?}: {reset}");
@@ -183,11 +183,11 @@ async fn a_reset_session_is_not_bound() {
 /// The settings of the client are its own, whatever the proxy does in between.
 #[tokio::test]
 async fn what_the_client_can_ask_about_is_as_if_it_were_alone() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_alone", TABLE).await;
-        let mut told = Vec::new();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_alone", TABLE).await;
+        let mut reported = Vec::new();
         for inside in [false, true] {
-            let mut raw = room.raw(true).await.unwrap();
+            let mut raw = schema.raw(true).await.unwrap();
             if inside {
                 raw.one("SELECT atone_begin()").await.unwrap();
             }
@@ -204,21 +204,21 @@ async fn what_the_client_can_ask_about_is_as_if_it_were_alone() {
             ] {
                 log += &format!("{statement}: {}\n", line(&raw.query(statement).await.unwrap()));
             }
-            told.push(log);
+            reported.push(log);
             if inside {
                 raw.one("SELECT atone_rollback()").await.unwrap();
             }
         }
-        assert_eq!(told[1], told[0], "{kind:?}: the left is inside a global transaction");
+        assert_eq!(reported[1], reported[0], "{kind:?}: the left is inside a global transaction");
     }
 }
 
 #[tokio::test]
 async fn ours_in_a_pipeline() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_pipeline", TABLE).await;
-        let before = room.dump().await;
-        let app = room.app().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_pipeline", TABLE).await;
+        let before = schema.dump().await;
+        let app = schema.app().await;
         let begin = app.prepare("SELECT atone_begin($1)").await.unwrap();
         let end = app.prepare("SELECT atone_rollback()").await.unwrap();
         let update = app.prepare("UPDATE t SET v = v + $1").await.unwrap();
@@ -235,9 +235,9 @@ async fn ours_in_a_pipeline() {
             (3, "rolled_back"),
             "{kind:?}"
         );
-        assert_eq!(room.dump().await, before, "{kind:?}");
-        room.calm(&xid).await;
-        let mut raw = room.raw(true).await.unwrap();
+        assert_eq!(schema.dump().await, before, "{kind:?}");
+        schema.wait_until_idle(&xid).await;
+        let mut raw = schema.raw(true).await.unwrap();
         let answer = raw.query("SELECT 1; SELECT atone_begin()").await.unwrap();
         assert!(!error_in(&answer).0.is_empty(), "{kind:?}: ours stands alone: {answer:?}");
         assert_eq!(raw.one("SELECT atone_xid()").await.unwrap(), "NULL", "{kind:?}");
@@ -247,10 +247,10 @@ async fn ours_in_a_pipeline() {
 /// A client may throw away what is prepared, which holds the proxy's own as well.
 #[tokio::test]
 async fn what_is_thrown_away_inside() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_thrown", TABLE).await;
-        let before = room.dump().await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_thrown", TABLE).await;
+        let before = schema.dump().await;
+        let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         for statement in [
             "UPDATE t SET v = v + 1",
@@ -269,39 +269,39 @@ async fn what_is_thrown_away_inside() {
             assert_eq!(error_of(&mut raw, statement).await, Default::default(), "{kind:?}: {statement}");
         }
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(room.dump().await, before, "{kind:?}");
-        room.calm(&xid).await;
+        assert_eq!(schema.dump().await, before, "{kind:?}");
+        schema.wait_until_idle(&xid).await;
     }
 }
 
 /// What drivers' pools say before they lend a connection to somebody else.
 #[tokio::test]
 async fn what_pools_say() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for reset in [
             "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;",
             "DISCARD ALL",
             "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all()",
         ] {
             for local in [false, true] {
-                let room = room(kind, "session_pools", TABLE).await;
-                let before = room.dump().await;
-                let mut raw = room.raw(true).await.unwrap();
+                let schema = schema(kind, "session_pools", TABLE).await;
+                let before = schema.dump().await;
+                let mut raw = schema.raw(true).await.unwrap();
                 let xid = raw.one("SELECT atone_begin()").await.unwrap();
                 if local {
                     raw.query("BEGIN").await.unwrap();
                 }
-                let told = error_of(&mut raw, "UPDATE t SET v = v + 1").await;
-                assert_eq!(told, Default::default(), "{kind:?}");
+                let reported = error_of(&mut raw, "UPDATE t SET v = v + 1").await;
+                assert_eq!(reported, Default::default(), "{kind:?}");
                 if local {
                     raw.query("COMMIT").await.unwrap();
                 }
-                let told = error_of(&mut raw, reset).await;
-                assert_eq!(told, Default::default(), "{kind:?}, local {local}: {reset}");
+                let reported = error_of(&mut raw, reset).await;
+                assert_eq!(reported, Default::default(), "{kind:?}, local {local}: {reset}");
                 assert_eq!(raw.one("SELECT atone_xid()").await.unwrap(), "NULL", "{kind:?}: {reset}");
                 let status = raw.one(&format!("SELECT atone_rollback('{xid}')")).await.unwrap();
                 assert_eq!(
-                    (status.as_str(), room.dump().await),
+                    (status.as_str(), schema.dump().await),
                     ("rolled_back", before),
                     "{kind:?}: {reset}"
                 );
@@ -313,19 +313,19 @@ async fn what_pools_say() {
 /// What is written outside is not counted for the next global transaction.
 #[tokio::test]
 async fn counts_end_with_the_binding() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "session_counts", &format!("{TABLE}; CREATE TABLE nokey (a int)")).await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "session_counts", &format!("{TABLE}; CREATE TABLE nokey (a int)")).await;
+        let mut raw = schema.raw(true).await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
         raw.query("BEGIN").await.unwrap();
         raw.query("SELECT * FROM t").await.unwrap();
         raw.one("SELECT atone_leave()").await.unwrap();
         raw.query("INSERT INTO nokey VALUES (1); COMMIT").await.unwrap();
-        let before = room.dump().await;
+        let before = schema.dump().await;
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         assert_eq!(error_of(&mut raw, "UPDATE t SET v = 5").await, Default::default(), "{kind:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-        assert_eq!(room.dump().await, before, "{kind:?}");
-        room.calm(&xid).await;
+        assert_eq!(schema.dump().await, before, "{kind:?}");
+        schema.wait_until_idle(&xid).await;
     }
 }

@@ -1,8 +1,8 @@
 //! SELECT … SKIP LOCKED passes over rows that only a global transaction holds, as over rows that are locked in the database.
 
-use crate::case::{error_in, error_of, room};
+use crate::case::{error_in, error_of, schema};
 use atone_tests::postgres::message::{Message, bind, execute, line, message, parse};
-use atone_tests::postgres::{PgRoom, Raw};
+use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 
 const TABLES: &str =
@@ -39,84 +39,84 @@ const AROUND: [(&[&str], &[&str]); 6] = [
     ),
 ];
 
-async fn inside(room: &PgRoom<'_>, sql: &str) -> Raw {
-    let mut raw = room.raw(true).await.unwrap();
+async fn inside(schema: &PgSchema<'_>, sql: &str) -> Raw {
+    let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin('worker')").await.unwrap();
     assert_eq!(error_of(&mut raw, sql).await, Default::default(), "{sql}");
     raw
 }
 
 /// Runs the read with what is around it; every answer.
-async fn told(raw: &mut Raw, read: &str, around: (&[&str], &[&str]), prepared: bool) -> Vec<String> {
-    let mut told = Vec::new();
+async fn reported(raw: &mut Raw, read: &str, around: (&[&str], &[&str]), prepared: bool) -> Vec<String> {
+    let mut reported = Vec::new();
     for sql in around.0.iter().chain(&[read]).chain(around.1) {
         let answer = match prepared {
             true => raw.prepared(sql, 1).await,
             false => raw.query(sql).await,
         };
-        told.push(line(&answer.unwrap()));
+        reported.push(line(&answer.unwrap()));
     }
-    told
+    reported
 }
 
 #[tokio::test]
 async fn it_answers_as_if_the_database_had_the_rows_locked() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_answers", TABLES).await;
-        let mut locker = room.raw(false).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_answers", TABLES).await;
+        let mut locker = schema.raw(false).await.unwrap();
         let mut expected = Vec::new();
         locker.query("BEGIN; SELECT FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
         for read in READS {
             for around in AROUND {
                 for prepared in [false, true] {
-                    let mut direct = room.raw(false).await.unwrap();
-                    expected.push(told(&mut direct, read, around, prepared).await);
+                    let mut direct = schema.raw(false).await.unwrap();
+                    expected.push(reported(&mut direct, read, around, prepared).await);
                 }
             }
         }
         locker.query("ROLLBACK").await.unwrap();
-        let mut holder = inside(&room, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+        let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         let mut expected = expected.into_iter();
         for read in READS {
             for around in AROUND {
                 for prepared in [false, true] {
                     let expected = expected.next().unwrap();
-                    let mut outside = room.raw(true).await.unwrap();
-                    let got = told(&mut outside, read, around, prepared).await;
+                    let mut outside = schema.raw(true).await.unwrap();
+                    let got = reported(&mut outside, read, around, prepared).await;
                     assert_eq!(got, expected, "{kind:?}: {prepared}: {around:?}: {read}");
-                    let mut worker = inside(&room, "SELECT 1").await;
-                    let got = told(&mut worker, read, around, prepared).await;
+                    let mut worker = inside(&schema, "SELECT 1").await;
+                    let got = reported(&mut worker, read, around, prepared).await;
                     assert_eq!(got, expected, "{kind:?}: inside: {prepared}: {around:?}: {read}");
                     worker.one("SELECT atone_rollback()").await.unwrap();
                 }
             }
         }
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        assert_eq!(room.raw(true).await.unwrap().one(NEXT).await.unwrap(), "1", "{kind:?}: it is back");
+        assert_eq!(schema.raw(true).await.unwrap().one(NEXT).await.unwrap(), "1", "{kind:?}: it is back");
     }
 }
 
 #[tokio::test]
 async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_undone", TABLES).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_undone", TABLES).await;
+        let before = schema.dump().await;
         for bound in [false, true] {
-            let mut holder = inside(&room, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
+            let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id < 3").await;
             let xid = holder.one("SELECT atone_xid()").await.unwrap();
-            let mut worker = room.raw(true).await.unwrap();
+            let mut worker = schema.raw(true).await.unwrap();
             if bound {
                 worker.one("SELECT atone_begin()").await.unwrap();
             }
             worker.query("BEGIN").await.unwrap();
             assert_eq!(worker.one(NEXT).await.unwrap(), "3", "{kind:?}");
             // What it passed over nobody has locked.
-            let mut direct = room.raw(false).await.unwrap();
+            let mut direct = schema.raw(false).await.unwrap();
             let free = "SELECT count(*) FROM (SELECT FROM jobs WHERE id < 3 FOR UPDATE NOWAIT) free";
             assert_eq!(direct.one(free).await.unwrap(), "2", "{kind:?}");
             assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
-            room.calm(&xid).await;
-            assert_eq!(room.dump().await, before, "{kind:?}");
+            schema.wait_until_idle(&xid).await;
+            assert_eq!(schema.dump().await, before, "{kind:?}");
             assert_eq!(worker.one(NEXT).await.unwrap(), "1", "{kind:?}: it may be had now");
             assert_eq!(error_of(&mut worker, "COMMIT").await, Default::default());
             if bound {
@@ -128,15 +128,15 @@ async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
 
 #[tokio::test]
 async fn workers_of_global_transactions_take_different_jobs() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_workers", TABLES).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_workers", TABLES).await;
         let mut workers = Vec::new();
         for id in 1..=6 {
-            let mut worker = inside(&room, "SELECT 1").await;
+            let mut worker = inside(&schema, "SELECT 1").await;
             assert_eq!(worker.one(NEXT).await.unwrap(), id.to_string(), "{kind:?}");
             workers.push(worker);
         }
-        let mut late = inside(&room, "SELECT 1").await;
+        let mut late = inside(&schema, "SELECT 1").await;
         assert!(late.query(NEXT).await.unwrap().iter().all(|m| m.kind != b'D'), "{kind:?}: none is left");
         assert_eq!(workers[3].one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         assert_eq!(late.one(NEXT).await.unwrap(), "4", "{kind:?}");
@@ -153,11 +153,11 @@ async fn workers_of_global_transactions_take_different_jobs() {
 
 #[tokio::test]
 async fn behind_other_statements_it_fails_and_says_why() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_behind", TABLES).await;
-        let _holder = inside(&room, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_behind", TABLES).await;
+        let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         for bound in [false, true] {
-            let mut raw = room.raw(true).await.unwrap();
+            let mut raw = schema.raw(true).await.unwrap();
             if bound {
                 raw.one("SELECT atone_begin()").await.unwrap();
             }
@@ -198,8 +198,8 @@ async fn behind_other_statements_it_fails_and_says_why() {
 
 #[tokio::test]
 async fn portals_give_rows_in_parts_and_come_again() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_portals", TABLES).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_portals", TABLES).await;
         let part = |name: &str, n| [execute(name, n), message(b'H', b"")].concat();
         let read = "SELECT id FROM jobs WHERE id <> $1 ORDER BY id FOR UPDATE SKIP LOCKED";
         let script = |begin: &str| {
@@ -210,40 +210,43 @@ async fn portals_give_rows_in_parts_and_come_again() {
                 [part("p", 2), part("p", 2), part("p", 9), part("other", 0), message(b'S', b"")].concat();
             (begin.to_owned(), [open, parts].concat())
         };
-        let mut told = Vec::new();
-        let mut holder = room.raw(false).await.unwrap();
+        let mut reported = Vec::new();
+        let mut holder = schema.raw(false).await.unwrap();
         holder.query("BEGIN; SELECT FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
         for through in [false, true] {
             if through {
-                holder = inside(&room, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+                holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
             }
             for begin in ["SELECT 1", "BEGIN"] {
                 let (begin, parts) = script(begin);
-                let mut raw = room.raw(through).await.unwrap();
+                let mut raw = schema.raw(through).await.unwrap();
                 raw.query(&begin).await.unwrap();
                 raw.send(&parts).await.unwrap();
-                told.push(line(&raw.until(b'Z').await.unwrap()));
+                reported.push(line(&raw.until(b'Z').await.unwrap()));
             }
             holder.query("ROLLBACK").await.unwrap();
         }
-        assert_eq!(told[2..], told[..2], "{kind:?}");
+        assert_eq!(reported[2..], reported[..2], "{kind:?}");
     }
 }
 
 /// Nothing of the client's is undone with the read: where a portal was bound before it, which the proxy only passed on, it fails.
 #[tokio::test]
 async fn a_portal_that_was_only_passed_on_is_not_lost() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_passed", TABLES).await;
-        let mut holder = inside(&room, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
-        let mut raw = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_passed", TABLES).await;
+        let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
+        let mut raw = schema.raw(true).await.unwrap();
         let other = [parse("o", "SELECT 'other'", &[]), bind("other", "o", &[], &[]), message(b'H', b"")];
         raw.send(&other.concat()).await.unwrap();
         raw.until(b'2').await.unwrap();
         let read = [parse("r", NEXT, &[]), bind("p", "r", &[], &[]), execute("p", 0)];
         raw.send(&[read.concat(), execute("other", 0), message(b'S', b"")].concat()).await.unwrap();
-        let (state, told) = error_in(&raw.until(b'Z').await.unwrap());
-        assert!(state == "55P03" && told.contains("behind other statements"), "{kind:?}: {state} {told}");
+        let (state, reported) = error_in(&raw.until(b'Z').await.unwrap());
+        assert!(
+            state == "55P03" && reported.contains("behind other statements"),
+            "{kind:?}: {state} {reported}"
+        );
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
@@ -290,19 +293,19 @@ async fn work(mut raw: Raw, number: usize) -> usize {
 
 #[tokio::test]
 async fn ten_workers_do_each_job_once() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "skip_queue", TABLES).await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "skip_queue", TABLES).await;
         let fill = "INSERT INTO jobs SELECT n FROM generate_series(7, 60) n";
-        room.raw(false).await.unwrap().query(fill).await.unwrap();
+        schema.raw(false).await.unwrap().query(fill).await.unwrap();
         let mut workers = Vec::new();
         for number in 0..10 {
-            workers.push(tokio::spawn(work(room.raw(true).await.unwrap(), number)));
+            workers.push(tokio::spawn(work(schema.raw(true).await.unwrap(), number)));
         }
         let mut conflicts = 0;
         for worker in workers {
             conflicts += worker.await.unwrap();
         }
-        let mut direct = room.raw(false).await.unwrap();
+        let mut direct = schema.raw(false).await.unwrap();
         let done =
             direct.one("SELECT count(*) || ' ' || min(done) || ' ' || max(done) FROM jobs").await.unwrap();
         let logged = direct.one("SELECT count(*) || ' ' || count(DISTINCT job) FROM log").await.unwrap();

@@ -1,6 +1,6 @@
 //! Tables with triggers.
 
-use crate::case::{Mode, check, check_modes, error_of, room};
+use crate::case::{Mode, check, check_modes, error_of, schema};
 use atone_tests::servers::Kind;
 
 /// What triggers write is captured, and the undo fires none.
@@ -68,8 +68,8 @@ async fn deferred_triggers_behind_a_savepoint() {
     let local = [Mode::Local, Mode::PreparedLocal];
     check_modes("deferred_behind_savepoint", tables, &statements, &local).await;
     // Which Django says before it commits.
-    let told = [&statements[..], &["SET CONSTRAINTS ALL IMMEDIATE"]].concat();
-    check_modes("deferred_until_told", tables, &told, &local).await;
+    let reported = [&statements[..], &["SET CONSTRAINTS ALL IMMEDIATE"]].concat();
+    check_modes("deferred_until_told", tables, &reported, &local).await;
     let text = ["INSERT INTO fires VALUES (2, 2); RESET ALL"];
     check_modes("deferred_behind_reset", tables, &text, &[Mode::Autocommit]).await;
 }
@@ -88,7 +88,7 @@ async fn triggers_that_write_in_the_place_of_a_statement() {
 /// Foreign keys are not checked by the server while triggers keep still.
 #[tokio::test]
 async fn references_to_rows_restored_quietly_or_not() {
-    for (kind, quietly) in Kind::POSTGRES.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
+    for (kind, quietly) in Kind::postgres_versions().flat_map(|kind| [(kind, true), (kind, false)]) {
         let tables = "CREATE TABLE kind (k text PRIMARY KEY); INSERT INTO kind VALUES ('a'), ('b');
             CREATE TABLE fires (id int PRIMARY KEY, k text REFERENCES kind); INSERT INTO fires VALUES (1, 'a'), (2, 'b');
             CREATE TABLE leans (id int PRIMARY KEY, f int REFERENCES fires);
@@ -110,19 +110,19 @@ async fn references_to_rows_restored_quietly_or_not() {
                 "leans have come to point",
             ),
         ] {
-            let room = room(kind, "quietly", tables).await;
-            let before = room.dump().await;
-            let (mut raw, mut other) = (room.raw(true).await.unwrap(), room.raw(false).await.unwrap());
+            let schema = schema(kind, "quietly", tables).await;
+            let before = schema.dump().await;
+            let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
             assert_eq!(error_of(&mut raw, write).await, Default::default(), "{kind:?}: {write}");
             assert_eq!(error_of(&mut other, stranger).await, Default::default(), "{kind:?}: {stranger}");
             assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "blocked", "{kind:?}: {write}");
-            let shown = room.world.api().transaction(&xid).unwrap().1.to_string();
+            let shown = schema.fixture.api().transaction(&xid).unwrap().1.to_string();
             assert!(shown.contains(why), "{kind:?}: {write}: {shown}");
             assert_eq!(error_of(&mut other, mend).await, Default::default(), "{kind:?}: {mend}");
-            room.world.api().rollback(&xid).unwrap();
-            assert_eq!(room.calm(&xid).await, "rolled_back");
-            assert_eq!(room.dump().await, before, "{kind:?}: {write}");
+            schema.fixture.api().rollback(&xid).unwrap();
+            assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
+            assert_eq!(schema.dump().await, before, "{kind:?}: {write}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Values of every type come back exactly.
 
-use crate::case::{Mode, check, check_modes, error_of, room};
+use crate::case::{Mode, check, check_modes, error_of, schema};
 use atone_tests::servers::Kind;
 
 const PT: &str = "CREATE TYPE mood AS ENUM ('ok', 'Sad'); CREATE DOMAIN posint AS int CHECK (VALUE > 0);
@@ -101,20 +101,20 @@ async fn types_without_a_binary_form() {
     // The server sends an empty tsquery in binary, but does not take it back.
     let tables = "CREATE TABLE acl (id int PRIMARY KEY, a aclitem, v int); INSERT INTO acl VALUES (1, 'app=r/app', 1);
         CREATE TABLE ask (id int PRIMARY KEY, q tsquery, v int); INSERT INTO ask VALUES (1, '', 1), (2, 'a & !b:*', 1)";
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "no_binary", tables).await;
-        let before = room.dump().await;
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "no_binary", tables).await;
+        let before = schema.dump().await;
         for table in ["acl", "ask"] {
             for statement in ["UPDATE % SET v = 2", "DELETE FROM %", "INSERT INTO % VALUES (3)"] {
                 let statement = statement.replace('%', table);
-                let mut raw = room.raw(true).await.unwrap();
+                let mut raw = schema.raw(true).await.unwrap();
                 raw.one("SELECT atone_begin()").await.unwrap();
                 let (state, message) = error_of(&mut raw, &statement).await;
                 assert_eq!(state, "0A000", "{kind:?}: {statement}: {message}");
                 assert!(message.starts_with("atone: "), "{kind:?}: {statement}: {message}");
                 let status = raw.one("SELECT atone_rollback()").await.unwrap();
                 assert_eq!(status, "rolled_back", "{kind:?}: {statement}");
-                assert_eq!(room.dump().await, before, "{kind:?}: {statement}");
+                assert_eq!(schema.dump().await, before, "{kind:?}: {statement}");
             }
         }
     }
@@ -123,11 +123,11 @@ async fn types_without_a_binary_form() {
 /// The client's settings change how values are written; what is recorded must not follow them.
 #[tokio::test]
 async fn settings_do_not_change_what_is_recorded() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for tables in [PT, SU, MORE] {
-            let room = room(kind, "settings", tables).await;
-            let before = room.dump().await;
-            let mut raw = room.raw(true).await.unwrap();
+            let schema = schema(kind, "settings", tables).await;
+            let before = schema.dump().await;
+            let mut raw = schema.raw(true).await.unwrap();
             for setting in [
                 "SET TimeZone = 'Asia/Tokyo'",
                 "SET DateStyle = 'German'",
@@ -149,10 +149,10 @@ async fn settings_do_not_change_what_is_recorded() {
                 .unwrap();
             let answer = raw.query(&format!("DELETE FROM {table}")).await.unwrap();
             assert!(answer.iter().any(|message| message.kind == b'C'), "{kind:?}, {table}: {answer:?}");
-            assert_ne!(room.dump().await, before);
+            assert_ne!(schema.dump().await, before);
             assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}, {table}");
-            assert_eq!(room.dump().await, before, "{kind:?}, {table}");
-            room.calm(&xid).await;
+            assert_eq!(schema.dump().await, before, "{kind:?}, {table}");
+            schema.wait_until_idle(&xid).await;
         }
     }
 }

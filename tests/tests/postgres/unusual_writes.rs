@@ -1,6 +1,6 @@
 //! Writers outside global transactions by whom it is easily overlooked that they meet a lock, or that there must be one.
 
-use crate::case::{error_in, error_of, room};
+use crate::case::{error_in, error_of, schema};
 use crate::local_writes::holding;
 use atone_tests::postgres::message::{bind, execute, message, parse};
 use atone_tests::servers::Kind;
@@ -79,20 +79,20 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
 
 #[tokio::test]
 async fn they_wait_as_all_others_do() {
-    for kind in Kind::POSTGRES {
+    for kind in Kind::postgres_versions() {
         for (held, waits, free) in CASES {
-            let room = room(kind, "unusual_writes", TABLES).await;
-            let mut writer = room.raw(true).await.unwrap();
+            let schema = schema(kind, "unusual_writes", TABLES).await;
+            let mut writer = schema.raw(true).await.unwrap();
             error_of(&mut writer, "SET atone.lock_wait = '50ms'").await;
-            let mut holder = holding(&room, held).await;
+            let mut holder = holding(&schema, held).await;
             for local in *waits {
                 let (state, message) = error_of(&mut writer, local).await;
                 assert_eq!(state, "55P03", "{kind:?}: {held}, then {local}: {message}");
                 error_of(&mut writer, "ROLLBACK").await;
             }
             for local in *free {
-                let told = error_of(&mut writer, local).await;
-                assert_eq!(told, Default::default(), "{kind:?}: {held}, then {local}");
+                let reported = error_of(&mut writer, local).await;
+                assert_eq!(reported, Default::default(), "{kind:?}: {held}, then {local}");
             }
             assert_eq!(
                 holder.one("SELECT atone_rollback()").await.unwrap(),
@@ -109,12 +109,12 @@ async fn an_index_may_use_what_its_writers_may_not() {
     let tables = "CREATE TABLE names (id int PRIMARY KEY, name text); INSERT INTO names VALUES (1, 'Ada'), (2, 'bob');
         CREATE SCHEMA apart; CREATE FUNCTION apart.plain(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower($1)';
         CREATE UNIQUE INDEX ON names (apart.plain(name)) WHERE name <> ''";
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "unusual_apart", tables).await;
-        let mut writer = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "unusual_apart", tables).await;
+        let mut writer = schema.raw(true).await.unwrap();
         error_of(&mut writer, "SET atone.lock_wait = '50ms'").await;
         for _ in 0..2 {
-            let mut holder = holding(&room, "DELETE FROM names WHERE id = 1").await;
+            let mut holder = holding(&schema, "DELETE FROM names WHERE id = 1").await;
             let (state, message) = error_of(&mut writer, "INSERT INTO names VALUES (3, 'ADA')").await;
             assert_eq!(state, "55P03", "{kind:?}: {message}");
             let free = "INSERT INTO names VALUES (4, 'eve'); DELETE FROM names WHERE id = 4";
@@ -124,23 +124,23 @@ async fn an_index_may_use_what_its_writers_may_not() {
         // Its table is locked as a whole by the session itself, so that the server cannot write the index out for us.
         let all = "BEGIN; LOCK TABLE names; UPDATE names SET name = 'Eve' WHERE id = 2; COMMIT";
         assert_eq!(error_of(&mut writer, all).await, Default::default(), "{kind:?}");
-        error_of(&mut room.raw(false).await.unwrap(), "DROP SCHEMA apart CASCADE").await;
+        error_of(&mut schema.raw(false).await.unwrap(), "DROP SCHEMA apart CASCADE").await;
     }
 }
 
 /// PREPARE and the protocol's Parse make the same thing.
 #[tokio::test]
 async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "unusual_prepared", TABLES).await;
-        let mut writer = room.raw(true).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "unusual_prepared", TABLES).await;
+        let mut writer = schema.raw(true).await.unwrap();
         let update = "PREPARE s AS UPDATE t SET v = 6 WHERE id = 1";
         assert_eq!(error_of(&mut writer, update).await, Default::default(), "{kind:?}");
-        let mut holder = holding(&room, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let run = [bind("", "s", &[], &[]), execute("", 0), message(b'S', b"")].concat();
         writer.send(&run).await.unwrap();
-        let (state, told) = error_in(&writer.until(b'Z').await.unwrap());
-        assert_eq!(state, "55P03", "{kind:?}: {told}");
+        let (state, reported) = error_in(&writer.until(b'Z').await.unwrap());
+        assert_eq!(state, "55P03", "{kind:?}: {reported}");
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
@@ -148,10 +148,10 @@ async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
 /// What a name presumably means is confirmed in the write's message. Where an error comes first it is not.
 #[tokio::test]
 async fn an_error_confirms_nothing() {
-    for kind in Kind::POSTGRES {
-        let room = room(kind, "unusual_error", TABLES).await;
-        error_of(&mut room.raw(true).await.unwrap(), "UPDATE t SET v = 1 WHERE id = 1").await;
-        let mut direct = room.raw(false).await.unwrap();
+    for kind in Kind::postgres_versions() {
+        let schema = schema(kind, "unusual_error", TABLES).await;
+        error_of(&mut schema.raw(true).await.unwrap(), "UPDATE t SET v = 1 WHERE id = 1").await;
+        let mut direct = schema.raw(false).await.unwrap();
         for sql in [
             "ALTER TABLE t RENAME TO former",
             "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (2, 0)",
@@ -162,15 +162,15 @@ async fn an_error_confirms_nothing() {
         }
         // For so long the proxy remembers tables.
         tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
-        let mut holder = holding(&room, "UPDATE former SET v = 5 WHERE id = 1").await;
-        let mut writer = room.raw(true).await.unwrap();
+        let mut holder = holding(&schema, "UPDATE former SET v = 5 WHERE id = 1").await;
+        let mut writer = schema.raw(true).await.unwrap();
         let wrong = [(0, Some(b"x".to_vec()))];
         let update = "UPDATE t SET v = $1 WHERE id = 2";
         let run = [parse("", update, &[]), bind("", "", &wrong, &[]), execute("", 0), message(b'S', b"")];
         writer.send(&run.concat()).await.unwrap();
         assert_eq!(error_in(&writer.until(b'Z').await.unwrap()).0, "22P02", "{kind:?}");
-        let (state, told) = error_of(&mut writer, "UPDATE t SET v = 5 WHERE id = 2").await;
-        assert_eq!(state, "55P03", "{kind:?}: {told}");
+        let (state, reported) = error_of(&mut writer, "UPDATE t SET v = 5 WHERE id = 2").await;
+        assert_eq!(state, "55P03", "{kind:?}: {reported}");
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
     }
 }

@@ -1,0 +1,371 @@
+//! Several coordinators that are one: real processes that are killed, restarted, added, removed, wiped and restored.
+
+use crate::common::load::Load;
+use crate::common::process::{Coordinator, atone, printed, refused};
+use crate::common::*;
+use atone_protocol::wire::{self, peers_client::PeersClient};
+use atone_tc_server::raft::{Ask, Directory, Letter, Said, decode, encode};
+use openraft::Vote;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use serde_json::Value;
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+
+/// Nodes by their index; each keeps its address for ever.
+struct Nodes {
+    directories: Vec<TempDir>,
+    running: Vec<Option<Coordinator>>,
+    grpc: Vec<String>,
+}
+
+impl Nodes {
+    /// As a person does it: all wait, one is told to begin.
+    fn begin(count: usize) -> Self {
+        Self::called("127.0.0.1", count)
+    }
+
+    /// The others are called by this name.
+    fn called(host: &str, count: usize) -> Self {
+        let directories: Vec<_> = (0..count).map(|_| tempfile::tempdir().unwrap()).collect();
+        let running: Vec<_> =
+            directories.iter().map(|at| Coordinator::joining(at.path(), "127.0.0.1:0")).collect();
+        let mut grpc: Vec<_> = running.iter().map(|node| node.grpc.clone()).collect();
+        grpc[1..].iter_mut().for_each(|grpc| *grpc = grpc.replace("127.0.0.1", host));
+        let mut arguments = vec!["cluster", "init"];
+        arguments.extend(grpc[1..].iter().map(String::as_str));
+        let begun = printed(&atone(&running[0].http, &arguments));
+        assert!(begun.ends_with(&format!("has begun, of {count} nodes\n")), "{begun}");
+        Self { directories, running: running.into_iter().map(Some).collect(), grpc }
+    }
+
+    /// Any that runs: the command line finds the leader from there.
+    fn http(&self) -> String {
+        let all: Vec<_> = self.running.iter().flatten().map(|node| node.http.clone()).collect();
+        all.join(",")
+    }
+
+    /// None while no node can say.
+    fn status(&self) -> Option<Value> {
+        let told = atone(&self.http(), &["--json", "cluster", "status"]);
+        told.status.success().then(|| serde_json::from_slice(&told.stdout).unwrap())
+    }
+
+    /// The index of the node that leads, once there is one.
+    async fn leader(&self) -> usize {
+        let look = || async {
+            let status = self.status()?;
+            let nodes = status["nodes"].as_array().unwrap();
+            let leader = nodes.iter().find(|node| node["leads"] == true)?;
+            let index = self.grpc.iter().position(|grpc| leader["address"] == **grpc).unwrap();
+            self.running[index].is_some().then_some(index)
+        };
+        until("a leader", look).await
+    }
+
+    /// A node tells its term to whom claims to lead in an earlier one.
+    async fn term(&self, index: usize) -> u64 {
+        let me = Directory::whose(&self.directories[index].path().join("data")).unwrap().unwrap();
+        let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
+        let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+        let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
+        let mut peer = PeersClient::connect(format!("http://{}", self.grpc[index])).await.unwrap();
+        match decode(&peer.ask(wire::Letter { body }).await.unwrap().into_inner().body).unwrap() {
+            Said::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn kill(&mut self, index: usize) {
+        self.running[index].take().unwrap().kill();
+    }
+
+    fn start(&mut self, index: usize) {
+        self.running[index] = Some(Coordinator::joining(self.directories[index].path(), &self.grpc[index]));
+    }
+
+    /// All are there and have all of the log.
+    async fn whole(&self) {
+        let look = || async {
+            let status = self.status()?;
+            let nodes = status["nodes"].as_array().unwrap().clone();
+            // Under load the newest entries are always on their way.
+            let follows = |node: &Value| node["behind"].as_u64().is_some_and(|behind| behind < 100);
+            let there = |node: &Value| node["state"] == "up" && node["role"] == "voter" && follows(node);
+            nodes.iter().all(there).then_some(())
+        };
+        until("all nodes follow", look).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaders_die_under_load_and_nothing_that_was_answered_is_lost() {
+    let mut nodes = Nodes::begin(3);
+    let load = Load::begin(&nodes.grpc);
+    load.until(100).await;
+    load.stall();
+    for _ in 0..3 {
+        let leader = nodes.leader().await;
+        nodes.kill(leader);
+        let before = load.count();
+        load.until(before + 100).await;
+        println!("a leader died: nothing was answered for {:?}", load.stall());
+        nodes.start(leader);
+        nodes.whole().await;
+    }
+    let told = load.end();
+    let leader = nodes.leader().await;
+    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+}
+
+/// It has its log to apply first, for however long, and its signs of life would keep the others from electing one who is ready.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_started_again_at_once_does_not_keep_the_lead_unelected() {
+    let mut nodes = Nodes::begin(3);
+    let load = Load::begin(&nodes.grpc);
+    load.until(100).await;
+    let leader = nodes.leader().await;
+    let term = nodes.term(leader).await;
+    nodes.kill(leader);
+    nodes.start(leader);
+    load.until(load.count() + 100).await;
+    let told = load.end();
+    let leader = nodes.leader().await;
+    assert!(nodes.term(leader).await > term);
+    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_nodes_survive_the_death_of_two() {
+    let mut nodes = Nodes::begin(5);
+    let load = Load::begin(&nodes.grpc);
+    load.until(50).await;
+    let leader = nodes.leader().await;
+    nodes.kill(leader);
+    nodes.kill((leader + 1) % 5);
+    let before = load.count();
+    load.until(before + 100).await;
+    let told = load.end();
+    let leader = nodes.leader().await;
+    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+}
+
+/// One is for who restarts it, the other for who sends it somebody.
+#[tokio::test]
+async fn a_node_that_waits_for_a_cluster_is_alive_and_not_ready() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Coordinator::joining(directory.path(), "127.0.0.1:0");
+    let status = async |page: &str| http("GET", format!("http://{}{page}", node.http), None).await.0;
+    assert_eq!((status("/v1/health/alive").await, status("/v1/health").await), (200, 503));
+}
+
+/// A node knows only what it listens on, which may lead others nowhere.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_keep_the_addresses_that_they_were_given() {
+    let nodes = Nodes::called("localhost", 3);
+    for next in [1, 2, 0] {
+        let node = (next + 1).to_string();
+        printed(&atone(&nodes.http(), &["cluster", "transfer-leader", &node]));
+        let leads = || async { (nodes.leader().await == next).then_some(()) };
+        until("another node leads", leads).await;
+    }
+    let status = nodes.status().unwrap();
+    let addresses: Vec<_> = status["nodes"].as_array().unwrap().iter().map(|node| &node["address"]).collect();
+    assert_eq!(addresses, nodes.grpc.iter().collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_restart_under_load_loses_nothing() {
+    let mut nodes = Nodes::begin(3);
+    let load = Load::begin(&nodes.grpc);
+    load.until(100).await;
+    for index in 0..3 {
+        load.stall();
+        let node = nodes.running[index].take().unwrap();
+        node.signal("TERM");
+        assert_eq!(node.ended().await.code(), Some(0));
+        nodes.start(index);
+        let before = load.count();
+        load.until(before + 100).await;
+        nodes.whole().await;
+        println!("node {} was restarted: nothing was answered for {:?}", index + 1, load.stall());
+    }
+    let told = load.end();
+    let leader = nodes.leader().await;
+    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
+    let mut nodes = Nodes::begin(3);
+    let proxy = Proxy::among(&nodes.grpc, &["orders"], "p1", None);
+    begin(&proxy.client).await;
+    nodes.whole().await;
+
+    // A directory of yesterday.
+    let backup = tempfile::tempdir().unwrap();
+    nodes.kill(2);
+    let data = nodes.directories[2].path().join("data");
+    copy(&data, backup.path());
+    nodes.start(2);
+    for _ in 0..20 {
+        begin(&proxy.client).await;
+    }
+    nodes.whole().await;
+    // Its peers have heard how far it had come.
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    nodes.kill(2);
+    std::fs::remove_dir_all(&data).unwrap();
+    copy(&backup.path().join("data"), &data);
+    let error = refused(nodes.directories[2].path(), &nodes.grpc[2]);
+    assert!(error.contains("restored from a backup") && error.contains("atone cluster remove 3"), "{error}");
+
+    // Emptied, it comes back as another one.
+    std::fs::remove_dir_all(&data).unwrap();
+    nodes.start(2);
+    let lost = nodes.status().unwrap();
+    assert_eq!(lost["nodes"][2]["state"], "lost its data", "{lost}");
+    // It knows no leader: who names it first is served by the next.
+    let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
+    assert_eq!(
+        printed(&atone(&emptied_first, &["cluster", "remove", "3"])).split(';').next(),
+        Some("node 3 is removed")
+    );
+    let added = printed(&atone(&emptied_first, &["cluster", "add", &nodes.grpc[2]]));
+    assert_eq!(added, format!("{} is node 4\n", nodes.grpc[2]));
+    nodes.whole().await;
+    let again = atone(&nodes.http(), &["cluster", "add", &nodes.grpc[2]]);
+    assert!(
+        String::from_utf8_lossy(&again.stderr).contains("is node 4 of this cluster already"),
+        "{again:?}"
+    );
+
+    // The lead goes where it is told to, and the leader itself can be removed.
+    assert_eq!(printed(&atone(&nodes.http(), &["cluster", "transfer-leader", "4"])), "node 4 leads\n");
+    begin(&proxy.client).await;
+    assert!(printed(&atone(&nodes.http(), &["cluster", "remove", "4"])).starts_with("node 4 is removed"));
+    begin(&proxy.client).await;
+    let left = nodes.running[2].take().unwrap();
+    assert_eq!(left.ended().await.code(), Some(1));
+    let error = refused(nodes.directories[2].path(), &nodes.grpc[2]);
+    assert!(error.contains("was removed from its cluster"), "{error}");
+    assert_eq!(nodes.status().unwrap()["nodes"].as_array().unwrap().len(), 2);
+    let audit = printed(&atone(&nodes.http(), &["audit"]));
+    assert!(audit.contains("cluster remove"), "{audit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_nothing_is_decided_and_with_it_all_goes_on() {
+    let mut nodes = Nodes::begin(3);
+    let proxy = Proxy::among(&nodes.grpc, &["orders"], "p1", None);
+    let xid = begin(&proxy.client).await;
+    let leader = nodes.leader().await;
+    let others: Vec<_> = (0..3).filter(|index| *index != leader).collect();
+    for node in nodes.running.iter().flatten() {
+        let (_, text) = http("GET", format!("http://{}/metrics", node.http), None).await;
+        assert!(text.contains("atone_transactions_begun_total"), "{text}");
+    }
+    others.iter().for_each(|index| nodes.kill(*index));
+    let error = proxy.client.commit(xid).await.unwrap_err();
+    assert!(matches!(error, atone_protocol::CallError::Unavailable(_)), "{error}");
+    let refused = atone(&nodes.http(), &["tx", "list"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no node leads"), "{refused:?}");
+    assert!(
+        !atone(&nodes.http(), &["health"]).status.success(),
+        "the one that is left takes itself for the leader"
+    );
+    // All stopped at once, as in a power cut: they let each other in.
+    nodes.kill(leader);
+    (0..3).for_each(|index| nodes.start(index));
+    assert_eq!(proxy.client.commit(xid).await, Ok(atone_protocol::TxStatus::Committed));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_power_cut_what_was_being_undone_is_taken_up() {
+    let mut nodes = Nodes::begin(3);
+    let proxy = Proxy::among(&nodes.grpc, &[], "", None);
+    for _ in 0..500 {
+        begin(&proxy.client).await;
+    }
+    // Decided in the last entries of the log, which are applied again only when the next leader has a majority.
+    let (undone, b) = (begin(&proxy.client).await, branch());
+    proxy.client.register(register(undone, b, &[1], std::time::Duration::ZERO)).await.unwrap();
+    let decided = proxy.client.rollback(undone, "asked", std::time::Duration::ZERO).await;
+    assert_eq!(decided, Ok(atone_protocol::TxStatus::RollingBack));
+    proxy.kill();
+    (0..3).for_each(|index| nodes.kill(index));
+    (0..3).for_each(|index| nodes.start(index));
+    let mut proxy = Proxy::among(&nodes.grpc, &["orders"], "p1", None);
+    assert_eq!(proxy.task().await.branch, b);
+}
+
+/// In this process, with little patience for its log.
+async fn forgetful(directory: &Path, join: bool) -> atone_tc_server::Running {
+    let config = atone_tc_server::Config { join, snapshot_after: 100_000, ..config(directory) };
+    atone_tc_server::start(config).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_comes_late_gets_a_snapshot_and_makes_its_own_from_then_on() {
+    let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = forgetful(first.path(), false).await;
+    let proxy = Proxy::new(&one.grpc.to_string(), &["orders"], "p1");
+    let client = proxy.client.clone();
+    let xid = begin(&client).await;
+    // Each is a large part of a megabyte, of which no more is kept behind a snapshot.
+    let large = |n: u64| {
+        let mut register = register(xid, branch(), &[n], std::time::Duration::ZERO);
+        register.keys[0].key.resize(400_000, 7);
+        register
+    };
+    for n in 0..10 {
+        client.register(large(n)).await.unwrap();
+    }
+    let log_is_short = || async {
+        let files = std::fs::read_dir(first.path()).unwrap().flatten();
+        files.into_iter().any(|file| file.file_name() == "snapshot").then_some(())
+    };
+    until("a snapshot", log_is_short).await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+
+    let two = forgetful(second.path(), true).await;
+    let body = format!("{{\"nodes\": [\"{}\"]}}", two.grpc);
+    let (code, page) = post(&one, "/v1/cluster/nodes", &body).await;
+    assert_eq!((code, &page["node"]), (200, &serde_json::json!(2)), "{page}");
+    let snapshot = second.path().join("snapshot");
+    let came = std::fs::metadata(&snapshot).expect("it came as a snapshot").len();
+    for n in 10..25 {
+        client.register(large(n)).await.unwrap();
+    }
+    // It only follows, and its log must not grow for ever.
+    let made = || async { (std::fs::metadata(&snapshot).ok()?.len() > came).then_some(()) };
+    until("a snapshot of its own", made).await;
+    let follows = || async { (get(&one, "/v1/cluster").await.1["nodes"][1]["behind"] == 0).then_some(()) };
+    until("the second node has everything", follows).await;
+    one.stop().await;
+    two.stop().await;
+}
+
+#[tokio::test]
+async fn a_cluster_begins_though_its_founder_is_elected_anew() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [founder, other] = directories.each_ref().map(|at| Coordinator::joining(at.path(), "127.0.0.1:0"));
+    let mut peer = PeersClient::connect(format!("http://{}", founder.grpc)).await.unwrap();
+    other.signal("STOP");
+    let (server, address) = (founder.http.clone(), other.grpc.clone());
+    let init = tokio::task::spawn_blocking(move || atone(&server, &["cluster", "init", &address]));
+    let health = || http("GET", format!("http://{}/v1/health", founder.http), None);
+    until("it leads", || async { (health().await.0 == 200).then_some(()) }).await;
+    let me = Directory::whose(&directories[0].path().join("data")).unwrap().unwrap();
+    // It hears of a later term, and wins the next.
+    let (vote, entries) = (Vote::new_committed(5, 9), Vec::new());
+    let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
+    peer.ask(wire::Letter { body }).await.unwrap();
+    other.signal("CONT");
+    assert!(printed(&init.await.unwrap()).ends_with("has begun, of 2 nodes\n"));
+}

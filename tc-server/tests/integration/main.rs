@@ -1,0 +1,18 @@
+//! The coordinator without databases: its state machine, stored forms, gRPC and HTTP APIs, cluster and command line.
+
+mod blocked_rollbacks;
+mod cluster;
+mod common;
+mod fences;
+mod http_api;
+mod lineages;
+mod lock_waits;
+mod phases;
+mod process;
+mod read_checks;
+mod restarts;
+mod secure_cluster;
+mod security;
+mod state;
+mod stored_forms;
+mod tenants;

@@ -1,0 +1,244 @@
+//! Who may come in: certificates and tokens at a real coordinator, made by the real command line, and the sentence that
+//! each one reads who may not.
+
+use crate::common::certs::{Place, atone, printed, refused};
+use crate::common::*;
+use atone_protocol::tls::{Files, Tls};
+use atone_tc_server::{Config, Running};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Why a proxy with this certificate has no coordinator.
+async fn trouble(coordinator: &str, tls: Option<Arc<Tls>>) -> String {
+    let proxy = Proxy::with(coordinator, tls);
+    until("a reason", || async { proxy.client.trouble().filter(|why| !why.is_empty()) }).await
+}
+
+#[tokio::test]
+async fn a_proxy_of_the_same_authority_is_let_in() {
+    let place = Place::new();
+    let running = place.coordinator().await;
+    let proxy = Proxy::with(&running.grpc.to_string(), place.tls("shop"));
+    let xid = begin(&proxy.client).await;
+    assert_eq!(proxy.client.register(register(xid, branch(), &[1], Duration::ZERO)).await, Ok(1));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn others_read_why_they_are_not() {
+    let (place, elsewhere) = (Place::new(), Place::new());
+    let running = place.coordinator().await;
+    let grpc = running.grpc.to_string();
+    for (tls, why) in [
+        (None, "this coordinator speaks TLS: the proxy needs [coordinator_tls]"),
+        (place.tls("tc1"), "your certificate is a node's: make one with `atone certs proxy`"),
+        (elsewhere.tls("shop"), "its certificate is of another authority than ours"),
+        (Some(expired(&place)), "it refuses our certificate, which has expired"),
+        (Some(of_two(&elsewhere, &place)), "it refuses our certificate, which is of another authority"),
+    ] {
+        let told = trouble(&grpc, tls).await;
+        assert!(told.contains(why), "{told}");
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_certificates_tenant_is_that_of_all_its_transactions() {
+    let place = Place::new();
+    place.certs(&["proxy", "--name", "acme", "--tenant", "acme"]);
+    let running = place.coordinator().await;
+    let grpc = running.grpc.to_string();
+    let xid = begin(&Proxy::with(&grpc, place.tls("acme")).client).await;
+    let other = Proxy::with(&grpc, place.tls("shop"));
+    assert_eq!(other.client.status(xid).await, Ok(None));
+    // A certificate that names nobody leaves it to the proxy's configuration; one that does, does not.
+    let trusted = Proxy::for_tenant(&grpc, place.tls("shop"), "acme");
+    assert!(trusted.client.status(xid).await.unwrap().is_some());
+    let liar = Proxy::for_tenant(&grpc, place.tls("acme"), "rival");
+    let told = until("a reason", || async { liar.client.trouble().filter(|why| !why.is_empty()) }).await;
+    assert!(told.contains("speaks for the tenant 'rival', and its certificate is of 'acme'"), "{told}");
+    running.stop().await;
+}
+
+/// The other one's proxy, which trusts this place's authority.
+fn of_two(other: &Place, place: &Place) -> Arc<Tls> {
+    Tls::load(&Files { authority: place.path("authority.pem"), ..other.files("shop") }).unwrap()
+}
+
+/// A certificate of a proxy that ended yesterday.
+fn expired(place: &Place) -> Arc<Tls> {
+    let read = |file| std::fs::read_to_string(place.path(file)).unwrap();
+    let issuer = rcgen::KeyPair::from_pem(&read("authority.key")).unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_pem(&read("authority.pem"), issuer).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(2026, 1, 1);
+    params.subject_alt_names = vec![rcgen::SanType::URI("atone://proxy".try_into().unwrap())];
+    let key = rcgen::KeyPair::generate().unwrap();
+    std::fs::write(place.path("old.pem"), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+    std::fs::write(place.path("old.key"), key.serialize_pem()).unwrap();
+    Tls::load(&place.files("old")).unwrap()
+}
+
+#[tokio::test]
+async fn a_proxy_with_a_certificate_trusts_no_coordinator_without_one() {
+    let place = Place::new();
+    let plain = start(&place.path("plain")).await;
+    let told = trouble(&plain.grpc.to_string(), place.tls("shop")).await;
+    assert!(told.contains("it does not speak TLS"), "{told}");
+    plain.stop().await;
+    // A proxy's certificate does not make a coordinator.
+    let config = Config { tls: Some(place.files("shop")), ..config(&place.path("false")) };
+    let error = atone_tc_server::start(config).await.err().unwrap().to_string();
+    assert!(error.starts_with("[tls] certificate = ") && error.contains("`atone certs node`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_is_used_without_a_restart() {
+    let (place, elsewhere) = (Place::new(), Place::new());
+    let running = place.coordinator().await;
+    let grpc = running.grpc.to_string();
+    for file in ["tc1.key", "authority.pem", "tc1.pem"] {
+        std::fs::copy(elsewhere.path(file), place.path(file)).unwrap();
+    }
+    begin(&Proxy::with(&grpc, elsewhere.tls("shop")).client).await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inside_a_proxy_only_people_are_asked_who_they_are() {
+    let place = Place::new();
+    let tokens = place.path("tokens");
+    std::fs::write(&tokens, "").unwrap();
+    let inside = Config { inside: true, tokens_file: Some(tokens), ..config(&place.path("data")) };
+    let running = atone_tc_server::start(Config { tls: Some(place.files("tc1")), ..inside }).await.unwrap();
+    begin(&Proxy::with(&running.grpc.to_string(), None).client).await;
+    let url = format!("https://{}", running.http);
+    let authority = place.path("authority.pem").display().to_string();
+    let told = refused(&atone(&["--server", &url, "--authority", &authority, "tx", "list"]));
+    assert!(told.contains("this needs a token"), "{told}");
+    running.stop().await;
+}
+
+#[test]
+fn certificates_are_written_once_and_keys_for_their_owner() {
+    let place = Place::new();
+    for key in ["authority.key", "tc1.key", "shop.key"] {
+        let mode = std::fs::metadata(place.path(key)).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600, "{key}");
+    }
+    let said = place.certs(&["proxy", "--name", "acme", "--tenant", "acme"]);
+    assert!(
+        said.contains("atone://proxy/acme") && said.contains("[coordinator_tls]\ncertificate = "),
+        "{said}"
+    );
+    let before = std::fs::read(place.path("shop.key")).unwrap();
+    let dir = place.path("").display().to_string();
+    let again = refused(&atone(&["certs", "proxy", "--name", "shop", "--dir", &dir]));
+    assert!(again.contains("shop.key is there already, and nothing is written over"), "{again}");
+    assert_eq!(std::fs::read(place.path("shop.key")).unwrap(), before);
+    let early = refused(&atone(&["certs", "node", "--host", "tc1", "--dir", &format!("{dir}/none")]));
+    assert!(early.contains("the authority comes first: atone certs authority"), "{early}");
+}
+
+/// A coordinator with TLS and tokens, and the tokens of somebody who looks and somebody who operates.
+async fn guarded(place: &Place) -> (Running, PathBuf, PathBuf) {
+    let file = place.path("tokens");
+    let token = |name: &str, role: &str| {
+        let file = file.display().to_string();
+        let said = atone(&["token", "create", "--name", name, "--role", role, "--file", &file]);
+        let path = place.path(name);
+        std::fs::write(&path, printed(&said)).unwrap();
+        path
+    };
+    let (bob, ada) = (token("bob", "view"), token("ada", "operate"));
+    let config =
+        Config { tls: Some(place.files("tc1")), tokens_file: Some(file), ..config(&place.path("data")) };
+    (atone_tc_server::start(config).await.unwrap(), bob, ada)
+}
+
+/// As monitoring asks for them.
+async fn metrics_of(url: &str, authority: &str, token: &Path) -> (u16, String) {
+    let pem = std::fs::read(authority).unwrap();
+    let root = ureq::tls::Certificate::from_pem(&pem).unwrap();
+    let provider = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().into();
+    let tls = ureq::tls::TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(provider)
+        .root_certs(ureq::tls::RootCerts::new_with_certs(&[root]))
+        .build();
+    let (url, token) = (format!("{url}/metrics"), std::fs::read_to_string(token).unwrap());
+    let ask = move || {
+        let agent: ureq::Agent = ureq::Agent::config_builder().tls_config(tls).build().into();
+        let bearer = format!("Bearer {}", token.trim());
+        let mut answer = agent.get(&url).header("authorization", bearer).call().unwrap();
+        (answer.status().as_u16(), answer.body_mut().read_to_string().unwrap())
+    };
+    tokio::task::spawn_blocking(ask).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn people_do_what_the_role_of_their_token_allows() {
+    let place = Place::new();
+    let (running, bob, ada) = guarded(&place).await;
+    let url = format!("https://localhost:{}", running.http.port());
+    let authority = place.path("authority.pem").display().to_string();
+    let ask = |token: Option<&Path>, arguments: &[&str]| {
+        let mut all = vec!["--server", &url, "--authority", &authority];
+        let token = token.map(|path| path.display().to_string());
+        all.extend(token.iter().flat_map(|path| ["--token-file", path.as_str()]));
+        all.extend(arguments);
+        atone(&all)
+    };
+    assert!(!printed(&ask(None, &["--json", "health"])).contains("proxies"));
+    assert!(printed(&ask(Some(&bob), &["--json", "health"])).contains("proxies"));
+    assert!(refused(&ask(None, &["tx", "list"])).contains("this needs a token"));
+    assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains("no transactions"));
+    let told = refused(&ask(Some(&bob), &["tx", "begin"]));
+    assert!(told.contains("the token of bob has the role view, and this needs operate"), "{told}");
+    let xid = printed(&ask(Some(&ada), &["tx", "begin", "--by", "eve"]));
+    let audit = printed(&ask(Some(&bob), &["--json", "audit", "--xid", xid.trim()]));
+    assert!(audit.contains("\"who\": \"ada (eve)\""), "{audit}");
+    let (_, metrics) = metrics_of(&url, &authority, &bob).await;
+    assert!(metrics.contains("\natone_certificate_expires_seconds 1"), "{metrics}");
+    // A line that is gone is a token that is void, at once.
+    let tokens = std::fs::read_to_string(place.path("tokens")).unwrap();
+    std::fs::write(place.path("tokens"), tokens.lines().next().unwrap()).unwrap();
+    assert!(refused(&ask(Some(&ada), &["tx", "list"])).contains("this token is not known here"));
+    assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains(xid.trim()));
+    std::fs::write(place.path("tokens"), "bob").unwrap();
+    assert!(refused(&ask(Some(&bob), &["tx", "list"])).contains("cannot read its tokens_file"));
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http_and_https_are_told_apart_in_words() {
+    let place = Place::new();
+    let running = place.coordinator().await;
+    let port = running.http.port();
+    let ask = |url: String, more: &[&str]| refused(&atone(&[&["--server", &url, "health"], more].concat()));
+    let told = ask(format!("http://127.0.0.1:{port}"), &[]);
+    assert!(told.contains("this port speaks TLS: use https://"), "{told}");
+    let told = ask(format!("https://127.0.0.1:{port}"), &[]);
+    assert!(told.contains("its certificate is of another authority than ours"), "{told}");
+    running.stop().await;
+    let plain = start(&place.path("plain")).await;
+    let told = ask(format!("https://{}", plain.http), &[]);
+    assert!(told.contains("it does not speak TLS"), "{told}");
+    plain.stop().await;
+    // A token is not sent where others could read it.
+    let token = place.path("token");
+    std::fs::write(&token, "atone_0123456789\n").unwrap();
+    let told = ask("http://tc1.example:7091".to_owned(), &["--token-file", &token.display().to_string()]);
+    assert!(told.contains("the token would travel unencrypted") && !told.contains("0123456789"), "{told}");
+}
+
+#[test]
+fn help_tells_no_token() {
+    for arguments in [&["--help"][..], &["tx", "list", "--help"], &["token", "create", "--help"]] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_atone"));
+        let output = command.args(arguments).env("ATONE_TOKEN", "atone_0123456789").output().unwrap();
+        assert!(!printed(&output).contains("0123456789"), "{arguments:?}");
+    }
+}

@@ -1,0 +1,54 @@
+//! The demo's servers: the distribution's MariaDB and PostgreSQL, a coordinator and a proxy.
+
+use super::output;
+use crate::servers::binaries::{Profile, binaries};
+use crate::servers::{Coordinator, Database, Durability, Kind, Proxy, temp_dir};
+use crate::{Result, install};
+use std::path::PathBuf;
+
+const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
+
+pub(super) struct Servers {
+    pub mariadb: Database,
+    pub postgres: Database,
+    pub coordinator: Coordinator,
+    pub proxy: Proxy,
+    /// The path of `atone`.
+    pub cli: PathBuf,
+}
+
+impl Servers {
+    pub fn start() -> Result<Self> {
+        output::section("Setup");
+        temp_dir::use_disk();
+        // Before the build, so that the user learns of a missing server early.
+        let installations = [install::server(KINDS[0])?, install::server(KINDS[1])?];
+        install::step("building atone-proxy, atone-tc and atone");
+        let profile = profile();
+        let cli = binaries(profile)?.atone;
+        install::step("starting private servers in a temporary directory");
+        let [mariadb, postgres] = Database::each(KINDS, |kind| Database::start_with(kind, Durability::Full))?;
+        let coordinator = Coordinator::start(profile)?;
+        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&mariadb, &postgres])?;
+        for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
+            let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));
+            output::event(&installation.to_string(), &ports);
+        }
+        output::event("atone-tc", &format!("the coordinator, with its HTTP API at {}", coordinator.url()));
+        output::note("The shop's services use ordinary drivers, and connect only to the proxy's ports.");
+        Ok(Self { mariadb, postgres, coordinator, proxy, cli })
+    }
+
+    /// The proxy's ports for MariaDB and PostgreSQL.
+    pub fn proxy_ports(&self) -> [u16; 2] {
+        KINDS.map(|kind| self.proxy.port(kind))
+    }
+}
+
+/// The profile that built this program, so that Atone shares its compiled dependencies: `demo` under `cargo demo`, and
+/// the debug profile under `cargo test`.
+fn profile() -> Profile {
+    let in_demo_dir =
+        std::env::current_exe().is_ok_and(|exe| exe.parent().is_some_and(|dir| dir.ends_with("demo")));
+    if in_demo_dir { Profile::Demo } else { Profile::Debug }
+}

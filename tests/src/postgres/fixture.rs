@@ -1,0 +1,196 @@
+//! The set-up of PostgreSQL's tests: an order database (MySQL), a ledger (PostgreSQL 15) and an archive (PostgreSQL 18),
+//! a coordinator and a proxy before all three; and in each PostgreSQL a schema per test.
+
+use super::raw::Raw;
+use super::sql;
+use crate::api::Api;
+use crate::servers::binaries::Profile;
+use crate::servers::database::{APP, SERVICE};
+use crate::servers::postgres::SHOP;
+use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
+use crate::{Result, schema_owners, wait};
+use std::sync::{Arc, OnceLock};
+use tokio::sync::Mutex;
+use tokio_postgres::Client;
+
+static SHARED: OnceLock<PgFixture> = OnceLock::new();
+
+/// All the servers.
+pub struct PgFixture {
+    /// MySQL.
+    pub orders: Database,
+    /// PostgreSQL 15.
+    pub ledger: Database,
+    /// PostgreSQL 18.
+    pub archive: Database,
+    /// The coordinator.
+    pub coordinator: Coordinator,
+    /// The proxy before all databases.
+    pub proxy: Proxy,
+}
+
+impl PgFixture {
+    /// Starts them.
+    pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
+        let [orders, ledger, archive] = Database::each([Kind::MySql, Kind::Pg15, Kind::Pg18], |kind| {
+            Database::start_with(kind, durability)
+        })?;
+        let coordinator = Coordinator::start(profile)?;
+        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&orders, &ledger, &archive])?;
+        Ok(Self { orders, ledger, archive, coordinator, proxy })
+    }
+
+    /// The ones that all tests of this process share.
+    pub fn shared() -> &'static Self {
+        SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
+    }
+
+    /// The database of this kind.
+    pub fn database(&self, kind: Kind) -> &Database {
+        match kind {
+            Kind::MySql => &self.orders,
+            Kind::Pg15 => &self.ledger,
+            Kind::Pg18 => &self.archive,
+            Kind::Maria => panic!("{kind:?} is in the other world"),
+        }
+    }
+
+    /// The same, to kill it or start it again.
+    pub fn database_mut(&mut self, kind: Kind) -> &mut Database {
+        match kind {
+            Kind::MySql => &mut self.orders,
+            Kind::Pg15 => &mut self.ledger,
+            Kind::Pg18 => &mut self.archive,
+            Kind::Maria => panic!("{kind:?} is in the other world"),
+        }
+    }
+
+    /// The coordinator's API.
+    pub fn api(&self) -> Api {
+        self.coordinator.api()
+    }
+
+    /// A schema with these tables in this database. Any statements will do, in the words of `psql`.
+    pub async fn schema(&self, kind: Kind, name: &str, tables: &str) -> PgSchema<'_> {
+        let schema = PgSchema::new(self, kind, name);
+        schema.prepare(tables).await.unwrap_or_else(|error| panic!("{name} on {kind:?}: {error}"));
+        schema
+    }
+}
+
+/// One test's schema in one database. The application owns it and its tables.
+pub struct PgSchema<'a> {
+    /// Where it is.
+    pub fixture: &'a PgFixture,
+    /// In which database.
+    pub kind: Kind,
+    /// The schema's name.
+    pub name: String,
+    /// Connections of the service account and of the tables' owner, which cost more than most of what is asked on them.
+    kept: [Mutex<Option<Arc<Client>>>; 2],
+}
+
+impl<'a> PgSchema<'a> {
+    /// One whose schema is there already, or will be.
+    pub fn new(fixture: &'a PgFixture, kind: Kind, name: &str) -> Self {
+        Self { fixture, kind, name: format!("shop_{name}"), kept: Default::default() }
+    }
+}
+
+impl PgSchema<'_> {
+    /// Makes the schema anew, with these tables.
+    pub async fn prepare(&self, tables: &str) -> Result<()> {
+        if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture)) {
+            schema_owners::claim(&self.name);
+        }
+        let service = self.keeper().await?;
+        let schema = sql::quoted(&self.name);
+        service.batch_execute(&format!("DROP SCHEMA IF EXISTS {schema} CASCADE")).await?;
+        service.batch_execute(&format!("CREATE SCHEMA {schema} AUTHORIZATION {}", APP.0)).await?;
+        let owner = self.kept(1, APP, Some(&self.name)).await?;
+        owner.batch_execute("DISCARD ALL").await?;
+        Ok(owner.batch_execute(tables).await?)
+    }
+
+    async fn keeper(&self) -> Result<Arc<Client>> {
+        self.kept(0, SERVICE, None).await
+    }
+
+    async fn kept(&self, which: usize, user: (&str, &str), schema: Option<&str>) -> Result<Arc<Client>> {
+        let mut kept = self.kept[which].lock().await;
+        if let Some(client) = kept.as_ref().filter(|client| !client.is_closed()) {
+            return Ok(client.clone());
+        }
+        let client = Arc::new(sql::connect(self.fixture.database(self.kind).port(), user, schema).await?);
+        *kept = Some(client.clone());
+        Ok(client)
+    }
+
+    /// The application's connection through the proxy.
+    pub async fn app(&self) -> Client {
+        sql::connect(self.fixture.proxy.port(self.kind), APP, Some(&self.name))
+            .await
+            .expect("the proxy lets the application in")
+    }
+
+    /// The application's connection straight to the database.
+    pub async fn direct(&self) -> Client {
+        sql::connect(self.fixture.database(self.kind).port(), APP, Some(&self.name))
+            .await
+            .expect("the database lets the application in")
+    }
+
+    /// The service account's connection straight to the database.
+    pub async fn service(&self) -> Result<Client> {
+        sql::connect(self.fixture.database(self.kind).port(), SERVICE, None).await
+    }
+
+    /// The application's raw connection through the proxy, or straight to the database.
+    pub async fn raw(&self, through_the_proxy: bool) -> Result<Raw> {
+        let port = if through_the_proxy {
+            self.fixture.proxy.port(self.kind)
+        } else {
+            self.fixture.database(self.kind).port()
+        };
+        let options = format!("-c search_path={}", self.name);
+        Raw::connect(port, APP, SHOP, &[("options", &options)]).await
+    }
+
+    /// All of the schema.
+    pub async fn dump(&self) -> String {
+        let client = self.keeper().await.expect("the database lets the service account in");
+        sql::dump(&client, &self.name).await.expect("the schema can be read")
+    }
+
+    /// Waits until nothing is left of a transaction but its outcome: status final, no lock, no row in the undo table.
+    /// Gives the status.
+    pub async fn wait_until_idle(&self, xid: &str) -> String {
+        let api = self.fixture.api();
+        let status = wait::until(&format!("{xid} is finished"), async || {
+            let status = api.status(xid).map_err(|error| error.to_string())?;
+            let locks = api.locks(&format!("xid={xid}")).map_err(|error| error.to_string())?;
+            let over = ["committed", "rolled_back"].contains(&status.as_str()) && locks.is_empty();
+            if over { Ok(status) } else { Err(format!("{status}, {} locks", locks.len())) }
+        })
+        .await;
+        self.wait_for_undo_rows(xid, wait::pending_undo_rows()).await;
+        status
+    }
+
+    /// Waits until the undo table holds no row of a transaction.
+    pub async fn no_undo_rows(&self, xid: &str) {
+        self.wait_for_undo_rows(xid, "TRUE").await;
+    }
+
+    async fn wait_for_undo_rows(&self, xid: &str, condition: &str) {
+        let client = self.keeper().await.expect("the database lets the service account in");
+        let sql = format!("SELECT count(*) FROM atone.undo_log WHERE xid::text = '{xid}' AND {condition}");
+        wait::until(&format!("no undo row of {xid} is left in {:?}", self.kind), async || {
+            match sql::one(&client, &sql).await {
+                Ok(Some(count)) if count == "0" => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+    }
+}

@@ -1,0 +1,8 @@
+//! Checks that run the same way on MySQL, MariaDB and PostgreSQL, and need whole servers to themselves.
+
+mod distributed_deadlocks;
+mod fences;
+mod hidden_side_effects;
+mod indirect_writes;
+mod supported_sql;
+mod unusual_keys;

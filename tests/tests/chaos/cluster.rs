@@ -1,0 +1,74 @@
+//! Everything that runs.
+
+use crate::disk::Disk;
+use crate::links::Links;
+use atone_tests::api::{Api, atone};
+use atone_tests::servers::binaries::{Profile, binaries};
+use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy, network};
+use atone_tests::{Failure, Result, install};
+
+pub const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
+const COORDINATORS: u8 = 3;
+
+pub struct Cluster {
+    pub databases: Vec<Database>,
+    pub coordinators: Vec<Coordinator>,
+    pub links: Links,
+    pub proxies: Vec<Proxy>,
+    /// Of the last coordinator.
+    pub disk: Option<Disk>,
+}
+
+/// Leaves the machine's network for one of our own, if this user may make one; first all is fetched that comes from there.
+pub fn enter_private_network(profile: Profile) -> Result<bool> {
+    binaries(profile)?;
+    for kind in KINDS {
+        install::server(kind)?;
+    }
+    network::enter()
+}
+
+impl Cluster {
+    pub async fn begin(own_network: bool, profile: Profile) -> Result<Self> {
+        let databases = std::thread::scope(|scope| {
+            // Some of them are killed.
+            let start = |kind| scope.spawn(move || Database::start_with(kind, Durability::Full));
+            let starting: Vec<_> = KINDS.into_iter().map(start).collect();
+            starting.into_iter().map(|one| one.join().expect("no panic")).collect::<Result<Vec<_>>>()
+        })?;
+        crate::ledger::open(&databases).await?;
+        let disk = Disk::mount()?;
+        let data = disk.as_ref().map(Disk::data);
+        let (links, coordinators) = Links::begin(own_network, profile, COORDINATORS, data.as_deref())?;
+        let addresses: Vec<String> = coordinators.iter().map(Coordinator::grpc).collect();
+        let mut init = vec!["cluster", "init"];
+        init.extend(addresses[1..].iter().map(String::as_str));
+        let (code, _, error) = atone(&coordinators[0].url(), &init)?;
+        if code != 0 {
+            return Err(Failure::new(error));
+        }
+        let proxy = || {
+            let databases: Vec<&Database> = databases.iter().collect();
+            Proxy::start(profile, Some(&addresses.join(",")), &databases)
+        };
+        let proxies = vec![proxy()?, proxy()?];
+        Ok(Self { databases, coordinators, links, proxies, disk })
+    }
+
+    /// The index of the coordinator that leads, if one does.
+    pub fn leader(&self) -> Option<usize> {
+        self.coordinators.iter().position(|coordinator| {
+            let health = coordinator.api().get("/v1/health");
+            health.is_ok_and(|(code, body)| {
+                code == 200
+                    && body["leader"] == body["node_id"]
+                    && !body["proxies"].as_array().unwrap().is_empty()
+            })
+        })
+    }
+
+    /// The leader's API.
+    pub fn api(&self) -> Option<Api> {
+        self.leader().map(|leader| self.coordinators[leader].api())
+    }
+}

@@ -1,0 +1,7 @@
+//! Crashes, database failovers and loss of the coordinator quorum.
+
+mod crash_mysql;
+mod crash_postgres;
+mod failover_mysql;
+mod failover_postgres;
+mod quorum_loss;

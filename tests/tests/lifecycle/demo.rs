@@ -1,0 +1,59 @@
+//! `cargo demo` succeeds, and `--keep` prints commands that work.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+const DEMO: &str = env!("CARGO_BIN_EXE_demo");
+
+#[test]
+#[ignore = "full tier"]
+fn the_demo_exits_with_success() {
+    let output = Command::new(DEMO).stdin(Stdio::null()).output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{stderr}");
+}
+
+/// Kills the demo. Its reaper then kills the servers.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // These fail only if it has already exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_demo_shows_every_step_and_keep_prints_working_commands() {
+    let child = Command::new(DEMO).arg("--keep").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut demo = Running(child);
+    let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let text = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect::<Vec<_>>().join("\n");
+    for expected in [
+        "the transaction is committed",
+        "the transaction is rolled_back",
+        "kill -9",
+        "atone locks list",
+        "both databases are restored, byte for byte",
+        "no global lock is held",
+    ] {
+        assert!(text.contains(expected), "'{expected}' is missing from:\n{text}");
+    }
+    // Two database clients and two `atone` commands. The demo keeps running, so its output never ends.
+    let commands: Vec<String> = lines.by_ref().filter(|line| line.starts_with("    ")).take(4).collect();
+    assert_eq!(commands.len(), 4, "{commands:?}");
+    for command in commands {
+        let sql = "echo 'SELECT atone_begin(); SELECT atone_rollback();'";
+        let (input, expected) = if command.ends_with("shop") { (sql, "rolled_back") } else { ("true", "") };
+        let output = Command::new("sh").args(["-c", &format!("{input} | {command}")]).output().unwrap();
+        let (stdout, stderr) =
+            (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success() && stdout.contains(expected), "{command}: {stdout}{stderr}");
+    }
+}
+
+#[test]
+fn an_unknown_argument_is_a_usage_error() {
+    assert_eq!(Command::new(DEMO).arg("--nonsense").output().unwrap().status.code(), Some(2));
+}

@@ -1,0 +1,462 @@
+//! What those see who run a proxy: its numbers, its health, how it ends, and what the doctor says of its configuration.
+
+use atone_tests::api::atone;
+use atone_tests::mysql::raw::{Capabilities, Raw as MySqlRaw};
+use atone_tests::postgres::raw::Raw as PostgresRaw;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::postgres::SHOP;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::{install, postgres, sql, wait};
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+use std::process::Command;
+use std::time::Duration;
+
+const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
+
+async fn begin() -> (Vec<Database>, Proxy) {
+    let databases: Vec<_> = KINDS.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
+    let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+    service.query_drop("CREATE DATABASE shop").await.unwrap();
+    service.query_drop("CREATE TABLE shop.t (id INT PRIMARY KEY, v INT)").await.unwrap();
+    service.query_drop("INSERT INTO shop.t VALUES (1, 10)").await.unwrap();
+    // One that is only dropped goes later, and without a word: the server would count it while a test looks for such.
+    service.disconnect().await.unwrap();
+    let all: Vec<&Database> = databases.iter().collect();
+    let proxy = Proxy::start(Profile::Debug, None, &all).unwrap();
+    (databases, proxy)
+}
+
+fn signal(name: &str, pid: u32) {
+    install::run(Command::new("kill").args(["-s", name, &pid.to_string()])).unwrap();
+}
+
+async fn value(conn: &mut Conn) -> Option<String> {
+    sql::one(conn, "SELECT v FROM shop.t WHERE id = 1").await.unwrap()
+}
+
+#[tokio::test]
+async fn numbers_tell_how_branches_fare() {
+    let (_databases, proxy) = begin().await;
+    let mut conn = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+    sql::begin(&mut conn).await.unwrap();
+    conn.query_drop("UPDATE t SET v = 11").await.unwrap();
+    assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
+    let pages = [
+        (
+            proxy.http(),
+            vec![
+                "atone_proxy_sessions_open 1",
+                "atone_proxy_branches_total{database=\"accounts\",outcome=\"committed\"} 1",
+                "atone_proxy_branches_total{database=\"ledger\",outcome=\"committed\"} 0",
+                "atone_proxy_branch_seconds_count{database=\"accounts\",part=\"register\"} 1",
+                "atone_proxy_branch_seconds_bucket{database=\"accounts\",part=\"whole\",le=\"+Inf\"} 1",
+                "atone_proxy_task_seconds_count{database=\"accounts\",kind=\"roll back\"} 1",
+                "atone_proxy_task_retries_total{database=\"accounts\",reason=\"database\"} 0",
+                // Looked at now and then, the first time at the start.
+                "atone_proxy_undo_rows{database=\"accounts\"} 0",
+                "atone_proxy_undo_rows{database=\"ledger\"} 0",
+                "atone_proxy_database_reached{database=\"ledger\"} 1",
+                "atone_proxy_undo_age_seconds{database=\"ledger\"} 0",
+            ],
+        ),
+        (
+            proxy.coordinator_api(),
+            vec![
+                "atone_phase_two_seconds_count{outcome=\"rolled_back\"} 1",
+                "atone_phase_two_seconds_count{outcome=\"committed\"} 0",
+                "atone_lock_wait_seconds_count 0",
+            ],
+        ),
+    ];
+    for (api, lines) in pages {
+        wait::until("the numbers are there", async || {
+            let (_, text) = api.get_text("/metrics").map_err(|error| error.to_string())?;
+            match lines.iter().find(|line| !text.lines().any(|found| found == **line)) {
+                None => Ok(()),
+                Some(line) => Err(format!("no '{line}' in\n{text}")),
+            }
+        })
+        .await;
+    }
+}
+
+/// A server counts, and writes to its log, whoever goes without a word.
+#[tokio::test]
+async fn nobody_vanishes_who_looks_after_a_database() {
+    let (databases, _proxy) = begin().await;
+    let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+    let query =
+        "SELECT VARIABLE_VALUE FROM information_schema.GLOBAL_STATUS WHERE VARIABLE_NAME = 'ABORTED_CLIENTS'";
+    let before = sql::one(&mut service, query).await.unwrap();
+    // It looks each second.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(sql::one(&mut service, query).await.unwrap(), before);
+}
+
+#[tokio::test]
+async fn a_proxy_that_ends_lets_local_transactions_finish() {
+    let (databases, mut proxy) = begin().await;
+    let mut busy = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+    busy.query_drop("BEGIN").await.unwrap();
+    busy.query_drop("UPDATE t SET v = 12").await.unwrap();
+    let other = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
+    other.batch_execute("BEGIN; CREATE TEMP TABLE kept AS SELECT 12 AS v").await.unwrap();
+    // What servers say to idle clients when they shut down is what the proxy should say.
+    let mysql = async |port| MySqlRaw::connect(port, APP, "shop", Capabilities::Old).await.unwrap();
+    let postgres = async |port| PostgresRaw::connect(port, APP, SHOP, &[]).await.unwrap();
+    let mut mysqls = [mysql(proxy.port(Kind::Maria)).await, mysql(databases[0].port()).await];
+    let mut postgreses = [postgres(proxy.port(Kind::Pg15)).await, postgres(databases[1].port()).await];
+    let pid = proxy.pid().unwrap();
+    signal("TERM", pid);
+
+    let said = mysqls[0].closed().await.unwrap();
+    let reported = postgreses[0].closed().await.unwrap();
+    assert_eq!(proxy.http().get_text("/v1/health").unwrap().0, 503, "alive, and not ready");
+    assert_eq!(proxy.http().get_text("/v1/health/alive").unwrap().0, 200);
+    assert!(sql::connect_app(proxy.port(Kind::Maria), "shop").await.is_err(), "nobody new is let in");
+    assert!(!proxy.has_ended());
+    busy.query_drop("COMMIT").await.unwrap();
+    assert_eq!(postgres::sql::one(&other, "SELECT v FROM kept").await.unwrap().as_deref(), Some("12"));
+    assert!(!proxy.has_ended(), "one is still busy");
+    other.batch_execute("COMMIT").await.unwrap();
+    assert!(proxy.wait_for_end().unwrap().success());
+    let mut direct = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+    assert_eq!(value(&mut direct).await.as_deref(), Some("12"));
+
+    signal("TERM", databases[0].pid());
+    signal("INT", databases[1].pid());
+    let server = mysqls[1].closed().await.unwrap();
+    let bodies = |packets: Vec<atone_tests::mysql::packet::Packet>| {
+        packets.into_iter().map(|packet| packet.body).collect::<Vec<_>>()
+    };
+    assert_eq!(bodies(said), bodies(server));
+    let server = postgreses[1].closed().await.unwrap();
+    let fields = |messages: &[postgres::message::Message]| {
+        messages.iter().map(|m| (m.kind, m.field('S'), m.field('C'))).collect::<Vec<_>>()
+    };
+    assert_eq!(fields(&reported), fields(&server));
+    assert_eq!(fields(&reported), [(b'E', "FATAL".to_owned(), "57P01".to_owned())]);
+}
+
+#[tokio::test]
+async fn it_waits_for_nobody_for_ever() {
+    let (databases, mut proxy) = begin().await;
+    for twice in [true, false] {
+        if !twice {
+            let text = std::fs::read_to_string(proxy.config()).unwrap();
+            std::fs::write(proxy.config(), format!("drain_timeout_s = 1\n{text}")).unwrap();
+            proxy.restart().unwrap();
+        }
+        let mut busy = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+        busy.query_drop("BEGIN").await.unwrap();
+        busy.query_drop("UPDATE t SET v = 13").await.unwrap();
+        let pid = proxy.pid().unwrap();
+        signal("TERM", pid);
+        if twice {
+            wait::until("it is ending", async || match proxy.http().get("/v1/health") {
+                Ok((503, body)) if body["status"] == "ending" => Ok(()),
+                other => Err(format!("{other:?}")),
+            })
+            .await;
+            signal("TERM", pid);
+        }
+        assert!(proxy.wait_for_end().unwrap().success());
+        let mut direct = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+        assert_eq!(value(&mut direct).await.as_deref(), Some("10"), "the database has rolled it back");
+    }
+}
+
+/// A client whose machine is switched off says nothing any more. Its server would ask the system whether it is there still, and
+/// so must the proxy: the rows that it has locked would stay so otherwise.
+#[tokio::test]
+async fn who_vanishes_is_noticed() {
+    let (databases, mut proxy) = begin().await;
+    let _mysql = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+    let _postgres = PostgresRaw::connect(proxy.port(Kind::Pg15), APP, SHOP, &[]).await.unwrap();
+    // For a moment another of a socket's clocks runs, where something has just been sent.
+    wait::until("the system asks after each", async || {
+        let sockets = sockets(proxy.pid().unwrap());
+        let asks = KINDS.into_iter().zip(&databases).all(|(kind, database)| {
+            let clients: Vec<_> = sockets.iter().filter(|socket| socket.local == proxy.port(kind)).collect();
+            let servers: Vec<_> = sockets.iter().filter(|socket| socket.remote == database.port()).collect();
+            clients.len() == 1 && !servers.is_empty() && clients.iter().chain(&servers).all(|one| one.asks)
+        });
+        if asks { Ok(()) } else { Err(sockets) }
+    })
+    .await;
+}
+
+/// A connection that a process has.
+#[derive(Debug)]
+struct Socket {
+    local: u16,
+    remote: u16,
+    /// Does the system ask now and then whether the other side is there?
+    asks: bool,
+}
+
+/// As the kernel lists them: `sl local remote state queues timer:when …  inode`, numbers in hexadecimal.
+fn sockets(pid: u32) -> Vec<Socket> {
+    const ESTABLISHED: &str = "01";
+    const KEEPALIVE: &str = "02:";
+    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
+    let own: Vec<_> = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok()).collect();
+    let port = |address: &str| u16::from_str_radix(address.rsplit_once(':').unwrap().1, 16).unwrap();
+    let table = std::fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap();
+    let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let open = rows.filter(|row| {
+        row[3] == ESTABLISHED
+            && own.iter().any(|file| file.as_os_str() == format!("socket:[{}]", row[9]).as_str())
+    });
+    open.map(|row| Socket { local: port(row[1]), remote: port(row[2]), asks: row[5].starts_with(KEEPALIVE) })
+        .collect()
+}
+
+#[tokio::test]
+async fn a_doctor_says_what_to_mend() {
+    let (databases, mut proxy) = begin().await;
+    let file = proxy.config();
+    let text = std::fs::read_to_string(&file).unwrap();
+    let doctor = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        let (code, out, error) = atone("", &["doctor", "--config", file.to_str().unwrap()]).unwrap();
+        assert!(!format!("{out}{error}").contains(SERVICE.1), "no password is told: {out}{error}");
+        (code, out)
+    };
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = taken.local_addr().unwrap();
+    let listen = |kind| format!("listen = \"127.0.0.1:{}\"", proxy.port(kind));
+    let elsewhere = text.replace(&listen(Kind::Maria), &format!("listen = \"{taken}\""));
+    let (code, out) = doctor(&elsewhere);
+    let reported = format!("MEND  database 'accounts': listen {taken}");
+    assert!(code == 1 && out.contains(&reported), "another program has the port: {out}");
+    let (code, out) = doctor(&text);
+    assert!(code == 0 && !out.contains("MEND"), "of a proxy that runs: {out}");
+    for fine in ["is used by the proxy that runs", "'accounts': reached as 'service'", "'ledger': reached as"]
+    {
+        assert!(out.contains(fine), "{fine}: {out}");
+    }
+    assert!(proxy.stop().unwrap().success());
+    let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+    service.query_drop("CREATE USER poor@'%' IDENTIFIED BY 'secret'").await.unwrap();
+    service.query_drop("GRANT SELECT, INSERT, UPDATE, DELETE, CREATE ON *.* TO poor@'%'").await.unwrap();
+    service.query_drop("CREATE USER mean@'%' IDENTIFIED BY 'secret'").await.unwrap();
+    service.query_drop("GRANT ALL ON *.* TO mean@'%'").await.unwrap();
+    let http = text.lines().find(|line| line.starts_with("http = ")).unwrap();
+    for (wrong, reported) in [
+        (
+            text.replace("service:secret@127.0.0.1", "poor:secret@127.0.0.1"),
+            "GRANT TRIGGER, PROCESS, SHOW VIEW ON",
+        ),
+        (text.replace("service:secret@127.0.0.1", "mean:secret@127.0.0.1"), "WITH GRANT OPTION"),
+        (text.replace("\"accounts\"", "\"books\""), "Set database.name = \"accounts\""),
+        (text.replace(http, &format!("http = \"{taken}\"")), "choose another address"),
+        (format!("coordinators = [\"{taken}\"]\n{text}"), "none of them leads"),
+        (
+            text.replace("coordinator_http = \"127.0.0.1", "coordinator_http = \"0.0.0.0"),
+            "add coordinator_tokens_file",
+        ),
+        (text.replace("listen =", "lisen ="), "unknown field `lisen`"),
+    ] {
+        let (code, out) = doctor(&wrong);
+        assert!(
+            code == 1 && out.lines().any(|l| l.starts_with("MEND") && l.contains(reported)),
+            "{reported}: {out}"
+        );
+    }
+    let (code, out) = doctor(&text);
+    assert!(code == 0 && out.contains("is free") && !out.contains("MEND"), "of one that does not: {out}");
+    let coordinator =
+        format!("data_dir = \"{}\"\nlisten = \"0.0.0.0:0\"\n", databases[0].dir().join("new").display());
+    let (code, out) = doctor(&coordinator);
+    assert!(code == 1 && out.contains("add [tls]"), "{out}");
+}
+
+#[tokio::test]
+async fn a_coordinator_is_asked_before_a_proxy_is() {
+    let coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let database = Database::lease(Kind::Maria).unwrap();
+    let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    let file = proxy.config();
+    let (code, out, _) = atone("", &["doctor", "--config", file.to_str().unwrap()]).unwrap();
+    assert!(code == 0 && out.contains("it leads, and would take this proxy"), "{out}");
+}
+
+#[tokio::test]
+async fn databases_come_and_go_while_others_go_on() {
+    let (databases, mut proxy) = begin().await;
+    let (file, pid) = (proxy.config(), proxy.pid().unwrap());
+    let text = std::fs::read_to_string(&file).unwrap();
+    let ledger = text.rfind("\n[[database]]").unwrap();
+    let reload = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        signal("HUP", pid);
+    };
+    let direct = async |user| postgres::sql::connect(databases[1].port(), user, None).await.unwrap();
+    direct(SERVICE).await.batch_execute("CREATE SCHEMA there AUTHORIZATION app").await.unwrap();
+    let table = "CREATE TABLE there.t (id INT PRIMARY KEY, v INT); INSERT INTO there.t VALUES (1, 10)";
+    direct(APP).await.batch_execute(table).await.unwrap();
+    let port = proxy.port(Kind::Pg15);
+    let there = async || postgres::sql::connect(port, APP, None).await;
+    let mut idle = there().await.unwrap();
+    let mut busy = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+    let xid = sql::begin(&mut busy).await.unwrap();
+    busy.query_drop("BEGIN").await.unwrap();
+    busy.query_drop("UPDATE t SET v = 11").await.unwrap();
+
+    // A mistake changes nothing, and is told by its key.
+    reload(&text.replace("listen =", "lisen ="));
+    reported(&mut proxy, "unknown field `lisen`").await;
+    assert_eq!(postgres::sql::one(&idle, "SELECT 1").await.unwrap().as_deref(), Some("1"));
+
+    reload(&format!("max_rows = 7\n{}", &text[..ledger]));
+    reported(&mut proxy, "only a restart").await;
+    assert!(proxy.log().contains("max_rows"));
+    wait::until("its database is served no more", async || match there().await {
+        Ok(_) => Err("somebody is let in"),
+        Err(_) => Ok(()),
+    })
+    .await;
+    assert!(postgres::sql::one(&idle, "SELECT 1").await.is_err(), "an idle session has ended");
+    busy.query_drop("COMMIT").await.unwrap();
+    assert_eq!(sql::commit(&mut busy).await.unwrap(), "committed", "{xid} was none of its business");
+
+    // It is back, elsewhere, and its branches are undone like any.
+    let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    reload(&text.replace(&format!("127.0.0.1:{port}\""), &format!("127.0.0.1:{elsewhere}\"")));
+    wait::until("it listens elsewhere", async || postgres::sql::connect(elsewhere, APP, None).await).await;
+    assert!(there().await.is_err(), "and no more where it was");
+    reload(&text);
+    idle = wait::until("its database is served again", there).await;
+    let xid = sql::begin(&mut busy).await.unwrap();
+    postgres::sql::join(&idle, &xid).await.unwrap();
+    busy.query_drop("UPDATE t SET v = 12").await.unwrap();
+    idle.batch_execute("UPDATE there.t SET v = 12").await.unwrap();
+    assert_eq!(sql::rollback(&mut busy).await.unwrap(), "rolled_back");
+    assert_eq!(value(&mut busy).await.as_deref(), Some("11"));
+    let left = postgres::sql::one(&direct(APP).await, "SELECT v FROM there.t").await.unwrap();
+    assert_eq!(left.as_deref(), Some("10"));
+    assert!(proxy.stop().unwrap().success());
+}
+
+/// More rollbacks wait for the one than are under way at once.
+#[tokio::test]
+async fn a_database_that_hangs_holds_up_no_other() {
+    const WAITING: usize = 100;
+    let (databases, proxy) = begin().await;
+    let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
+    let rows = (2..2 + WAITING).map(|id| format!("({id}, 10)")).collect::<Vec<_>>().join(", ");
+    service.query_drop(format!("INSERT INTO shop.t VALUES {rows}")).await.unwrap();
+    let ledger = postgres::sql::connect(databases[1].port(), SERVICE, None).await.unwrap();
+    let table = "CREATE SCHEMA there AUTHORIZATION app; SET ROLE app; CREATE TABLE there.t (id INT PRIMARY KEY, v INT); \
+        INSERT INTO there.t VALUES (1, 10)";
+    ledger.batch_execute(table).await.unwrap();
+    let mut app = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
+    let mut waiting = Vec::new();
+    for id in 2..2 + WAITING {
+        waiting.push(sql::begin(&mut app).await.unwrap());
+        app.query_drop(format!("UPDATE t SET v = 11 WHERE id = {id}")).await.unwrap();
+        app.query_drop("SELECT atone_leave()").await.unwrap();
+    }
+    signal("STOP", databases[0].pid());
+    let asked: Vec<_> = waiting
+        .iter()
+        .map(|xid| {
+            let (api, xid) = (proxy.coordinator_api(), xid.clone());
+            std::thread::spawn(move || api.rollback(&xid).map(drop))
+        })
+        .collect();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let client = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
+    for _ in 0..3 {
+        postgres::sql::begin(&client).await.unwrap();
+        client.batch_execute("UPDATE there.t SET v = 11").await.unwrap();
+        assert_eq!(postgres::sql::rollback(&client).await.unwrap(), "rolled_back");
+    }
+    signal("CONT", databases[0].pid());
+    asked.into_iter().for_each(|asked| asked.join().unwrap().unwrap());
+    wait::until("the others are rolled back too", async || {
+        let changed = sql::one(&mut service, "SELECT COUNT(*) FROM shop.t WHERE v <> 10").await;
+        if matches!(changed.as_ref().map(Option::as_deref), Ok(Some("0"))) {
+            Ok(())
+        } else {
+            Err(format!("{changed:?}"))
+        }
+    })
+    .await;
+}
+
+/// The coordinator would turn the whole proxy away for one database that it refuses.
+#[tokio::test]
+async fn a_database_that_is_refused_does_not_cut_off_the_others() {
+    let coordinator = Coordinator::start(Profile::Debug).unwrap();
+    let [accounts, ledger, new] =
+        [Kind::Maria, Kind::Pg15, Kind::Pg18].map(|kind| Database::lease(kind).unwrap());
+    let _other = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&accounts]).unwrap();
+    let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&ledger]).unwrap();
+    let (file, url) = (proxy.config(), Database::url_at(new.kind(), new.port()));
+    let taken = format!("\n[[database]]\nname = \"accounts\"\nlisten = \"127.0.0.1:0\"\nurl = \"{url}\"\n");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, text.clone() + &taken).unwrap();
+    signal("HUP", proxy.pid().unwrap());
+    reported(&mut proxy, "nothing is changed").await;
+    assert!(proxy.log().contains("these are two servers"), "{}", proxy.log());
+    let client = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
+    for _ in 0..3 {
+        postgres::sql::begin(&client).await.unwrap();
+        assert_eq!(postgres::sql::commit(&client).await.unwrap(), "committed");
+    }
+    // Under a name of its own it is welcome, if that is said as the message tells.
+    let service = postgres::sql::connect(new.port(), SERVICE, None).await.unwrap();
+    service.batch_execute("UPDATE atone.resource SET name = 'invoices'").await.unwrap();
+    std::fs::write(&file, text + &taken.replace("accounts", "invoices")).unwrap();
+    signal("HUP", proxy.pid().unwrap());
+    reported(&mut proxy, "the databases are served").await;
+}
+
+async fn reported(proxy: &mut Proxy, words: &str) {
+    wait::until(&format!("the log says {words}"), async || {
+        let log = proxy.log();
+        if log.contains(words) { Ok(()) } else { Err(log) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_database_has_one_coordinator() {
+    for kind in Kind::MYSQL_FAMILY.into_iter().chain(Kind::postgres_versions()) {
+        let database = Database::lease(kind).unwrap();
+        let mut first = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
+        let second = Proxy::start(Profile::Debug, None, &[&database]).err().unwrap().to_string();
+        assert!(
+            second.contains("another proxy serves it with a coordinator of its own"),
+            "{kind:?}: {second}"
+        );
+        if KINDS.contains(&kind) {
+            // One whose machine is gone says nothing, and its connections stay.
+            signal("STOP", first.pid().unwrap());
+            assert!(Proxy::start(Profile::Debug, None, &[&database]).is_err(), "{kind:?}");
+            wait::until("it is forgotten", async || {
+                Proxy::start(Profile::Debug, None, &[&database]).map(drop).map_err(|error| error.to_string())
+            })
+            .await;
+            signal("CONT", first.pid().unwrap());
+        }
+        // Neither a change of its configuration nor a death stands in its way.
+        let file = first.config();
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(&file, text.clone() + "local_writes = \"pass\"\n").unwrap();
+        // The database remembers for a while whose coordinator decided last, and until then no change is accepted.
+        wait::until("the change is accepted", async || {
+            signal("HUP", first.pid().unwrap());
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let log = first.log();
+            if log.contains("the databases are served") { Ok(()) } else { Err(log) }
+        })
+        .await;
+        first.kill9();
+        Proxy::start(Profile::Debug, None, &[&database]).unwrap();
+    }
+}

@@ -1,0 +1,47 @@
+//! One row that two hundred global transactions want at once, a tenth of which are rolled back: each of the others adds one to
+//! it in the end, and nothing else does.
+
+use crate::case::{error_of, schema};
+use atone_tests::fixture::Schema;
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+use futures_util::future::join_all;
+use mysql_async::prelude::Queryable;
+
+const CLIENTS: usize = 200;
+
+/// What a driver tries again for.
+const AGAIN: [u16; 3] = [0, 1205, 1213];
+
+/// Adds one, as often as it takes. One in ten changes its mind first, and is the last to come then.
+async fn add(schema: &Schema<'_>, kind: Kind, client: usize) {
+    let mut app = schema.app(kind).await;
+    let mut gives_up = client % 10 == 9;
+    loop {
+        sql::begin(&mut app).await.unwrap();
+        let write = match client % 2 {
+            0 => "UPDATE hot SET v = v + 1 WHERE id = 1",
+            _ => "BEGIN | UPDATE hot SET v = v + 1 WHERE id = 1 | COMMIT",
+        };
+        let (code, message) = error_of(&mut app, write).await;
+        assert!(AGAIN.contains(&code), "{kind:?}: {code} {message}");
+        if code == 0 && !gives_up {
+            assert_eq!(sql::commit(&mut app).await.unwrap(), "committed", "{kind:?}");
+            return;
+        }
+        gives_up &= code != 0;
+        app.query_drop("ROLLBACK").await.unwrap();
+        sql::rollback(&mut app).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn everybody_gets_a_hot_row_in_the_end() {
+    let tables = "CREATE TABLE hot (id INT PRIMARY KEY, v INT);\nINSERT INTO hot VALUES (1, 0);\n";
+    let schema = schema("hot_row", tables).await;
+    for kind in Kind::MYSQL_FAMILY {
+        join_all((0..CLIENTS).map(|client| add(&schema, kind, client))).await;
+        let sum = sql::one(&mut schema.direct(kind).await, "SELECT v FROM hot").await.unwrap();
+        assert_eq!(sum, Some(CLIENTS.to_string()), "{kind:?}");
+    }
+}

@@ -1,0 +1,101 @@
+//! Writers outside global transactions whose sessions are not the usual ones: other settings, other rights, and mistakes.
+
+use crate::case::{error_of, schema};
+use crate::local_writes::{TABLES, holding, value};
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+use mysql_async::prelude::Queryable;
+
+/// A procedure may change the session's settings, by which what comes next is read.
+#[tokio::test]
+async fn what_a_procedure_sets_is_known_behind_it() {
+    let more = "CREATE PROCEDURE spread() BEGIN SET SESSION auto_increment_increment = 5; UPDATE t SET v = 1 WHERE id = 3; END;\n";
+    for call in ["CALL spread()", "BEGIN | CALL spread() | COMMIT"] {
+        let schema = schema("local_settings", &format!("{TABLES}{more}")).await;
+        for kind in Kind::MYSQL_FAMILY {
+            let mut app = schema.app(kind).await;
+            app.query_drop("UPDATE t SET v = 1 WHERE id = 2").await.unwrap();
+            for statement in call.split(" | ") {
+                app.query_drop(statement).await.unwrap();
+            }
+            sql::begin(&mut app).await.unwrap();
+            app.query_drop("INSERT INTO n (v) VALUES (5), (6), (7)").await.unwrap();
+            assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}: {call}");
+            assert_eq!(value(&mut app, "SELECT COUNT(*) FROM n").await, "2", "{kind:?}: {call}");
+        }
+    }
+}
+
+/// EXECUTE runs in the schema in which its text was prepared, and waits for no other tables than that names.
+#[tokio::test]
+async fn what_is_prepared_in_a_text_keeps_its_schema() {
+    let schema = schema("local_prepared_in_text", TABLES).await;
+    for kind in Kind::MYSQL_FAMILY {
+        for script in [
+            "PREPARE one FROM 'UPDATE t SET v = 0 WHERE id = 1' | USE information_schema",
+            "PREPARE one FROM 'UPDATE t SET v = ''0'' WHERE id = 1'",
+            "PREPARE one FROM 'UPDATE t SET v = \\'0\\' WHERE id = 1'",
+            "PREPARE one FROM \"UPDATE t SET v = '0' WHERE id = 1\"",
+        ] {
+            let mut writer = schema.app(kind).await;
+            let script = format!("SET @atone_lock_wait_ms = 0 | {script}");
+            assert_eq!(error_of(&mut writer, &script).await, Default::default(), "{kind:?}: {script}");
+            for (table, expected) in [("t", 1205), ("u", 0)] {
+                let mut holder =
+                    holding(&schema, kind, &format!("UPDATE {table} SET v = 5 WHERE id = 1")).await;
+                let (code, message) = error_of(&mut writer, "EXECUTE one").await;
+                assert_eq!(code, expected, "{kind:?}, {table} is held: {script}: {message}");
+                assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+            }
+        }
+    }
+}
+
+/// What stands before a statement that fails is committed in one text with it, and asked about first.
+#[tokio::test]
+async fn what_stands_before_a_mistake_is_asked_about() {
+    for kind in Kind::MYSQL_FAMILY {
+        let schema = schema("local_mistake", TABLES).await;
+        let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut writer = schema.app(kind).await;
+        writer.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
+        for text in [
+            "DELETE FROM t WHERE id = 1; LOAD DATA INFILE '/nothing' INTO TABLE t",
+            "DELETE FROM t WHERE id = 1; /*!50000 SELECT */ 1 FROM uploads",
+        ] {
+            let reported = error_of(&mut writer, text).await;
+            assert_ne!(reported, Default::default(), "{kind:?}: {text}");
+            assert_eq!(value(&mut writer, "SELECT COUNT(*) FROM t").await, "3", "{kind:?}: {text}");
+        }
+        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+    }
+}
+
+/// The keys of its rows cannot be read by such an account: all of the table is asked about.
+#[tokio::test]
+async fn an_account_that_may_only_insert_does() {
+    let account = ("insertonly", "may-insert");
+    for kind in Kind::MYSQL_FAMILY {
+        let schema = schema("local_inserts", TABLES).await;
+        let mut service = schema.service(kind).await.unwrap();
+        for statement in [
+            format!("CREATE USER IF NOT EXISTS {}@'%' IDENTIFIED BY '{}'", account.0, account.1),
+            format!("GRANT INSERT ON {}.u TO {}@'%'", schema.name, account.0),
+        ] {
+            service.query_drop(statement).await.unwrap();
+        }
+        let mut writer =
+            sql::connect(schema.fixture.proxy.port(kind), account, Some(&schema.name)).await.unwrap();
+        writer.query_drop("INSERT INTO u VALUES (10, 'ten', 0)").await.unwrap();
+        writer.exec_drop("INSERT INTO u VALUES (?, 'eleven', 0)", (11,)).await.unwrap();
+        for statement in ["BEGIN", "INSERT INTO u VALUES (12, 'twelve', 0)", "COMMIT"] {
+            writer.query_drop(statement).await.unwrap();
+        }
+        let mut holder = holding(&schema, kind, "UPDATE u SET v = 5 WHERE id = 1").await;
+        writer.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
+        let (code, message) = error_of(&mut writer, "INSERT INTO u VALUES (13, 'thirteen', 0)").await;
+        assert_eq!(code, 1205, "{kind:?}: {message}");
+        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+        assert_eq!(value(&mut schema.app(kind).await, "SELECT COUNT(*) FROM u").await, "5", "{kind:?}");
+    }
+}

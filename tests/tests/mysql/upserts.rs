@@ -1,0 +1,85 @@
+//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions wait for the rows that they meet, and for no others.
+
+use crate::case::{error_of, schema};
+use crate::local_writes::{TABLES, holding};
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+use mysql_async::prelude::Queryable;
+
+/// What is held, what must wait for it, and what must not. ODKU stands for its four words.
+const CASES: [(&str, &[&str], &[&str]); 6] = [
+    (
+        "UPDATE t SET v = 5 WHERE id = 1",
+        &[
+            "REPLACE INTO t VALUES (2, 0), (1, 0)",
+            "INSERT INTO t VALUES (1, 0) ODKU v = 7",
+            "INSERT INTO t VALUES (1.2, 0) ODKU v = 7",
+            "INSERT INTO t VALUES (2, 0), (1, 0) ODKU id = id + 10",
+            "INSERT INTO n VALUES (1, 0) ODKU v = bumped(1)",
+        ],
+        &[
+            "REPLACE INTO t VALUES (2, 0), (8, 0)",
+            "INSERT IGNORE INTO t VALUES (2, 0), (9, 0)",
+            "INSERT INTO t VALUES (2, 0) ODKU id = VALUES(id), v = v + 1",
+        ],
+    ),
+    (
+        "SELECT v FROM a WHERE id = 1 FOR UPDATE",
+        &[
+            "INSERT INTO a (name) VALUES ('ONE') ODKU v = 7",
+            "INSERT INTO a VALUES (70, 'one', 0) ODKU v = 7",
+            "INSERT INTO a VALUES (70, 'one', 0) ODKU id = VALUES(id)",
+            "INSERT INTO a (name) VALUES ('one'), ('one') ODKU name = 'uno'",
+            "REPLACE INTO a (name) VALUES ('one')",
+        ],
+        &[
+            "INSERT INTO a (name) VALUES ('two'), ('new') ODKU id = LAST_INSERT_ID(id), v = 7",
+            "INSERT INTO a VALUES (2, 'deux', 0) ODKU name = VALUES(name)",
+        ],
+    ),
+    (
+        "DELETE FROM u WHERE id = 1",
+        &[
+            "INSERT IGNORE INTO u VALUES (5, 'one', 0)",
+            "INSERT INTO u VALUES (2, 'one', 0) ODKU name = VALUES(name)",
+        ],
+        &["INSERT IGNORE INTO u VALUES (5, 'five', 0)"],
+    ),
+    (
+        "INSERT INTO p VALUES (5)",
+        &["INSERT INTO k VALUES (2, 2, 0) ODKU p_id = 5"],
+        &["REPLACE INTO k VALUES (2, 1, 0)"],
+    ),
+    ("UPDATE k SET v = 1 WHERE id = 1", &["REPLACE INTO p VALUES (1)"], &["INSERT IGNORE INTO p VALUES (1)"]),
+    ("UPDATE log SET n = 5", &["INSERT INTO f VALUES (1, 0) ODKU v = 7"], &[]),
+];
+
+#[tokio::test]
+async fn they_wait_for_their_own_rows() {
+    let schema = schema("upserts", TABLES).await;
+    for kind in Kind::MYSQL_FAMILY {
+        let mut app = schema.app(kind).await;
+        app.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
+        for (held, waiting, free) in CASES {
+            let mut holder = holding(&schema, kind, held).await;
+            for (statements, codes) in [(waiting, [1205, 1213]), (free, [0, 0])] {
+                for statement in statements {
+                    let alone = statement.replace("ODKU", "ON DUPLICATE KEY UPDATE");
+                    for (script, code) in
+                        [&alone, &format!("BEGIN | {alone} | COMMIT")].into_iter().zip(codes)
+                    {
+                        let reported = error_of(&mut app, script).await;
+                        assert_eq!(reported.0, code, "{kind:?}: {script}: {reported:?}");
+                    }
+                }
+            }
+            assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}: {held}");
+        }
+        let mut holder = holding(&schema, kind, "UPDATE a SET v = 5 WHERE id = 1").await;
+        let prepared = "INSERT INTO a (v, name) VALUES (?, ?) ON DUPLICATE KEY UPDATE v = ?";
+        assert_eq!(sql::errno(&app.exec_drop(prepared, (1, "one", 8)).await), 1205, "{kind:?}");
+        app.exec_drop(prepared, (1, "new", 8)).await.unwrap();
+        assert_eq!(app.affected_rows(), 2, "{kind:?}");
+        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+    }
+}
