@@ -1,36 +1,5 @@
 //! `atone-proxy`: the arguments, the configuration, and nothing else.
 
-mod analyses;
-mod app;
-mod backend;
-mod bindings;
-mod branch;
-mod config;
-mod crowds;
-mod doctor;
-mod embedded;
-mod entrance;
-mod fence;
-mod http;
-mod ids;
-mod isolation;
-mod lines;
-mod lock_wait;
-mod measured;
-mod membership;
-mod metrics;
-mod net;
-mod phase_two;
-mod postgres;
-mod served;
-mod session;
-mod signals;
-mod stuck;
-mod tasks;
-mod watch;
-mod wire;
-mod yielding;
-
 use atone_protocol::{log, socket};
 use clap::Parser;
 use std::{path::PathBuf, process::ExitCode};
@@ -61,12 +30,16 @@ async fn main() -> ExitCode {
     log::begin(arguments.log, "info,openraft=warn");
     socket::allow_many();
     if arguments.check {
-        return if doctor::run(&arguments.config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        return if atone_proxy::doctor(&arguments.config).await {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        };
     }
-    let result = match config::Config::load(&arguments.config) {
+    let result = match atone_proxy::Config::load(&arguments.config) {
         Ok(config) => {
             let file = arguments.config.display().to_string();
-            Box::pin(app::run(config, &arguments.config)).await.map_err(|e| format!("{file}: {e}"))
+            Box::pin(atone_proxy::run(config, &arguments.config)).await.map_err(|e| format!("{file}: {e}"))
         }
         Err(error) => Err(error),
     };

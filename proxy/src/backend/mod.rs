@@ -30,7 +30,7 @@ pub use tx::{Stored, Tx};
 
 use crate::{
     config::{Account, Database, Dialect},
-    measured::Measured,
+    metrics::database::Measured,
 };
 use atone_protocol::{Client, Lineage};
 use primary::Server;
@@ -239,3 +239,6 @@ impl Backend {
         }
     }
 }
+
+/// How long to wait before asking a database again that did not answer.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);

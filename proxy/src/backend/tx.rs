@@ -2,7 +2,7 @@
 //! answers, is decided there.
 
 use super::{Backend, BackendError, Entry, Reference, Side, mysql, postgres};
-use crate::measured::Undo;
+use crate::metrics::database::Undo;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     reverse::Step,

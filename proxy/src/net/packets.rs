@@ -2,7 +2,7 @@
 
 use super::Stream;
 use crate::wire::{
-    packet::{HEADER, MAX_PAYLOAD, frames, header},
+    mysql::packet::{HEADER, MAX_PAYLOAD, frames, header},
     postgres::{self, message::Message},
 };
 use bytes::{Buf, Bytes, BytesMut};

@@ -5,6 +5,7 @@ mod forget;
 mod guard;
 mod look;
 mod restore;
+mod rollback_signal;
 mod runner;
 mod steps;
 mod sweep;
@@ -14,6 +15,7 @@ mod under_way;
 mod upkeep;
 
 pub use guard::{Probe, resolve};
+pub use rollback_signal::{RollbackSignals, Subscription};
 pub use runner::{Backends, Runner};
 
 use crate::backend::Backend;
@@ -21,8 +23,6 @@ use std::time::Duration;
 
 /// Whatever is asked of a database for longer is given up, and done again.
 pub(crate) const LIMIT: Duration = Duration::from_secs(600);
-/// How long to wait before asking a database again that did not answer.
-pub(crate) const PAUSE: Duration = Duration::from_millis(200);
 
 /// None: meanwhile another server has taken the place of the one where it was begun, which may never answer.
 async fn on_this_primary<T>(backend: &Backend, doing: impl Future<Output = T>) -> Option<T> {

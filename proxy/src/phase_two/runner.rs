@@ -1,7 +1,7 @@
 //! Carries out the coordinator's tasks, each on its own; deletions of undo records are gathered in `upkeep`.
 
 use super::{
-    forget,
+    RollbackSignals, forget,
     guard::{Probe, resolve},
     look, on_this_primary,
     restore::{Mode, Restored, restore},
@@ -9,8 +9,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, BackendError},
-    bindings::Bindings,
-    measured::Again,
+    metrics::database::Again,
 };
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -29,13 +28,17 @@ pub type Backends = BTreeMap<String, Arc<Backend>>;
 pub struct Runner {
     coordinator: Client,
     backends: watch::Receiver<Backends>,
-    bindings: Arc<Bindings>,
+    rollback_signals: Arc<RollbackSignals>,
 }
 
 impl Runner {
     /// For these databases, which may change.
-    pub fn new(coordinator: Client, backends: watch::Receiver<Backends>, bindings: Arc<Bindings>) -> Self {
-        Self { coordinator, backends, bindings }
+    pub fn new(
+        coordinator: Client,
+        backends: watch::Receiver<Backends>,
+        rollback_signals: Arc<RollbackSignals>,
+    ) -> Self {
+        Self { coordinator, backends, rollback_signals }
     }
 
     /// Goes on with the databases that are served now.
@@ -93,7 +96,7 @@ impl Runner {
                 continue;
             }
             if matches!(task.kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep) {
-                self.bindings.roll_back(task.xid);
+                self.rollback_signals.roll_back(task.xid);
             }
             let (id, kind, begun) = (task.id, task.kind, Instant::now());
             let named = ((task.xid, task.branch, kind), id);

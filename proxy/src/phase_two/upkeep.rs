@@ -1,8 +1,8 @@
 //! What a database needs all the time: undo records of committed branches deleted as they come, guards and undone ones swept,
 //! the rows counted, the coordinators' log noted. It ends when this is dropped.
 
-use super::{LIMIT, PAUSE, forget, on_this_primary, runner::again, sweep::sweep, under_way::UnderWay};
-use crate::backend::{Backend, BackendError};
+use super::{LIMIT, forget, on_this_primary, runner::again, sweep::sweep, under_way::UnderWay};
+use crate::backend::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::{
     sync::Arc,
@@ -76,7 +76,7 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
         }
         if let Err(error) = result {
             tracing::warn!(resource = backend.name(), %error, "undo records will be deleted later");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Requests to cancel: passed on to the session they name, but never while a statement of our own runs in it. Statements that
 //! are to yield are interrupted by the same request.
 
-use super::reach::Reach;
+use super::connector::Reach;
 use crate::wire::postgres::startup::cancel_request;
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
@@ -69,7 +69,7 @@ impl Cancellable {
     }
 
     /// Interrupts what the session runs.
-    pub fn interrupt(&self) -> crate::yielding::Interrupt {
+    pub fn interrupt(&self) -> crate::isolation::interrupt::Interrupt {
         let (all, key) = (self.all.clone(), self.key.clone());
         Box::new(move || {
             let (all, key) = (all.clone(), key.clone());

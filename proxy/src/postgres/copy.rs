@@ -13,7 +13,7 @@ use std::io;
 const PASS_ON: usize = 64 << 10;
 
 /// Passes the client's rows on until the server speaks, or the client has no more (None).
-pub(super) async fn rows(database: &mut Packets, client: &mut Packets) -> io::Result<Option<Message>> {
+pub async fn rows(database: &mut Packets, client: &mut Packets) -> io::Result<Option<Message>> {
     let mut waiting = Vec::new();
     loop {
         if !waiting.is_empty() && (waiting.len() >= PASS_ON || client.arrived().is_empty()) {

@@ -5,55 +5,34 @@
 //! counters prove to be one, is protected, or is refused.
 
 mod cancel;
-mod checked;
-mod connect;
+mod capture;
+mod connector;
 mod control;
 mod copy;
-mod counters;
-mod counting;
-mod crowd;
-mod defining;
-mod disguised;
-mod failure;
-mod fate;
-mod fenced;
-mod first_words;
-mod given;
-mod guard;
-mod held;
-mod local;
-mod locking;
-mod meanings;
-mod moves;
-mod own_columns;
+mod error;
+mod frontend;
+mod handshake;
+mod held_reply;
+mod initial_settings;
+mod intercept;
+mod interrupt;
+mod isolation;
+mod multi_statement;
+mod pending_names;
 mod pipeline;
-mod portals;
 mod prepared;
 mod query;
-mod reach;
-mod reading_words;
-mod search;
-mod skip_locked;
+mod reply_action;
+mod scan;
 mod statements;
 mod sync;
-mod targets;
-mod texts;
-mod turn;
-mod unanswered;
-mod write;
-mod written;
-mod yielding;
 
-pub use cancel::Cancels;
-pub use connect::{Connected, Door};
-pub use meanings::Meanings;
-pub use reach::Reach;
+pub use frontend::Frontend;
 
 use crate::{
-    app::Resource,
-    branch::Branch,
-    membership::Membership,
     net::{Event, Packets, duplex},
+    resource::Resource,
+    txn::{Binding, Branch, ClientError},
     wire::postgres::{
         Pending, header,
         message::{HEADER, parameter},
@@ -61,12 +40,13 @@ use crate::{
     },
 };
 use cancel::Cancellable;
-use counters::Counters;
-use failure::Failure;
+use capture::{counters::Counters, write};
+
+use handshake::Connected;
+use isolation::{fenced, read_committed, skip_locked, targets::Targets};
 use pipeline::Pipeline;
 use statements::Statements;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
-use targets::Targets;
 use tokio_util::sync::CancellationToken;
 
 /// Texts larger than this are not looked at while relaying.
@@ -80,7 +60,7 @@ const FAILED: u8 = b'E';
 
 /// Why a conversation ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub enum End {
     /// The client said goodbye or went away.
     Done,
     /// We are stopping, and it is between local transactions.
@@ -104,7 +84,7 @@ pub struct Session {
     parameters: BTreeMap<String, String>,
     /// The session may enter global transactions; otherwise why not.
     fit: Result<(), String>,
-    membership: Membership,
+    binding: Binding,
     /// What it writes outside global transactions is checked against their locks.
     guards: bool,
     /// What the names are that it writes to.
@@ -171,32 +151,33 @@ pub struct Session {
     skip_locked: skip_locked::SkipLocked,
     fences: fenced::Fences,
     /// How it wants to read.
-    reads: checked::Reads,
+    reads: read_committed::Reads,
     /// The local transaction was ended behind the client's back: what its next statement is told.
-    ended: Option<Failure>,
+    ended: Option<ClientError>,
     /// The same of one within a pipeline, which no statement can end.
     due: Option<sync::Due>,
 }
 
 impl Session {
     /// A session that has been signed in.
-    pub fn new(resource: Arc<Resource>, cancels: &Arc<Cancels>, connected: Connected) -> Self {
+    pub fn new(frontend: &Frontend, connected: Connected) -> Self {
+        let resource = frontend.resource.clone();
         let Connected { client, database, startup, parameters, key, status, given } = connected;
         let number = key.first_chunk::<4>().map_or(0, |number| u32::from_be_bytes(*number).into());
-        let statements = (resource.running.clone(), number);
-        let membership = Membership::new(resource.coordinator.clone(), resource.bindings.clone(), statements);
+
+        let binding = Binding::new(resource.clone(), number);
         let fit = fit(resource.backend.database(), &startup);
-        let reads = checked::Reads::new(&startup, given.isolated);
+        let reads = read_committed::Reads::new(&startup, given.isolated);
         let mut session = Self {
             guards: resource.guards && fit.is_ok(),
-            targets: Targets::new(&startup),
+            targets: Targets::new(&startup, frontend.meanings.clone()),
             fit,
-            membership,
+            binding,
             lock_wait: given.lock_wait,
             number,
             skip_locked: skip_locked::SkipLocked::default(),
             fences: fenced::Fences::default(),
-            cancellable: cancels.enter(key),
+            cancellable: frontend.cancels.enter(key),
             resource,
             client,
             database,
@@ -248,7 +229,7 @@ impl Session {
         };
         match end {
             End::Done => {}
-            End::Stopping => self.answer.extend(Failure::stopping().message("FATAL")),
+            End::Stopping => self.answer.extend(ClientError::stopping().fatal_response()),
             End::Broken(error) => {
                 tracing::debug!(resource = %self.resource.backend.name(), %error, "a session broke");
             }
@@ -307,7 +288,7 @@ impl Session {
                 return Ok(false);
             }
             let arrived = &self.client.arrived()[self.free.0..];
-            if self.membership.binding.is_some() || self.reads.watched {
+            if self.binding.is_bound() || self.reads.watched {
                 return Ok(!arrived.is_empty());
             }
             let Some(head) = header(arrived) else { return Ok(false) };
@@ -372,7 +353,7 @@ impl Session {
                 }
                 b'Q' => {
                     self.unsynced &= self.goes_on();
-                    let word = first_words::first_word(&arrived[HEADER..]);
+                    let word = scan::first_word(&arrived[HEADER..]);
                     let opens =
                         [&b"BEGIN"[..], b"START"].iter().any(|opens| word.eq_ignore_ascii_case(opens));
                     self.opening |= opens;

@@ -1,19 +1,18 @@
 //! Messages on their way to the server, each with what becomes of its answer: replies of ours and replies for the client
 //! come back through one queue, so that neither can overtake the other.
 
-pub use super::fate::{Ask, Fate};
+pub use super::reply_action::{Ask, Fate};
 use super::{
-    held::Held,
-    own_columns::{capture, describe},
+    capture::columns::{capture, describe},
+    held_reply::Held,
 };
 use crate::{
-    isolation,
+    isolation::{interrupt::Gate, read_committed},
     net::Packets,
     wire::postgres::{
         Bind, Fault, build,
         message::{LIMIT, Message, parameter, row, rows_of},
     },
-    yielding::Gate,
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -396,7 +395,7 @@ impl Pipeline {
                         (b'C' | b'I' | b's', Fate::Gate) => {
                             let says = rows.first().and_then(|row| row.first()?.as_deref());
                             let says = says.and_then(|says| std::str::from_utf8(says).ok());
-                            ran.held.passed = isolation::read("", says) == Ok(false);
+                            ran.held.passed = read_committed::read("", says) == Ok(false);
                             ran.held.told.push(std::mem::take(&mut rows));
                         }
                         (b'C' | b'I' | b's', Fate::Behind) => ran.held.told.push(std::mem::take(&mut rows)),

@@ -1,7 +1,7 @@
 //! One statement, and what it does.
 
-use super::first_words::{counts, first_word};
-use crate::wire::scan::mentions;
+use super::scan::{counts, first_word};
+use crate::wire::text::mentions;
 use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way, locks_beside_write};
 use std::sync::{
     OnceLock,
@@ -10,7 +10,7 @@ use std::sync::{
 
 /// How the server reads plain strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Strings {
+pub enum Strings {
     /// on: a backslash is just one.
     Standard,
     /// off: a backslash hides what is behind it.
@@ -21,7 +21,7 @@ pub(super) enum Strings {
 
 /// A statement as it was prepared.
 #[derive(Debug)]
-pub(super) struct Prepared {
+pub struct Prepared {
     /// Its text; where that is not UTF-8, only what it does can be told by this.
     pub text: String,
     /// As it came, if that was not UTF-8.

@@ -2,20 +2,21 @@
 //! local transaction, and answered as the simple one answers.
 
 use super::{
-    End, Failure, OPEN, Session,
-    first_words::{may_write, prepares_transaction},
-    meanings::Again,
+    End, OPEN, Session,
+    capture::write::Asked,
+    isolation::name_cache::Again,
+    multi_statement::ends_block,
     pipeline::Fate,
     prepared::{Prepared, Strings},
+    scan::{may_write, prepares_transaction},
     statements::{ENCODING, STRINGS, keeps},
-    texts::ends_block,
-    write::Asked,
 };
 use crate::{
     net::duplex,
+    txn::ClientError,
     wire::{
         postgres::{Bind, build, message::Message},
-        scan::mentions,
+        text::mentions,
     },
 };
 use atone_undo_log::{
@@ -25,7 +26,7 @@ use atone_undo_log::{
 use std::{ops::Range, sync::Arc};
 
 /// The statement under way is prepared under this name. One that failed is closed before the next.
-pub(super) const QUERY: &str = "atone query";
+pub const QUERY: &str = "atone query";
 
 /// A text that the server reads as a whole, and would read otherwise one by one.
 const UNCLEAR: &str = "a text whose strings may be read in two ways, since it changes standard_conforming_strings or client_encoding, \
@@ -44,7 +45,7 @@ enum SplitError {
 }
 
 impl Session {
-    pub(super) async fn on_query(&mut self, message: &Message) -> Result<(), End> {
+    pub async fn on_query(&mut self, message: &Message) -> Result<(), End> {
         // One that stands behind an error in a pipeline is skipped.
         self.send().await?;
         if self.skipping {
@@ -54,13 +55,13 @@ impl Session {
         let raw = body.strip_suffix(&[0]).unwrap_or(body);
         let masked = self.wide().map(|wide| wide.masked(raw));
         let text = masked.as_deref().unwrap_or(raw);
-        let outside = self.membership.binding.is_none();
+        let outside = !self.binding.is_bound();
         if !self.guarding() && std::str::from_utf8(raw).is_err() {
             let what = "a statement that is not UTF-8";
             let failure = match outside {
                 true if !self.wants_committed().await? => return self.relay(message).await,
-                true => super::checked::uncheckable(what),
-                false => Failure::unsupported(&Unsupported::new(what)),
+                true => super::isolation::read_committed::uncheckable(what),
+                false => ClientError::unsupported(&Unsupported::new(what)),
             };
             self.refuse(&failure).await?;
             return self.on_sync().await;
@@ -86,7 +87,8 @@ impl Session {
                         what
                     }
                 };
-                let failure = if outside { Failure::unguarded(&what) } else { Failure::unsupported(&what) };
+                let failure =
+                    if outside { ClientError::unguarded(&what) } else { ClientError::unsupported(&what) };
                 self.refuse(&failure).await?;
                 return self.on_sync().await;
             }
@@ -108,11 +110,11 @@ impl Session {
         let misnamed = |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(Unsupported::Control(_)));
         let relayed = match self.guarding() {
             true => !self.guard_concerns(&statements),
-            false => self.membership.binding.is_none(),
+            false => !self.binding.is_bound(),
         };
         let checked = statements.iter().any(|p| self.is_checked(p));
         if checked && statements.len() > 1 && !self.captures() && self.wants_committed().await? {
-            self.refuse(&super::checked::uncheckable(
+            self.refuse(&super::isolation::read_committed::uncheckable(
                 "a text of several statements (local_writes = \"pass\")",
             ))
             .await?;
@@ -124,7 +126,7 @@ impl Session {
         }
         if statements.len() > 1 && statements.iter().any(ours) {
             let what = "one of Atone's own statements together with others in one text";
-            self.refuse(&Failure::misuse(what)).await?;
+            self.refuse(&ClientError::misuse(what)).await?;
             return self.on_sync().await;
         }
         let ends = |p: &Arc<Prepared>| match p.class() {
@@ -166,12 +168,12 @@ impl Session {
     }
 
     /// The client's encoding, if a text in it cannot be read byte by byte.
-    pub(super) fn wide(&self) -> Option<Wide> {
+    pub fn wide(&self) -> Option<Wide> {
         Wide::named(self.parameters.get(ENCODING)?)
     }
 
     /// How the server reads the strings of the next text: by the setting that it has told when it was last ready.
-    pub(super) fn reading_of_strings(&self) -> Strings {
+    pub fn reading_of_strings(&self) -> Strings {
         let ready = !(self.unsynced || self.executed || self.queried) && self.pipeline.is_empty();
         match self.parameters.get(STRINGS).filter(|_| ready).map(String::as_str) {
             _ if !self.statements.unsure => Strings::Standard,
@@ -191,7 +193,7 @@ impl Session {
     }
 
     /// Does a simple Query not end the pipeline that it stands in? From PostgreSQL 18 on, behind an Execute.
-    pub(super) fn goes_on(&self) -> bool {
+    pub fn goes_on(&self) -> bool {
         self.executed && self.major() >= 18
     }
 
@@ -207,7 +209,7 @@ impl Session {
     }
 
     /// One statement of a simple Query.
-    pub(super) async fn simple(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
+    pub async fn simple(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
         let none = Bind {
             portal: Vec::new(),
             statement: QUERY.into(),
@@ -218,7 +220,7 @@ impl Session {
         match prepared.class() {
             Class::Control(_) => return self.simple_control(prepared).await,
             Class::Write(write)
-                if self.membership.binding.is_some()
+                if self.binding.is_bound()
                     || self.guarding()
                         && prepared.is_utf8()
                         && self
@@ -230,7 +232,7 @@ impl Session {
             _ => {}
         }
         if let Class::Locking(Some(locking)) = prepared.class()
-            && (self.membership.binding.is_some()
+            && (self.binding.is_bound()
                 || prepared.is_utf8()
                     && self.only_locks(prepared).await?
                     && self.plain_targets(&prepared.text, locking).await?)
@@ -259,14 +261,14 @@ impl Session {
     }
 
     /// Outside a global transaction, but looked at: as it came.
-    pub(super) async fn relay(&mut self, message: &Message) -> Result<(), End> {
+    pub async fn relay(&mut self, message: &Message) -> Result<(), End> {
         self.send().await?;
         self.hand_over().await?;
         let pipelined = (self.guard_is_up() || self.goes_on()) && !self.block;
         if message.tag == b'Q' {
             self.statements.note(message.tag, message.body());
             self.defines |= super::statements::may_define(message.body());
-            if super::first_words::changes_names(message.body()) {
+            if super::scan::changes_names(message.body()) {
                 self.targets.forget(message.body());
             }
         }
@@ -287,9 +289,9 @@ impl Session {
 }
 
 /// Does the server run it to its end before it describes its rows? All but plain reads: errors come without a description.
-pub(super) fn runs_first(prepared: &Prepared) -> bool {
+pub fn runs_first(prepared: &Prepared) -> bool {
     let text = prepared.text.as_bytes();
-    let word = super::first_words::first_word(text);
+    let word = super::scan::first_word(text);
     let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
     let says = |word: &&[u8]| mentions(text, word);
     match prepared.class() {

@@ -1,15 +1,15 @@
 //! Prepared statements and portals, as the client named them.
 
 use super::{
-    first_words::{changes_names, first_word, may_lock, may_write, moves_block},
+    pending_names::Unanswered,
     prepared::{Prepared, Strings},
-    unanswered::Unanswered,
+    scan::{changes_names, first_word, may_lock, may_write, moves_block},
 };
 use crate::{
     backend::Entry,
     wire::{
         postgres::{Bind, Parse},
-        scan::{fields, mentions, mentions_atone},
+        text::{fields, mentions, mentions_atone},
     },
 };
 use atone_protocol::UndoMark;
@@ -23,14 +23,14 @@ use std::{
 const CAPACITY: usize = 20_000;
 
 /// The setting that says how plain strings are read.
-pub(super) const STRINGS: &str = "standard_conforming_strings";
+pub const STRINGS: &str = "standard_conforming_strings";
 
 /// The setting that says how all text is encoded.
-pub(super) const ENCODING: &str = "client_encoding";
+pub const ENCODING: &str = "client_encoding";
 
 /// A statement with its values.
 #[derive(Debug)]
-pub(super) struct Portal {
+pub struct Portal {
     /// The statement.
     pub prepared: Arc<Prepared>,
     /// The values.
@@ -47,7 +47,7 @@ pub(super) struct Portal {
 
 /// A portal of ours.
 #[derive(Debug)]
-pub(super) struct Own {
+pub struct Own {
     pub name: String,
     /// The tables of which it tells only keys.
     pub entries: Vec<Option<Arc<Entry>>>,
@@ -55,7 +55,7 @@ pub(super) struct Own {
 
 /// A session's statements and portals.
 #[derive(Default)]
-pub(super) struct Statements {
+pub struct Statements {
     prepared: BTreeMap<Vec<u8>, Arc<Prepared>>,
     portals: BTreeMap<Vec<u8>, Portal>,
     order: VecDeque<Vec<u8>>,
@@ -221,7 +221,7 @@ impl Statements {
         Some(prepared)
     }
 
-    pub(super) fn remember(&mut self, name: Vec<u8>, prepared: Arc<Prepared>) {
+    pub fn remember(&mut self, name: Vec<u8>, prepared: Arc<Prepared>) {
         if mentions_atone(prepared.text.as_bytes()) && matches!(prepared.class(), Class::Control(_)) {
             self.controls.insert(name.clone());
         }
@@ -383,7 +383,7 @@ impl Statements {
 }
 
 /// Does a text leave a setting at this value, where it sets it? Dumps say at their beginning what mostly is so already.
-pub(super) fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
+pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
     let all = tokens(text, true).or_else(|_| tokens(text, false)).unwrap_or_default();
     let says = |at: Option<usize>, word: &str| {
         at.and_then(|at| all.get(at)).is_some_and(|token| token.is_word(text, word))
@@ -412,7 +412,7 @@ pub(super) fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
 }
 
 /// May a text (behind the name of a Parse, or alone) define tables? By its first words only: a second is soon over.
-pub(super) fn may_define(body: &[u8]) -> bool {
+pub fn may_define(body: &[u8]) -> bool {
     fields(body).take(3).any(|text| {
         let word = first_word(text);
         [&b"CREATE"[..], b"ALTER", b"DROP"].iter().any(|w| word.eq_ignore_ascii_case(w))

@@ -1,16 +1,15 @@
 //! Sync, which ends an implicit local transaction; and ending one without the client having said so.
 
 use super::{
-    End, FAILED, Failure, IDLE, Session,
-    counters::Question,
-    local::Unsettled,
+    End, FAILED, IDLE, Session,
+    capture::{commit::Unsettled, counters::Question},
     pipeline::{Fate, Pipeline, Ran},
 };
 use crate::wire::postgres::{Bind, build, header, message::Message};
 use std::io;
 
 /// An error that the client is to meet with its next statement, since none is under way that could tell it.
-pub(super) struct Due {
+pub struct Due {
     /// As the server says it.
     pub frame: Vec<u8>,
     /// A Sync must not look like a success either.
@@ -41,7 +40,7 @@ fn parsed(mut said: &[u8]) -> usize {
 
 impl Session {
     /// Is there an error that this message meets?
-    pub(super) fn is_due(&mut self, message: &Message) -> bool {
+    pub fn is_due(&mut self, message: &Message) -> bool {
         let Some(due) = &self.due else { return false };
         match message.tag {
             b'P' | b'D' | b'E' | b'Q' | b'F' => true,
@@ -59,7 +58,7 @@ impl Session {
     }
 
     /// The client meets it.
-    pub(super) async fn on_due(&mut self, tag: u8) -> Result<(), End> {
+    pub async fn on_due(&mut self, tag: u8) -> Result<(), End> {
         self.send().await?;
         if let Some(due) = self.due.take().filter(|_| !self.skipping) {
             self.answer.extend(due.frame);
@@ -72,7 +71,7 @@ impl Session {
     }
 
     /// Sync, from the client or at the end of its Query: the implicit local transaction ends.
-    pub(super) async fn on_sync(&mut self) -> Result<(), End> {
+    pub async fn on_sync(&mut self) -> Result<(), End> {
         if let Some(ready) = self.synced.take().filter(|_| !self.poisoned) {
             // It went with what ended the local transaction.
             self.after_sync(Some(ready));
@@ -114,8 +113,8 @@ impl Session {
     }
 
     /// The Sync of an implicit local transaction that has written.
-    pub(super) async fn settle_at_sync(&mut self) -> Result<(), End> {
-        self.membership.tried(self.branch.is_some());
+    pub async fn settle_at_sync(&mut self) -> Result<(), End> {
+        self.binding.finish_write(self.branch.is_some());
         let Some(branch) = self.branch.take() else { return self.sync().await };
         // The result of the last statement is the client's only when the commit is done.
         let mut held = std::mem::take(&mut self.answer);
@@ -133,7 +132,7 @@ impl Session {
             }
             Err(Unsettled { told, lost, by_database }) => {
                 let mut unheard = 0;
-                if by_database && self.membership.binding.is_none() {
+                if by_database && !self.binding.is_bound() {
                     // What the database says itself stands where it always does.
                     held.truncate(complete.filter(|_| self.querying).unwrap_or(held.len()));
                 } else {
@@ -167,12 +166,12 @@ impl Session {
     }
 
     /// Outside a block something was executed that no Sync has followed yet.
-    pub(super) fn pipelined(&self) -> bool {
+    pub fn pipelined(&self) -> bool {
         self.executed || self.queried
     }
 
     /// Sends the Sync, and tells the client that we are ready.
-    pub(super) async fn sync(&mut self) -> Result<(), End> {
+    pub async fn sync(&mut self) -> Result<(), End> {
         self.gather_end_of_block();
         if self.queried && !self.skipping {
             self.pipeline.query_nothing();
@@ -204,7 +203,7 @@ impl Session {
     }
 
     /// Sends what was gathered, with the Sync that follows, if nothing else does.
-    pub(super) async fn send_last(&mut self) -> Result<(), End> {
+    pub async fn send_last(&mut self) -> Result<(), End> {
         if !self.last || self.text_block || self.pipelined() {
             return self.send().await;
         }
@@ -216,7 +215,7 @@ impl Session {
         Ok(())
     }
 
-    pub(super) fn after_sync(&mut self, ready: Option<u8>) {
+    pub fn after_sync(&mut self, ready: Option<u8>) {
         self.status = ready.unwrap_or(self.status);
         self.block = self.status != IDLE;
         self.defined();
@@ -239,18 +238,16 @@ impl Session {
     }
 
     /// The global transaction is being rolled back: an open local one is in its way.
-    pub(super) async fn end_behind_back(&mut self) -> Result<(), End> {
-        let Some(binding) = &mut self.membership.binding else { return Ok(()) };
-        let xid = binding.xid;
-        binding.heard();
+    pub async fn end_behind_back(&mut self) -> Result<(), End> {
+        let Some(error) = self.binding.acknowledge_rollback() else { return Ok(()) };
         // The client has been told that it is ready, and may say anything.
         let queried = self.queried;
         self.abandon().await?;
         if !self.block && queried {
-            self.due = Some(Due { frame: Failure::rolling_back(xid).message("ERROR"), at_sync: true });
+            self.due = Some(Due { frame: error.response(), at_sync: true });
         } else if !self.block {
             // The Sync that the client will send must not look like a success.
-            self.answer.extend(Failure::rolling_back(xid).message("ERROR"));
+            self.answer.extend(error.response());
             self.skipping = true;
         } else {
             // The client ends it itself: what it says until then fails, as after any error.
@@ -259,13 +256,13 @@ impl Session {
             self.pipeline.sync(Fate::Drop);
             let ran = self.run_unheard().await?;
             self.status = ran.ready.unwrap_or(FAILED);
-            self.ended = Some(Failure::rolling_back(xid));
+            self.ended = Some(error);
         }
         Ok(())
     }
 
     /// Rolls the local transaction back; an implicit one too, which a Sync alone would commit.
-    pub(super) async fn abandon(&mut self) -> Result<(), End> {
+    pub async fn abandon(&mut self) -> Result<(), End> {
         self.send().await?;
         (self.branch, self.text_block, self.executed, self.queried) = (None, false, false, false);
         self.writes.clear();
@@ -282,13 +279,13 @@ impl Session {
     }
 
     /// What the server says of the session, whatever was run: its settings, and which names of the client's were dealt with.
-    pub(super) fn hear(&mut self, ran: &mut Ran) {
+    pub fn hear(&mut self, ran: &mut Ran) {
         self.reported(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
     }
 
     /// Sends what was gathered, which is ours: the client hears only what the server says unasked.
-    pub(super) async fn run_unheard(&mut self) -> io::Result<Ran> {
+    pub async fn run_unheard(&mut self) -> io::Result<Ran> {
         let mut pipeline = std::mem::take(&mut self.pipeline);
         let ran = self.unheard(&mut pipeline).await;
         self.pipeline = pipeline;
@@ -296,7 +293,7 @@ impl Session {
     }
 
     /// The same of what was gathered elsewhere.
-    pub(super) async fn unheard(&mut self, pipeline: &mut Pipeline) -> io::Result<Ran> {
+    pub async fn unheard(&mut self, pipeline: &mut Pipeline) -> io::Result<Ran> {
         let mut said = Vec::new();
         let mut ran = pipeline.run(&mut self.database, &mut self.client, &mut said).await?;
         self.hear(&mut ran);
@@ -305,7 +302,7 @@ impl Session {
     }
 
     /// Settings and notifications among these messages are the client's, whatever becomes of the others.
-    pub(super) fn pass_unasked(&mut self, mut said: &[u8]) {
+    pub fn pass_unasked(&mut self, mut said: &[u8]) {
         while let Some(Ok((tag, length))) = header(said) {
             let Some((frame, rest)) = said.split_at_checked(length) else { break };
             if matches!(tag, b'S' | b'A') {
@@ -316,7 +313,7 @@ impl Session {
     }
 
     /// A statement of ours, alone.
-    pub(super) async fn ask_alone(&mut self, sql: &str) -> Result<Ran, End> {
+    pub async fn ask_alone(&mut self, sql: &str) -> Result<Ran, End> {
         use Fate::{Drop, Keep};
         let name = self.own_name();
         let bind = Bind {

@@ -3,7 +3,7 @@
 use super::MySql;
 use crate::{
     backend::{BackendError, UNDO_LOG},
-    measured::Undo,
+    metrics::database::Undo,
 };
 use atone_protocol::{BranchId, Xid};
 use mysql_async::prelude::Queryable;

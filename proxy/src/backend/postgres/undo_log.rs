@@ -1,7 +1,7 @@
 //! The undo table of a PostgreSQL database, outside of the undo of a branch.
 
 use super::{BackendError, Postgres, tx::signed};
-use crate::{backend::UNDO_LOG, measured::Undo};
+use crate::{backend::UNDO_LOG, metrics::database::Undo};
 use atone_protocol::{BranchId, Xid};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};

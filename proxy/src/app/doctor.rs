@@ -1,0 +1,138 @@
+//! `atone-proxy --check`: holds a configuration against what is there, and says what to mend. It changes nothing, and reuses
+//! the checks of the start; it may be run beside the proxy that serves the same file.
+
+use super::embedded;
+use crate::{
+    backend::{Found, examine},
+    config::Config,
+    net::tls,
+};
+use atone_protocol::client::{Probed, probe};
+use std::{net::SocketAddr, path::Path, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
+
+/// A proxy on this machine answers sooner.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// An answer of ours is shorter.
+const PAGE_LIMIT: u64 = 1 << 20;
+/// Clocks that differ by more, in seconds: xids of a proxy's future are refused in the end, and timelines lie before that.
+const CLOCKS: u64 = 5;
+
+/// Prints a line for each check; true if nothing must be mended.
+pub async fn run(file: &Path) -> bool {
+    let found = match Config::load(file) {
+        Ok(config) => {
+            let mut found =
+                vec![Found::Fine(format!("{}: it can be read, and fits together", file.display()))];
+            found.extend(files(&config));
+            found.extend(ports(&config).await);
+            for database in &config.databases {
+                match database.account() {
+                    Ok(account) => found.extend(examine(&database.name, &account).await),
+                    Err(error) => found.push(Found::Mend(error)),
+                }
+            }
+            found.extend(coordinators(&config).await);
+            found
+        }
+        Err(error) => vec![Found::Mend(error)],
+    };
+    let mend = found.iter().filter(|found| matches!(found, Found::Mend(_))).count();
+    for found in &found {
+        match found {
+            Found::Fine(text) => println!("ok    {text}"),
+            Found::Note(text) => println!("note  {text}"),
+            Found::Mend(text) => println!("MEND  {text}"),
+        }
+    }
+    mend == 0
+}
+
+fn files(config: &Config) -> Vec<Found> {
+    let mut found = Vec::new();
+    if let Some(own) = &config.tls {
+        found.push(match tls::Own::load(&own.certificate, &own.key) {
+            Ok(_) => Found::Fine("[tls]: clients are offered TLS".into()),
+            Err(error) => Found::Mend(error),
+        });
+    }
+    found
+}
+
+/// Each address is free, or taken by the proxy that runs with this file.
+async fn ports(config: &Config) -> Vec<Found> {
+    let page = own_page(config.http).await;
+    let tells = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
+    let mut wanted = vec![("http".to_owned(), config.http, tells("listening"))];
+    for database in &config.databases {
+        let key = format!("database '{}': listen", database.name);
+        wanted.push((key, database.listen, tells(&database.listen.to_string())));
+    }
+    let mut found = Vec::new();
+    for (key, address, ours) in wanted {
+        found.push(match TcpListener::bind(address).await {
+            Ok(_) => Found::Fine(format!("{key} {address} is free")),
+            Err(_) if ours => Found::Fine(format!("{key} {address} is used by the proxy that runs")),
+            Err(error) => {
+                Found::Mend(format!("{key} {address}: {error}; choose another address, or end who uses it"))
+            }
+        });
+    }
+    found
+}
+
+/// What a proxy there says of its health.
+async fn own_page(http: SocketAddr) -> Option<String> {
+    let ask = async {
+        let mut stream = TcpStream::connect(http).await.ok()?;
+        stream.write_all(b"GET /v1/health HTTP/1.0\r\n\r\n").await.ok()?;
+        let mut page = String::new();
+        stream.take(PAGE_LIMIT).read_to_string(&mut page).await.ok()?;
+        Some(page)
+    };
+    tokio::time::timeout(PATIENCE, ask).await.ok()?
+}
+
+async fn coordinators(config: &Config) -> Vec<Found> {
+    if let Some(examined) = embedded::examine(config) {
+        let mut found =
+            vec![Found::Fine("the coordinator runs inside the proxy: coordinators names no other".into())];
+        found.extend(examined.into_iter().map(|one| one.map_or_else(Found::Mend, Found::Fine)));
+        return found;
+    }
+    let certificate = match config.certificate() {
+        Ok(certificate) => certificate,
+        Err(error) => return vec![Found::Mend(error)],
+    };
+    let strangers = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
+    let mut found: Vec<Found> = strangers.map(Found::Mend).collect();
+    let mut led = false;
+    for address in &config.coordinators {
+        let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
+        match probe(address, certificate.clone(), &tenant.unwrap_or_default()).await {
+            Ok(Probed { leader, ahead, .. }) => {
+                let leads = leader.is_none();
+                led |= leads || leader.is_some_and(|leader| !leader.is_empty());
+                let how =
+                    if leads { "it leads, and would take this proxy" } else { "it is there, and follows" };
+                found.push(Found::Fine(format!("coordinator {address}: {how}")));
+                if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > CLOCKS) {
+                    let which = if ahead > 0 { "ahead of" } else { "behind" };
+                    found.push(Found::Mend(format!(
+                        "coordinator {address}: its clock is {} s {which} this machine's; let both be set by NTP",
+                        ahead.unsigned_abs()
+                    )));
+                }
+            }
+            Err(why) => found.push(Found::Mend(format!("coordinator {address}: {why}"))),
+        }
+    }
+    if !led {
+        let text = "coordinators: none of them leads, or knows who does; see atone cluster status";
+        found.push(Found::Mend(text.into()));
+    }
+    found
+}

@@ -1,0 +1,127 @@
+//! Health and metrics of this proxy.
+
+use crate::{
+    backend::Backend,
+    metrics::{database, sessions::Metrics},
+};
+use atone_protocol::{Client, measure, socket};
+use axum::{
+    Json, Router,
+    extract::State,
+    http::{StatusCode, header::CONTENT_TYPE},
+    response::IntoResponse,
+    routing::get,
+    serve::ListenerExt,
+};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::sync::CancellationToken;
+
+/// What is served.
+#[derive(Clone, Default)]
+pub struct Shown {
+    /// Are they connected? One for each tenant.
+    pub coordinators: Vec<Client>,
+    /// The databases, and where each has its clients.
+    pub backends: Vec<(Arc<Backend>, SocketAddr)>,
+}
+
+/// What the pages show.
+#[derive(Clone)]
+pub struct Page {
+    /// What is served now.
+    pub shown: watch::Receiver<Shown>,
+    /// The counters.
+    pub metrics: Arc<Metrics>,
+    /// Cancelled when this proxy begins to end.
+    pub ending: CancellationToken,
+}
+
+/// Serves `GET /v1/health` (is it ready?), `GET /v1/health/alive` and `GET /metrics`.
+pub async fn serve(listener: TcpListener, page: Page) {
+    let router = Router::new()
+        .route("/v1/health", get(health))
+        .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
+        .route("/metrics", get(metrics))
+        .with_state(page);
+    let listener = listener.tap_io(|guest| socket::set(guest));
+    if let Err(error) = axum::serve(listener, router).await {
+        tracing::error!(%error, "the HTTP pages ended");
+    }
+}
+
+async fn health(State(page): State<Page>) -> impl IntoResponse {
+    #[derive(serde::Serialize)]
+    struct Health {
+        status: &'static str,
+        coordinator_connected: bool,
+        /// Why not.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        coordinator_trouble: Option<String>,
+        databases: Vec<String>,
+        /// Where the clients of each come in.
+        listening: BTreeMap<String, SocketAddr>,
+        /// Which server each database is now.
+        primaries: BTreeMap<String, String>,
+        /// Databases whose address leads to a server that cannot be theirs, and why.
+        refused: BTreeMap<String, String>,
+    }
+    let shown = page.shown.borrow().clone();
+    let coordinator_connected = shown.coordinators.iter().all(Client::connected);
+    let coordinator_trouble = shown.coordinators.iter().find_map(Client::trouble);
+    let (mut primaries, mut refused, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    for (backend, address) in &shown.backends {
+        listening.insert(backend.name().to_owned(), *address);
+        let sight = backend.sight();
+        primaries.insert(backend.name().to_owned(), sight.primary.to_string());
+        refused.extend(sight.refused.map(|why| (backend.name().to_owned(), why)));
+    }
+    let status = if page.ending.is_cancelled() {
+        "ending"
+    } else if !coordinator_connected {
+        "no coordinator"
+    } else if !refused.is_empty() {
+        "a database is refused"
+    } else {
+        "ready"
+    };
+    let code = if status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let databases = primaries.keys().cloned().collect();
+    let health = Health {
+        status,
+        coordinator_connected,
+        coordinator_trouble,
+        databases,
+        listening,
+        primaries,
+        refused,
+    };
+    (code, Json(health))
+}
+
+async fn metrics(State(page): State<Page>) -> impl IntoResponse {
+    let mut text = measure::Page::default();
+    page.metrics.render(&mut text);
+    let shown = page.shown.borrow().clone();
+    let connected = shown.coordinators.iter().all(Client::connected);
+    text.one(
+        "atone_proxy_coordinator_connected",
+        "gauge",
+        "Whether a coordinator is connected.",
+        u64::from(connected),
+    );
+    let mut repeated = BTreeMap::new();
+    for (reason, count) in shown.coordinators.iter().flat_map(Client::repeated) {
+        *repeated.entry(measure::labels(&[("reason", reason)])).or_insert(0) += count;
+    }
+    text.family(
+        "atone_proxy_coordinator_retries_total",
+        "counter",
+        "Requests to the coordinators that had to be asked again, by reason.",
+        &repeated.into_iter().collect::<Vec<_>>(),
+    );
+    let all: Vec<_> =
+        shown.backends.iter().map(|(backend, _)| (backend.name(), backend.measured())).collect();
+    database::render(&mut text, &all);
+    ([(CONTENT_TYPE, measure::Page::CONTENT_TYPE)], text.text())
+}

@@ -1,0 +1,157 @@
+//! Builds everything in order, serves, reads its configuration again when told to, and ends in order.
+
+mod coordinators;
+mod databases;
+pub mod doctor;
+mod embedded;
+mod http;
+mod listener;
+mod monitor;
+mod signals;
+
+use crate::{
+    config::Config,
+    metrics::sessions::Metrics,
+    net::{password_key::PasswordKey, tls},
+    phase_two::RollbackSignals,
+    tasks,
+};
+use coordinators::{Lines, until};
+use databases::{Common, Served};
+use embedded::Embedded;
+use signals::{Asked, Signals};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    net::SocketAddr,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::sync::CancellationToken;
+
+/// Starts, serves until a signal, ends. Errors name what to mend.
+pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
+    let mut signals = Signals::new()?;
+    let own = config.tls.as_ref().map(|files| tls::Own::load(&files.certificate, &files.key)).transpose()?;
+    let own = own.map(Arc::new);
+    let acceptor = |protocols: &[&[u8]]| own.clone().map(|own| tls::acceptor(own, protocols)).transpose();
+    // PostgreSQL's clients may begin with TLS at once, if it is agreed on what is spoken inside.
+    let acceptors = (acceptor(&[])?, acceptor(&[b"postgresql"])?);
+    let (certificate, connector) = (config.certificate()?, tls::connector().map_err(|e| e.to_string())?);
+    let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
+    let (metrics, rollback_signals) = (Arc::new(Metrics::default()), Arc::new(RollbackSignals::default()));
+    let (shown, page) = watch::channel(http::Shown::default());
+    let mut served = Served::new(Common {
+        acceptors,
+        connector,
+        rollback_signals: rollback_signals.clone(),
+        password_key: Arc::new(PasswordKey::default()),
+        metrics: metrics.clone(),
+        max_rows: config.max_rows,
+        lock_wait: Duration::from_millis(config.lock_wait_timeout_ms),
+        drain: Duration::from_secs(config.drain_timeout_s),
+        accepting: accepting.clone(),
+        stop: stop.clone(),
+        alone: config.coordinators.is_empty(),
+        shown,
+    });
+    // The databases first: what is wrong with one is told before a coordinator begins.
+    let change = tokio::select! {
+        change = served.prepare(&config.databases, certificate.as_deref()) => change?,
+        () = signals.end() => return Ok(()),
+    };
+    let (embedded, coordinators) = Embedded::start(&config).await?;
+    let open = BTreeMap::new();
+    let mut lines = Lines { coordinators, tls: certificate, rollback_signals, stop: stop.clone(), open };
+    served.change(change, &mut lines);
+    let listener = bind(config.http, "http").await?;
+    let http = address(&listener)?;
+    let page = http::Page { shown: page, metrics: metrics.clone(), ending: accepting.clone() };
+    tasks::spawn("http", until(stop.clone(), http::serve(listener, page)));
+    say(&format!("atone-proxy ready{} http={http}", served.addresses(&config.databases)?))
+        .map_err(|e| format!("standard output: {e}"))?;
+
+    let failed = loop {
+        tokio::select! {
+            asked = signals.next() => match asked {
+                Asked::End => break None,
+                // A database that is new may take its time to answer.
+                Asked::Reload => tokio::select! {
+                    () = reload(file, &mut config, &mut served, &mut lines, own.as_deref()) => {}
+                    () = signals.end() => break None,
+                },
+            },
+            why = embedded.broken() => break Some(why),
+        }
+    };
+    let ending = async {
+        let limit = Duration::from_secs(config.drain_timeout_s);
+        tracing::info!(
+            sessions = metrics.open(),
+            "ending: for {limit:?} at most sessions may finish their local transactions"
+        );
+        accepting.cancel();
+        if !metrics.wait_for_sessions(limit).await {
+            tracing::warn!(
+                sessions = metrics.open(),
+                "some did not end in time; their databases roll them back"
+            );
+        }
+        stop.cancel();
+        // First, because connections to PostgreSQL are tasks that end when they are closed.
+        served.close().await;
+        tasks::drain(Duration::from_secs(2)).await;
+        embedded.stop().await;
+    };
+    tokio::select! {
+        () = ending => {}
+        // Nothing is lost by it: what is not committed the databases roll back, and all else is on some disk.
+        () = signals.end() => tracing::warn!(sessions = metrics.open(), "ending at once: asked for a second time"),
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// Serves the databases that the file names now. A file with a mistake, or a database that is not as it must be, changes nothing.
+async fn reload(
+    file: &Path,
+    config: &mut Config,
+    served: &mut Served,
+    lines: &mut Lines,
+    own: Option<&tls::Own>,
+) {
+    let new = match Config::load(file) {
+        Ok(new) => new,
+        Err(error) => return tracing::error!("nothing is changed: {error}"),
+    };
+    if let Err(error) = own.map_or(Ok(()), tls::Own::renew) {
+        return tracing::error!("nothing is changed: [tls]: {error}");
+    }
+    match served.prepare_beside(&new.databases, lines).await {
+        Ok(change) => served.change(change, lines),
+        Err(error) => return tracing::error!("nothing is changed: {}: {error}", file.display()),
+    }
+    let fixed = config.fixed(&new);
+    if !fixed.is_empty() {
+        tracing::warn!(keys = fixed.join(", "), "changed in the file, but only a restart makes it so");
+    }
+    config.databases = new.databases;
+    tracing::info!("the databases are served as {} has them now", file.display());
+}
+
+/// Listens; an error names the key.
+pub async fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, String> {
+    TcpListener::bind(address).await.map_err(|e| format!("{key} {address}: {e}; choose another address"))
+}
+
+/// Where it listens really.
+pub fn address(listener: &TcpListener) -> Result<SocketAddr, String> {
+    listener.local_addr().map_err(|e| e.to_string())
+}
+
+fn say(line: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{line}")?;
+    out.flush()
+}

@@ -1,0 +1,238 @@
+//! The global lock check: asks the coordinator whether a global transaction holds rows, without locking them.
+//!
+//! Local writes, locking reads and `read_committed` reads of both dialects go through [`LockCheck`].
+
+use super::{
+    locks::{CHECK_LIMIT, Locks},
+    read_committed::Marks,
+};
+use crate::{
+    backend::{Reach, Tables},
+    net::Packets,
+};
+use atone_protocol::{CallError, Check, CheckRead, Client, LockKey, Refusal, UndoMark, Xid};
+use atone_undo_log::table::Captured;
+use std::{collections::BTreeMap, time::Duration};
+
+/// How many globally locked rows one SKIP LOCKED attempt looks for.
+pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
+
+/// The keys and tables that must be free of global locks.
+#[derive(Debug, Clone, Default)]
+pub struct Wanted {
+    pub locks: Locks,
+    pub tables: Tables,
+    /// Every table of the database.
+    pub everything: bool,
+}
+
+impl Wanted {
+    /// Whole tables.
+    pub fn tables(tables: Tables) -> Self {
+        Self { tables, ..Self::default() }
+    }
+
+    /// Adds a written row. `linked`: it was inserted or deleted, or its foreign keys may have changed.
+    pub fn row(&mut self, table: &str, row: &Captured, linked: bool) {
+        self.locks.row(table, row);
+        if linked {
+            self.locks.references(table, row);
+        }
+    }
+
+    /// Adds every table that a statement may write.
+    pub fn reach(&mut self, reach: &Reach) {
+        match reach {
+            Reach::Tables(Tables { written, referred }) => {
+                self.tables.written.extend(written.iter().cloned());
+                self.tables.referred.extend(referred.iter().cloned());
+            }
+            Reach::Everything => self.everything = true,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.locks.is_empty() && self.tables.is_empty() && !self.everything
+    }
+
+    /// The request to the coordinator. More keys than it accepts are replaced by their tables.
+    pub fn into_request(mut self, resource: &str, xid: Option<Xid>, session: u64, wait: Duration) -> Check {
+        if self.locks.alone.len() + self.locks.shared.len() > CHECK_LIMIT {
+            let Locks { alone, shared } = std::mem::take(&mut self.locks);
+            self.tables.written.extend(alone.into_iter().chain(shared).map(|key| key.table));
+        }
+        Check {
+            xid,
+            resource: resource.to_owned(),
+            keys: self.locks.alone.into_iter().collect(),
+            shared: self.locks.shared.into_iter().collect(),
+            tables: self.tables.written.into_iter().collect(),
+            referred: self.tables.referred.into_iter().collect(),
+            everything: self.everything,
+            wait,
+            session,
+        }
+    }
+}
+
+/// A read whose rows must be globally committed.
+pub struct ReadCheck<'a> {
+    /// The tables that it may have read.
+    pub reach: &'a Reach,
+    /// The undo mark from before the read's snapshot.
+    pub since: Option<UndoMark>,
+    /// The session holds row locks, so it must not wait for an undo.
+    pub holds_rows: bool,
+}
+
+/// Rows of a SKIP LOCKED read that global transactions hold.
+pub struct HeldRows {
+    /// Their positions among the read's rows.
+    pub rows: Vec<usize>,
+    /// The first conflict, to report if they cannot be skipped.
+    pub conflict: CheckError,
+}
+
+/// Why a check did not pass.
+#[derive(Debug)]
+pub enum CheckError {
+    /// A lock is held, or the coordinator did not reply.
+    Call(Box<CallError>),
+    /// A SKIP LOCKED read conflicts with a lock that is not on one of its rows.
+    Unskippable(Box<CallError>),
+    /// The client disconnected while it waited.
+    ClientGone,
+}
+
+impl CheckError {
+    /// Whether the coordinator replied and refused.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Call(error) if matches!(**error, CallError::Refused(_)))
+    }
+}
+
+/// Lock checks on behalf of one session.
+pub struct LockCheck<'a> {
+    pub coordinator: &'a Client,
+    pub resource: &'a str,
+    pub marks: &'a Marks,
+    /// The session's global transaction. Its own locks are no conflict.
+    pub xid: Option<Xid>,
+    /// The database's id of the session's connection, for deadlock detection.
+    pub connection: u64,
+    /// A wait ends when this connection closes.
+    pub client: &'a mut Packets,
+}
+
+impl LockCheck<'_> {
+    /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
+    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), CheckError> {
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let request = wanted.into_request(self.resource, self.xid, self.connection, wait);
+        unless_gone(self.client, self.coordinator.check(request)).await
+    }
+
+    /// Waits until the current writers of a read's tables are decided. `Some`: rows were undone, so read again with this mark.
+    pub async fn read(
+        &mut self,
+        read: ReadCheck<'_>,
+        wait: Duration,
+    ) -> Result<Option<UndoMark>, CheckError> {
+        let (tables, everything) = match read.reach {
+            Reach::Tables(tables) => (tables.written.iter().cloned().collect(), false),
+            Reach::Everything => (Vec::new(), true),
+        };
+        let request = CheckRead {
+            xid: self.xid,
+            resource: self.resource.to_owned(),
+            tables,
+            everything,
+            since: read.since,
+            wait,
+            session: self.connection,
+            holds_rows: read.holds_rows,
+        };
+        unless_gone(self.client, self.marks.check(self.coordinator, request)).await
+    }
+
+    /// Waits until every transaction that holds rows of these tables now is decided. Later ones are not waited for.
+    ///
+    /// This suits a session that already holds the row locks that matter. `since` is a mark from before it took them.
+    pub async fn await_holders(
+        &mut self,
+        reach: &Reach,
+        mut since: Option<UndoMark>,
+        wait: Duration,
+    ) -> Result<(), CheckError> {
+        if reach.is_nothing() {
+            return Ok(());
+        }
+        // An earlier undo is harmless here, but the reply that reports one has not waited for anybody.
+        while let Some(mark) = self.read(ReadCheck { reach, since, holds_rows: true }, wait).await? {
+            since = Some(mark);
+        }
+        Ok(())
+    }
+
+    /// Finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. It does not wait.
+    pub async fn held_rows(
+        &mut self,
+        mut wanted: Wanted,
+        rows: Vec<LockKey>,
+        limit: usize,
+    ) -> Result<Option<HeldRows>, CheckError> {
+        let mut positions: BTreeMap<LockKey, usize> = rows.into_iter().zip(0..).collect();
+        let (mut rows, mut first) = (Vec::new(), None);
+        while rows.len() < limit {
+            let error = match self.await_free(wanted.clone(), Duration::ZERO).await {
+                Ok(()) => break,
+                Err(CheckError::Call(error)) => error,
+                Err(error @ (CheckError::Unskippable(_) | CheckError::ClientGone)) => return Err(error),
+            };
+            let CallError::Refused(Refusal::Conflict { key, .. }) = &*error else {
+                return Err(CheckError::Call(error));
+            };
+            let Some(at) = positions.remove(key) else { return Err(CheckError::Unskippable(error)) };
+            wanted.locks.alone.remove(key);
+            wanted.locks.shared.remove(key);
+            rows.push(at);
+            first.get_or_insert(CheckError::Call(error));
+        }
+        Ok(first.map(|conflict| HeldRows { rows, conflict }))
+    }
+}
+
+async fn unless_gone<T>(
+    client: &mut Packets,
+    request: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CheckError> {
+    tokio::select! {
+        reply = request => reply.map_err(|error| CheckError::Call(Box::new(error))),
+        () = client.gone() => Err(CheckError::ClientGone),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(keys: usize) -> Check {
+        let key = |n: usize| LockKey {
+            table: "s.t".into(),
+            index: "PRIMARY".into(),
+            key: n.to_be_bytes().into(),
+            shown: String::new(),
+        };
+        let locks = Locks { alone: (0..keys).map(key).collect(), ..Locks::default() };
+        Wanted { locks, ..Wanted::default() }.into_request("orders", None, 1, Duration::ZERO)
+    }
+
+    #[test]
+    fn too_many_keys_are_checked_by_table() {
+        let (fits, exceeds) = (request(CHECK_LIMIT), request(CHECK_LIMIT + 1));
+        assert_eq!((fits.keys.len(), fits.tables.len()), (CHECK_LIMIT, 0));
+        assert_eq!((exceeds.keys.len(), exceeds.tables), (0, vec!["s.t".to_owned()]));
+    }
+}

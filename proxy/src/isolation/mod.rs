@@ -1,0 +1,11 @@
+//! Isolation between transactions, for both dialects: the global lock check, fences, the hot-row queue and the deadlock monitor.
+
+pub mod deadlock;
+pub mod fence;
+pub mod hot_rows;
+pub mod interrupt;
+pub mod lock_check;
+pub mod lock_wait;
+pub mod locks;
+pub mod read_committed;
+pub mod skip_locked;

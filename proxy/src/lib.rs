@@ -1,0 +1,32 @@
+//! Atone's database proxy.
+//!
+//! Modules are listed from the top layer down. Each imports only from those below it; see `docs/architecture.md`.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `app` | Start, reload, listeners, health, doctor, embedded coordinator |
+//! | `mysql`, `postgres` | Client sessions of one protocol |
+//! | `txn` | Binding, control operations, write set, phase one, client errors |
+//! | `resource` | One database as sessions see it |
+//! | `isolation` | Lock check, fences, hot-row queue, deadlock monitor |
+//! | `phase_two` | Undo, clean-up and inspection of branches |
+//! | `backend` | The service account: catalog, undo table, primary |
+//! | `net`, `wire` | Sockets and protocol codecs |
+
+mod app;
+mod backend;
+mod config;
+mod ids;
+mod isolation;
+mod metrics;
+mod mysql;
+mod net;
+mod phase_two;
+mod postgres;
+mod resource;
+mod tasks;
+mod txn;
+mod wire;
+
+pub use app::{doctor::run as doctor, run};
+pub use config::Config;

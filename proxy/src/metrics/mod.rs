@@ -1,0 +1,4 @@
+//! Prometheus metrics of the proxy.
+
+pub mod database;
+pub mod sessions;

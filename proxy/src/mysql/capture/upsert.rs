@@ -1,0 +1,56 @@
+//! Which rows an upsert outside global transactions may have written: those that have, behind it, a value that it gives to a unique key.
+//!
+//! A row in its way had such a value, and keeps it unless that is assigned. The server may have stored another value than was given; so
+//! each must find a row, which whoever asks sees to.
+
+use super::{
+    keys::Text,
+    plan::{KeyGiven, Plan, Planner},
+};
+use crate::wire::mysql::params::Param;
+use atone_undo_log::{
+    mysql::{analyze::Upsert, capture},
+    table::{Key, Table},
+};
+
+impl Planner<'_> {
+    /// The queries for its rows, and how many they must find together; `plan` is that of its INSERT. None: they cannot be told.
+    pub fn upserted(&self, upsert: &Upsert, plan: &Plan, params: &[Param]) -> Option<(Vec<String>, usize)> {
+        let table = plan.entry.table.as_ref().ok().filter(|table| table.derived.is_empty())?;
+        let assigned = |key: &Key, given: bool| {
+            let mut names = key.parts.iter().map(|part| table.columns[part.column].name.to_lowercase());
+            names.any(|name| upsert.assigned.contains(&(name, given)))
+        };
+        // A row may lose what it is locked or referred to by, unless that is just what it is met by.
+        let loses =
+            upsert.replaces || table.referenced.iter().chain([&table.key]).any(|key| assigned(key, true));
+        let met_by_it =
+            table.uniques.is_empty() && table.referenced.iter().all(|key| key.parts == table.key.parts);
+        let uniques = || table.uniques.iter().chain([&table.key]);
+        if loses && !(met_by_it && plan.entry.cascades.is_empty())
+            || uniques().chain(&table.referenced).any(|key| assigned(key, false))
+        {
+            return None;
+        }
+        let sql = self.settings.in_utf8(&upsert.insert.clone().into());
+        let text =
+            Text { sql: std::str::from_utf8(&sql).ok()?, write: &plan.write, params, literals: &plan.params };
+        let (mut queries, mut expected) = (Vec::new(), 0);
+        for key in uniques() {
+            let (rows, _) = self.inserted(&Table { key: key.clone(), ..table.clone() }, &text).ok()?;
+            // A new number meets nobody.
+            if rows.iter().all(|row| row.contains(&KeyGiven::Generated)) {
+                continue;
+            }
+            let literal = |given| if let KeyGiven::Literal(literal) = given { Some(literal) } else { None };
+            let rows = rows.into_iter().map(|row| row.into_iter().map(literal).collect());
+            let rows: Vec<Vec<String>> = rows.collect::<Option<_>>()?;
+            expected += rows.len();
+            // INSERT IGNORE shares the rows that it meets: two that wanted them alone now would be a deadlock.
+            let shared =
+                |query: &String| format!("{}LOCK IN SHARE MODE", query.trim_end_matches("FOR UPDATE"));
+            queries.extend(capture::image_by(table, key, &rows).iter().map(shared));
+        }
+        (expected > 0).then_some((queries, expected))
+    }
+}

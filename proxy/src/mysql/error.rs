@@ -1,0 +1,133 @@
+//! The MySQL error code of each [`ClientError`], its ERR packet, and the errors that only MySQL sessions raise.
+
+use crate::{
+    txn::{ClientError, ErrorKind},
+    wire::mysql::packet,
+};
+
+/// The error number and SQLSTATE. These are released and must not change.
+fn codes(kind: ErrorKind) -> (u16, &'static str) {
+    match kind {
+        ErrorKind::Unsupported | ErrorKind::TransactionTooLarge => (1235, "42000"),
+        ErrorKind::AccessDenied => (1142, "42000"),
+        ErrorKind::Authentication => (1045, "28000"),
+        ErrorKind::InvalidState => (1568, "25001"),
+        ErrorKind::InvalidValue => (1231, "42000"),
+        ErrorKind::LockTimeout => (1205, "HY000"),
+        ErrorKind::Deadlock | ErrorKind::Retry | ErrorKind::TableChanged | ErrorKind::NotPrimary => {
+            (1213, "40001")
+        }
+        ErrorKind::Finished => (1792, "25006"),
+        ErrorKind::ResultTooLarge
+        | ErrorKind::Unavailable
+        | ErrorKind::InDoubt
+        | ErrorKind::Shutdown
+        | ErrorKind::Protocol
+        | ErrorKind::Internal => (1105, "HY000"),
+        ErrorKind::Server(code) => (code, "HY000"),
+    }
+}
+
+/// The ERR payload that replaces the greeting when the database is down. Before the greeting an error has no SQLSTATE.
+pub fn unreachable(database: &str, cause: &str) -> Vec<u8> {
+    let message = format!("atone: database '{database}' cannot be reached: {cause}");
+    [&[0xff][..], &2003_u16.to_le_bytes(), message.as_bytes()].concat()
+}
+
+impl ClientError {
+    /// The payload of the ERR packet.
+    pub fn payload(&self) -> Vec<u8> {
+        let (code, state) = codes(self.kind());
+        packet::error(code, state, &self.to_string())
+    }
+
+    /// The MySQL error number.
+    pub fn code(&self) -> u16 {
+        codes(self.kind()).0
+    }
+
+    pub fn no_table(table: &str) -> Self {
+        let message = format!(
+            "table {table} is not visible to the service account, or is a temporary table, which cannot be undone"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub fn private() -> Self {
+        Self::new(ErrorKind::AccessDenied, "access denied: the schema atone is reserved for the proxy")
+    }
+
+    pub fn bare_wire() -> Self {
+        let message = "only one of the client and database connections uses TLS, and this authentication method would send the \
+             password in clear text on the other. Use TLS on both or on neither, or use the account's default plugin";
+        Self::new(ErrorKind::Authentication, message)
+    }
+
+    /// PHP compresses even if the server does not offer it.
+    pub fn compressed() -> Self {
+        let message = "protocol compression is not supported. Connect without it (PHP: no MYSQLI_CLIENT_COMPRESS, no \
+             PDO::MYSQL_ATTR_COMPRESS)";
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub fn foreign_key() -> Self {
+        let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
+             the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";
+        Self::new(ErrorKind::Authentication, message)
+    }
+
+    /// The statement wrote other rows than its before image holds.
+    pub fn moved(table: &str, captured: u64, written: u64) -> Self {
+        let message = format!(
+            "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \
+             statement matches. The local transaction was rolled back; retry it"
+        );
+        Self::new(ErrorKind::Retry, message)
+    }
+
+    /// The statement wrote rows although its image query failed.
+    pub fn no_before_image(table: &str, cause: &str) -> Self {
+        let message = format!(
+            "cannot read the before image of {table} ({cause}). The local transaction was rolled back"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// Rows were not found under the keys that an UPDATE assigned.
+    pub fn not_at_its_key(table: &str, moved: usize, found: usize) -> Self {
+        let message = format!(
+            "{moved} rows of {table} were given new keys, but {found} were found by the assigned values. \
+             Assign keys exactly as the column stores them. The local transaction was rolled back"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub fn numbers_in_doubt(table: &str) -> Self {
+        let message = format!(
+            "the INSERT into {table} mixes given and generated keys, and the generated keys cannot be distinguished from \
+             those of concurrent inserts. The local transaction was rolled back; retry it, or give all keys or none"
+        );
+        Self::new(ErrorKind::Retry, message)
+    }
+
+    /// The local transaction was rolled back without a request from the client.
+    pub fn dead(cause: &str) -> Self {
+        Self::new(
+            ErrorKind::Retry,
+            format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_timeout_that_ends_the_transaction_is_reported_as_a_deadlock() {
+        let timeout = ClientError::new(ErrorKind::LockTimeout, "x");
+        assert_eq!(timeout.payload(), b"\xff\xb5\x04#HY000atone: x");
+        assert_eq!(timeout.of_all().payload(), b"\xff\xbd\x04#40001atone: x");
+        assert_eq!(ClientError::private().of_all().code(), 1142);
+    }
+}

@@ -1,0 +1,315 @@
+//! The end of a guarded local transaction: the keys that are still to be read, the question to the coordinator, the COMMIT.
+
+use super::write_set::{Mark, Touched, described};
+use crate::{
+    backend::{Reach, Tables},
+    isolation::lock_check::{CheckError, LockCheck, Wanted},
+    mysql::{Answer, Command, End, Session, Settings, diagnostics::Leavings, settings},
+    txn::ClientError,
+    wire::mysql::{
+        capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
+        changes::{self, COMMIT_NAME, STATE_CHANGED},
+        reply::OkPacket,
+        scan,
+    },
+};
+use atone_protocol::planted::{Bug, WINDOW, planted};
+use atone_undo_log::{mysql::capture, table::Captured};
+use bytes::Bytes;
+use std::{collections::BTreeMap, time::Duration};
+
+/// What commits a statement that stood alone.
+pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
+
+/// Errors of an account that may write rows, and neither read nor lock them; and of values that INSERT IGNORE takes, and no comparison.
+const UNASKABLE: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
+
+impl Session {
+    /// Waits until nobody holds a global lock on what was written. Err: the local transaction must end.
+    pub async fn check(&mut self, touched: &Touched) -> Result<Result<(), ClientError>, End> {
+        self.check_leaving(touched, &mut Leavings::none()).await
+    }
+
+    /// The same before a statement that may commit. Err: the local transaction was rolled back.
+    pub async fn check_so_far(&mut self) -> Result<Result<(), ClientError>, End> {
+        let touched = std::mem::take(&mut self.touched);
+        let Err(failure) = self.check(&touched).await? else { return Ok(Ok(())) };
+        self.give_up(touched).await?;
+        Ok(Err(failure.of_all()))
+    }
+
+    /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
+    pub async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
+        self.roll_back_locally().await?;
+        if self.status & IN_TRANS != 0 {
+            self.touched = touched;
+        }
+        Ok(())
+    }
+
+    async fn check_leaving(
+        &mut self,
+        touched: &Touched,
+        left: &mut Leavings,
+    ) -> Result<Result<(), ClientError>, End> {
+        if touched.marks().iter().any(|mark| matches!(mark, Mark::Upserted { .. })) {
+            let tables = match self.wanted(touched, left, false).await? {
+                Ok(wanted) => wanted,
+                Err(failure) => return Ok(Err(failure)),
+            };
+            let checked = self.lock_check().await_free(tables, Duration::ZERO).await;
+            if !checked.as_ref().is_err_and(CheckError::is_refusal) {
+                return Ok(checked.map_err(|error| self.not_free(&error)));
+            }
+        }
+        let wanted = match self.wanted(touched, left, true).await? {
+            Ok(wanted) => wanted,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        if planted(Bug::CheckBeforeRowLock) {
+            return Ok(Ok(()));
+        }
+        let wait = self.lock_wait();
+        Ok(self.await_free(wanted, wait).await)
+    }
+
+    /// Before the keys of rows are read that are not known yet: mostly nobody holds a lock on any row of their tables.
+    async fn free_at_a_glance(&mut self, touched: &Touched) -> bool {
+        let mut wanted = Wanted::default();
+        for mark in touched.marks() {
+            match mark {
+                Mark::Rows { entry, again: true, .. } | Mark::Inserted { entry, .. } => {
+                    wanted.tables.whole(entry);
+                }
+                // What is known needs no second question.
+                _ => return false,
+            }
+        }
+        !planted(Bug::CheckBeforeRowLock)
+            && self.lock_check().await_free(wanted, Duration::ZERO).await.is_ok()
+    }
+
+    /// A planted bug: what is asked before the statement runs, when its rows are not known yet.
+    pub async fn check_early(&mut self, table: &str) -> Result<(), ClientError> {
+        let wanted = Wanted::tables(Tables::only([table.to_owned()].into()));
+        let wait = self.lock_wait();
+        self.await_free(wanted, wait).await?;
+        tokio::time::sleep(WINDOW).await;
+        Ok(())
+    }
+
+    /// Global lock checks for this session.
+    pub fn lock_check(&mut self) -> LockCheck<'_> {
+        self.resource.lock_check(self.binding.xid(), self.number, &mut self.client)
+    }
+
+    /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
+    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), ClientError> {
+        let checked = self.lock_check().await_free(wanted, wait).await;
+        checked.map_err(|error| self.not_free(&error))
+    }
+
+    /// The client's error for a failed lock check.
+    pub fn not_free(&self, error: &CheckError) -> ClientError {
+        ClientError::lock_check(self.binding.xid(), error)
+    }
+
+    /// The keys; those that statements gave to rows are read now, of rows that they hold locked. Unless those of
+    /// `upserted` rows are read too, their tables stand for them.
+    async fn wanted(
+        &mut self,
+        touched: &Touched,
+        left: &mut Leavings,
+        upserted: bool,
+    ) -> Result<Result<Wanted, ClientError>, End> {
+        let mut wanted = Wanted::default();
+        let mut queries: Vec<String> = Vec::new();
+        let mut asked = Vec::new();
+        for mark in touched.marks() {
+            let (entry, more, expected) = match mark {
+                Mark::Reach(reach) => {
+                    wanted.reach(reach);
+                    continue;
+                }
+                Mark::Keys(locks) => {
+                    wanted.locks.extend(locks);
+                    continue;
+                }
+                Mark::Rows { entry, rows, linked, again, .. } => {
+                    // Of those that are read again it is seen what they refer to now.
+                    let gone = *linked && !*again;
+                    rows.iter().for_each(|row| wanted.row(&entry.name, row, gone));
+                    let (true, Some(table)) = (*again, described(entry)) else { continue };
+                    let keys = capture::keys_of(table, rows);
+                    let before: &[Captured] = if *linked { rows } else { &[] };
+                    (entry, capture::image_of_rows(table, &keys), (0, *linked, before))
+                }
+                Mark::Upserted { entry, queries, expected } => {
+                    (entry, upserted.then(|| queries.clone()), (*expected, true, &[][..]))
+                }
+                Mark::Inserted { entry, keys } => {
+                    let Some(table) = described(entry) else { continue };
+                    (entry, Some(capture::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
+                }
+            };
+            // Where they cannot be asked for, all of the table is.
+            match more {
+                Some(more) if !wanted.tables.written.contains(&entry.name) => {
+                    asked.push((entry, more.len(), expected));
+                    queries.extend(more);
+                }
+                _ => {
+                    wanted.tables.whole(entry);
+                }
+            }
+        }
+        if queries.is_empty() {
+            return Ok(Ok(wanted));
+        }
+        let mut answers = left.ask(&mut self.backside, &queries).await?.into_iter();
+        for (entry, count, (expected, linked, before)) in asked {
+            let mut before: BTreeMap<&[u8], &Captured> =
+                before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
+            let mut found = 0;
+            for answer in answers.by_ref().take(count) {
+                let rows = match answer {
+                    Answer::Rows(rows) => rows,
+                    Answer::Error(error) if UNASKABLE.contains(&error.code) => {
+                        wanted.tables.whole(entry);
+                        continue;
+                    }
+                    Answer::Error(error) => {
+                        return Ok(Err(ClientError::database(error.code, &error.message())));
+                    }
+                    Answer::Ok(..) | Answer::TooMany => continue,
+                };
+                for row in rows {
+                    let Some(row) = described(entry).and_then(|table| capture::decode(table, row)) else {
+                        continue;
+                    };
+                    let was = before.remove(row.key.bytes.as_slice());
+                    wanted.row(&entry.name, &row, false);
+                    if linked {
+                        wanted.locks.changed(&entry.name, was, Some(&row));
+                    }
+                    found += 1;
+                }
+            }
+            before.values().for_each(|was| wanted.locks.references(&entry.name, was));
+            // Stored in another way than it was given, or gone since: which rows these were is not known.
+            if found < expected {
+                wanted.tables.whole(entry);
+            }
+        }
+        Ok(Ok(wanted))
+    }
+
+    /// Reads all keys now. An error there may have ended the local transaction, so that the next statement would stand
+    /// alone: then all of it is rolled back, and why.
+    pub async fn resolve_keys(&mut self) -> Result<Result<(), ClientError>, End> {
+        let touched = std::mem::take(&mut self.touched);
+        let wanted = match self.wanted(&touched, &mut Leavings::none(), true).await? {
+            Ok(wanted) => wanted,
+            Err(failure) => {
+                self.give_up(touched).await?;
+                return Ok(Err(failure));
+            }
+        };
+        let reach = match wanted.everything {
+            true => Reach::Everything,
+            false => Reach::Tables(wanted.tables),
+        };
+        if !touched.is_clear() {
+            self.touched.replace(vec![Mark::Keys(wanted.locks), Mark::Reach(reach)]);
+        }
+        Ok(Ok(()))
+    }
+
+    /// A statement that commits what is open, or may. After `chain` nothing of it is left, even if another one is open.
+    pub async fn commits(&mut self, command: Command, chain: bool, xa: Option<String>) -> Result<(), End> {
+        self.last_relayed = false;
+        let touched = std::mem::take(&mut self.touched);
+        if let Err(failure) = self.check(&touched).await? {
+            match &xa {
+                None => self.give_up(touched).await?,
+                Some(name) => {
+                    if let Answer::Ok(ok, _) = self.backside.ask_one(&format!("XA ROLLBACK {name}")).await? {
+                        self.status = ok.status;
+                    }
+                }
+            }
+            return self.fail(&failure.of_all()).await;
+        }
+        let done = self.relay_free(command).await?;
+        if !(chain && done) && xa.is_none() && self.status & IN_TRANS != 0 {
+            self.touched = touched;
+        }
+        Ok(())
+    }
+
+    /// A statement that stood alone is committed if it may be; what the client is told of it then, and can ask about.
+    pub async fn commit_alone(
+        &mut self,
+        touched: &Touched,
+        told: Option<(&OkPacket, &Bytes)>,
+        mut left: Leavings,
+    ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
+        if !self.free_at_a_glance(touched).await
+            && let Err(failure) = self.check_leaving(touched, &mut left).await?
+        {
+            self.roll_back_locally().await?;
+            return Ok(Err(failure.payload()));
+        }
+        // It may have changed the settings, which the next one is read by.
+        let unsettled = self.server.is_some() && self.unsettled != scan::Effect::None;
+        let queries = [COMMIT, settings::QUERY];
+        let mut answers = left.ask(&mut self.backside, &queries[..1 + usize::from(unsettled)]).await?;
+        if let Some(answer) = answers.pop_if(|_| unsettled) {
+            // The question may have been killed.
+            self.take_effect();
+            if let Ok(settings) = Settings::understand(answer) {
+                self.settled(settings);
+            }
+        }
+        self.committed(answers.pop(), told, left).await
+    }
+
+    /// What the client is told, by the answer to our COMMIT.
+    pub async fn committed(
+        &mut self,
+        answer: Option<Answer>,
+        told: Option<(&OkPacket, &Bytes)>,
+        left: Leavings,
+    ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
+        Ok(match answer {
+            Some(Answer::Ok(commit, payload)) => {
+                self.status = outside(commit.status);
+                let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+                self.echo = left.known().map(|echo| echo.outside(deprecate_eof));
+                Ok(told.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
+            }
+            Some(Answer::Error(error)) => {
+                self.roll_back_locally().await?;
+                Err(error.payload.to_vec())
+            }
+            Some(Answer::Rows(_) | Answer::TooMany) | None => return Err(End::Done),
+        })
+    }
+}
+
+/// The status of a statement that our COMMIT followed.
+pub fn outside(status: u16) -> u16 {
+    status & !(IN_TRANS | IN_TRANS_READONLY | STATE_CHANGED)
+}
+
+/// The statement's own OK, as if it had committed by itself: with what it has changed of the session, and the name that the COMMIT
+/// got.
+pub fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
+    let told =
+        |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
+    let mut all = changes::of(own, ok);
+    // Variables, schema, and whether anything else is new; not what our BEGIN did.
+    all.retain(|(kind, _)| *kind < COMMIT_NAME);
+    all.extend(commit.map(told).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
+    changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
+}

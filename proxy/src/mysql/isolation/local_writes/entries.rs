@@ -1,0 +1,155 @@
+//! What a statement outside global transactions wrote, from what was asked before it, and behind it, and from its answer.
+
+use super::{
+    trailing::Behind,
+    write_set::{Mark, described},
+};
+use crate::{
+    isolation::locks::{Locks, lock_key},
+    mysql::{
+        Answer, Session, Settings,
+        capture::{auto_increment, computed_keys::told_keys, plan::Plan},
+    },
+    wire::mysql::{capability::FOUND_ROWS as COUNTS_FOUND, reply::OkPacket},
+};
+use atone_undo_log::{
+    mysql::{analyze::Verb, capture},
+    table::{Captured, Table},
+};
+use std::collections::BTreeMap;
+
+/// Rows of one statement whose keys are kept; of more, all of the table is asked for.
+pub const ROWS: usize = 10_000;
+
+/// What was seen of the keys that it wrote.
+pub struct Seen {
+    /// What the keys' questions answered.
+    pub questions: Vec<Answer>,
+    /// The rows that it was about to change.
+    pub image: Option<Answer>,
+    /// What was asked right behind it.
+    pub behind: Option<Behind>,
+}
+
+impl Session {
+    /// To MySQL rows that were updated are found.
+    pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
+        if verb == Verb::Update && !self.frontend.mysql.is_mariadb() {
+            self.backside.found = Some(self.matched(ok).cast_signed());
+        }
+    }
+
+    /// How many rows an UPDATE found.
+    fn matched(&self, ok: &OkPacket) -> u64 {
+        match self.backside.capabilities & COUNTS_FOUND {
+            0 => ok.matched().unwrap_or(ok.affected),
+            _ => ok.affected,
+        }
+    }
+
+    /// What it wrote.
+    pub fn marks(&self, plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Vec<Mark> {
+        let marks = match plan.write.verb {
+            Verb::Insert => inserted(plan, settings, ok, seen),
+            Verb::Delete => met(plan, ok.affected, seen),
+            Verb::Update => met(plan, self.matched(ok), seen),
+        };
+        marks.unwrap_or_else(|| vec![Mark::table(&plan.entry, plan.write.verb)])
+    }
+
+    /// The same of one that could meet only one row, whose mark this is.
+    pub fn mark_of_one(&self, plan: &Plan, ok: &OkPacket, mark: Mark) -> Vec<Mark> {
+        let written = if plan.write.verb == Verb::Update { self.matched(ok) } else { ok.affected };
+        match written {
+            0 => Vec::new(),
+            1 => vec![mark],
+            _ => vec![Mark::table(&plan.entry, plan.write.verb)],
+        }
+    }
+}
+
+/// The rows of an INSERT; None: it is not known which they are.
+fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<Mark>> {
+    let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
+    let found = seen.behind.and_then(|behind| read_behind(table, behind));
+    if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
+        return Some(vec![Mark::Rows { entry, rows, linked: true, again: false, foreseen: Vec::new() }]);
+    }
+    let keys = told_keys(plan, table, seen.questions).ok()?;
+    let step = settings.auto_increment_increment;
+    let number = |at: u64| ok.last_insert_id.saturating_add(step.saturating_mul(at)).to_string();
+    if auto_increment::mixes(&keys) || ok.affected != keys.len() as u64 {
+        return None;
+    }
+    let keys = auto_increment::numbered(keys, (0..).map(number))?;
+    let surely = ok.warnings == 0 && table.has_only_its_key();
+    let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &capture::key_of_numbers(table, key)?));
+    let alone = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
+    Some(vec![match alone {
+        Some(alone) => Mark::Keys(Locks { alone, ..Locks::default() }),
+        None => Mark::Inserted { entry, keys },
+    }])
+}
+
+/// The rows that an UPDATE or DELETE met, so many; None: it is not known which they are.
+fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<Mark>> {
+    let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
+    let Some(Answer::Rows(images)) = seen.image else { return None };
+    if written == 0 {
+        return Some(Vec::new());
+    }
+    if written != images.len() as u64 || images.len() > ROWS {
+        return None;
+    }
+    let width = capture::widths_of_keys(table);
+    let (mut rows, mut foreseen) = (Vec::with_capacity(images.len()), Vec::new());
+    for mut row in images {
+        let computed = row.split_off(width.min(row.len()));
+        let row = capture::decode(table, row)?;
+        if plan.key_change.as_ref().is_some_and(|change| !change.keeps(table, &row.row, &computed)) {
+            return None;
+        }
+        rows.push(row);
+        if plan.foreseen {
+            foreseen.push(computed);
+        }
+    }
+    let (deletes, assigned) = (plan.write.verb == Verb::Delete, &plan.write.assigned);
+    let linked = deletes || table.assigns_references(assigned);
+    let again = !deletes && (linked || table.assigns_unique(assigned));
+    let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));
+    Some(vec![match now.and_then(|now| as_left(&rows, now)) {
+        Some(now) => Mark::Keys(changed(&entry.name, &rows, &now)),
+        None => Mark::Rows { entry, rows, linked, again, foreseen },
+    }])
+}
+
+/// The rows as they are now, in the same order, if all of them were found among others.
+fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
+    let mut found: BTreeMap<Vec<u8>, Captured> =
+        found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
+    rows.iter().map(|row| found.remove(&row.key.bytes)).collect()
+}
+
+/// The keys of rows that were changed, before and after.
+pub fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
+    let mut locks = Locks::default();
+    for (was, now) in before.iter().zip(now) {
+        locks.row(table, was);
+        locks.row(table, now);
+        locks.changed(table, Some(was), Some(now));
+    }
+    locks
+}
+
+/// The rows that were read behind a statement.
+fn read_behind(table: &Table, behind: Behind) -> Option<Vec<Captured>> {
+    let mut found = Vec::new();
+    for answer in behind.answers {
+        let Answer::Rows(rows) = answer else { return None };
+        for row in rows {
+            found.push(capture::decode(table, row)?);
+        }
+    }
+    Some(found)
+}

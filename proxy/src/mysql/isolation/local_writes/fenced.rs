@@ -1,0 +1,107 @@
+//! Statements outside global transactions that may commit on their way: procedures, EXECUTE, texts that nobody can cut. What was
+//! written before them is asked about first, and they run behind a fence (`crate::isolation::fence`).
+
+use super::kind;
+use crate::{
+    backend::Reach,
+    isolation::fence::Fence,
+    mysql::{Command, End, Session, multi_statement::may_be_several},
+    txn::ClientError,
+    wire::mysql::scan::first_word,
+};
+use atone_undo_log::mysql::{
+    analyze::{may_commit, names_in},
+    sql::SqlMode,
+};
+use bytes::Bytes;
+
+impl Session {
+    /// May it end the local transaction that it runs in?
+    pub async fn commits_by_itself(&self, text: &Bytes) -> bool {
+        let settings = self.settings.clone().or_else(|| self.presumed());
+        let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        if may_be_several(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
+            return self.backside.multi_statements;
+        }
+        let several = may_be_several(text) && !kind::ends_plainly(text, mode);
+        if !several && self.stays_within(text) {
+            return false;
+        }
+        let text = self.executed(text).unwrap_or(text);
+        let schema = settings.and_then(|settings| Some(settings.schema.as_ref()?.to_lowercase()));
+        let Some(names) = names_in(text, mode) else {
+            return several || first_word(text).eq_ignore_ascii_case(b"CALL");
+        };
+        may_commit(text, mode) == Some(true)
+            || self.frontend.mysql.calls_commit(&names, schema.as_deref()).await
+    }
+
+    /// Is one statement a read or a write, or the EXECUTE of one? Its functions and triggers may neither commit nor prepare.
+    pub fn stays_within(&self, text: &Bytes) -> bool {
+        let word = first_word(self.named_by(text).map_or(text, |(_, prepared)| prepared));
+        let verbs = "SELECT WITH INSERT UPDATE DELETE REPLACE LOAD DO SHOW EXPLAIN";
+        verbs.split(' ').any(|verb| word.eq_ignore_ascii_case(verb.as_bytes()))
+    }
+
+    /// Runs such a statement.
+    pub async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
+        let reach = self.reach_of(text, &command).await?;
+        let fence = match self.fence_behind_check(reach.clone()).await? {
+            Ok(fence) => fence,
+            Err(failure) => return self.fail(&failure).await,
+        };
+        self.doubt_prepared(text, &reach);
+        // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
+        self.relay_behind(fence, command).await?;
+        if !self.last_relayed {
+            // An error does not tell whether it has left a local transaction open, which our next BEGIN would commit.
+            self.ask_status(0).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks about what was written so far, and puts up a fence. If either fails the local transaction is over.
+    pub async fn fence_behind_check(
+        &mut self,
+        reach: Reach,
+    ) -> Result<Result<Option<Fence>, ClientError>, End> {
+        if let Err(failure) = self.check_so_far().await? {
+            return Ok(Err(failure));
+        }
+        match self.fence(reach).await {
+            Err(failure) if !self.autocommits() => {
+                self.roll_back_locally().await?;
+                Ok(Err(failure.of_all()))
+            }
+            fenced => Ok(fenced),
+        }
+    }
+
+    /// None: there is nothing to put it around.
+    pub async fn fence(&mut self, reach: Reach) -> Result<Option<Fence>, ClientError> {
+        if reach.is_nothing() {
+            return Ok(None);
+        }
+        let site = self.resource.fence_site(reach, self.number);
+        let fenced = Box::pin(site.fence(self.lock_wait(), self.interrupt())).await;
+        fenced.map(Some).map_err(|error| ClientError::guarded(&error))
+    }
+
+    /// Passes a statement on as it came, and lifts its fence.
+    pub async fn relay_behind(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
+        let relayed = self.relay_free(command).await;
+        self.lift(fence, relayed.map(drop)).await
+    }
+
+    /// When its statement is over, however that was `relayed`.
+    pub async fn lift(&mut self, fence: Option<Fence>, relayed: Result<(), End>) -> Result<(), End> {
+        if let Some(fence) = fence {
+            if relayed.is_err() {
+                // It goes on without its client.
+                self.backside.packets.outlast().await;
+            }
+            fence.lift().await;
+        }
+        relayed
+    }
+}

@@ -1,0 +1,119 @@
+//! Commands outside global transactions that are too large to be held without need.
+
+use super::write_set::{Mark, Touched};
+use crate::{
+    backend::Reach,
+    mysql::{End, STATEMENT_LIMIT, Session},
+    wire::mysql::{
+        command,
+        packet::{HEADER, MAX_PAYLOAD, header},
+        scan,
+    },
+};
+use bytes::Bytes;
+use std::io;
+
+/// Of a large command so much is looked at first.
+const BEGINNING: usize = 256;
+/// The most that `max_allowed_packet` can be.
+const LONGEST: usize = 1 << 30;
+
+/// What becomes of a large command.
+pub enum Large {
+    /// It is passed on as it arrives.
+    Passed,
+    /// It is held in one piece, as smaller ones are.
+    Held,
+    /// It is passed on as it arrives, and may have written anything.
+    Guarded,
+    /// It is held but not read, and may write and commit anything.
+    Fenced,
+}
+
+impl Session {
+    /// Its first bytes tell.
+    pub async fn look_at_large(&mut self, length: usize) -> Result<Large, End> {
+        if !self.guarding() {
+            return Ok(Large::Passed);
+        }
+        self.client.fill_to(HEADER + BEGINNING).await?;
+        let payload = Bytes::copy_from_slice(&self.client.arrived()[HEADER..HEADER + BEGINNING]);
+        Ok(match payload[0] {
+            command::QUERY | command::STMT_PREPARE | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE
+                if length < MAX_PAYLOAD =>
+            {
+                Large::Held
+            }
+            command::QUERY if self.await_whole().await?.0 <= STATEMENT_LIMIT => Large::Held,
+            command::QUERY => Large::Fenced,
+            command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => Large::Guarded,
+            command::STMT_PREPARE => {
+                self.statements.overlooked = true;
+                Large::Passed
+            }
+            command::STMT_SEND_LONG_DATA => {
+                self.statements.too_long(&payload);
+                Large::Passed
+            }
+            _ => Large::Passed,
+        })
+    }
+
+    /// Until all of a command has come, so that no fence stands while a client dawdles: its bytes, and the number of its last frame.
+    async fn await_whole(&mut self) -> Result<(usize, u8), End> {
+        let mut bytes = 0;
+        while bytes <= LONGEST {
+            self.client.fill_to(bytes + HEADER).await?;
+            let (length, sequence) = header(&self.client.arrived()[bytes..]).unwrap_or_default();
+            bytes += HEADER + length;
+            self.client.fill_to(bytes).await?;
+            if length < MAX_PAYLOAD {
+                return Ok((bytes, sequence));
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::InvalidData, "a text larger than any server takes").into())
+    }
+
+    /// A text that nobody has read runs behind a fence around the whole resource.
+    pub async fn fence_large(&mut self, length: usize) -> Result<(), End> {
+        match self.fence_behind_check(Reach::Everything).await? {
+            Ok(fence) => {
+                self.tables_locked = false;
+                let relayed = self.relay_large(length).await;
+                self.lift(fence, relayed).await?;
+                // It may have left a local transaction open, and ended in an error.
+                self.ask_status(0).await
+            }
+            Err(failure) => {
+                let (bytes, sequence) = self.await_whole().await?;
+                self.client.take(bytes);
+                self.answer = sequence.wrapping_add(1);
+                self.fail(&failure).await
+            }
+        }
+    }
+
+    /// No key of the resource may be locked.
+    pub async fn guard_large(&mut self, length: usize) -> Result<(), End> {
+        let mut touched = Touched::default();
+        touched.add(vec![Mark::Reach(Reach::Everything)]);
+        if self.tables_locked {
+            // It has to be read before it can be refused: that would take as much memory as it is long.
+            self.tables_locked = false;
+        }
+        if !self.autocommits() {
+            self.touched.add(vec![Mark::Reach(Reach::Everything)]);
+            return self.relay_large(length).await;
+        }
+        self.prepared_in_text.clear();
+        self.note_effect(scan::Effect::Everything, None);
+        self.statements.forget_types();
+        self.backside.found = None;
+        let (relayed, end, passed) = self.run_large_behind_begin(length).await?;
+        if passed {
+            touched.clear();
+        }
+        let failed = relayed.outcome.error.is_some();
+        self.finish_relayed(&touched, Vec::new(), end.sequence, &end.payload, failed).await
+    }
+}

@@ -1,0 +1,341 @@
+//! Local transactions outside global ones that write: before they commit, the coordinator is asked whether somebody holds a
+//! global lock on a row of theirs, while they hold its row lock in the database. So nobody can come to hold one afterwards.
+//!
+//! Their rows are captured as those of a branch are, but only by their keys, and nothing is registered. What cannot be
+//! captured is never refused here: then no key of the tables that it may reach may be locked.
+
+pub mod begin;
+pub mod by_key;
+pub mod commit;
+pub mod ddl;
+pub mod entries;
+pub mod fenced;
+pub mod kind;
+pub mod large;
+pub mod predicted;
+pub mod prepared;
+pub mod returning;
+pub mod sql_prepare;
+pub mod trailing;
+pub mod unparsed;
+pub mod upsert;
+pub mod write;
+pub mod write_set;
+
+use super::{locking_reads, read_kind::surely_free};
+pub use crate::mysql::isolation::local_writes::commit::{combined, outside};
+pub use crate::mysql::isolation::local_writes::large::Large;
+pub use crate::mysql::isolation::local_writes::unparsed::ended_outside;
+pub use crate::mysql::isolation::local_writes::write::{LOCKED, TOO_LARGE};
+pub use crate::mysql::isolation::local_writes::write_set::{Mark, Touched};
+use crate::{
+    backend::Reach,
+    mysql::{
+        Command, End, Session,
+        capture::write::Execution,
+        multi_statement::{self, may_be_several},
+    },
+    wire::{
+        mysql::{
+            capability::{AUTOCOMMIT, IN_TRANS, QUERY_ATTRIBUTES},
+            command, scan,
+        },
+        text::mentions,
+    },
+};
+use atone_undo_log::mysql::{
+    analyze::{names_in, split},
+    sql::{SqlMode, tokens},
+};
+use bytes::Bytes;
+use kind::{Kind, Look};
+use std::ops::Range;
+
+/// The setting by which a client is told of every step of its local transactions.
+const TRACKING: &[u8] = b"session_track_transaction_info";
+
+/// What a read may do by the functions and views that it names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Behind {
+    Nothing,
+    Locks,
+    Writes,
+}
+
+impl Session {
+    /// In no global transaction, and what it writes is checked.
+    pub fn guarding(&self) -> bool {
+        self.resource.guards && !self.binding.is_bound()
+    }
+
+    /// A statement outside global transactions, or what it became: None when it is answered.
+    pub async fn guard(
+        &mut self,
+        text: &Bytes,
+        command: Command,
+        execution: Option<Execution>,
+    ) -> Result<Option<Command>, End> {
+        self.tracked |= mentions(text, TRACKING);
+        let open = !self.touched.is_clear() || self.tables_locked;
+        let look = kind::look(text, open);
+        let concerns = look != Look::None || locking_reads::may_lock(text);
+        if let Some(code) = self.doubt.take_if(|_| concerns) {
+            self.ask_status(code).await?;
+        }
+        if self.status & IN_TRANS == 0 && self.status & AUTOCOMMIT != 0 {
+            self.touched.clear();
+        }
+        self.note_prepared(text).await?;
+        let look = match look {
+            Look::None if kind::is_read(text) && self.frontend.mysql.catalogue.had_writing_views() => {
+                Look::Calls
+            }
+            look => look,
+        };
+        match look {
+            Look::None if !locking_reads::may_lock(text) => return Ok(Some(command)),
+            Look::None => return self.guarded_read(text, command, execution).await,
+            Look::Calls => return self.guard_one(Kind::Read, text, command, execution).await,
+            Look::Full => {}
+        }
+        let mode = self.mode_of(text).await?;
+        if matches!(execution, Some(Execution::Text)) && may_be_several(text) {
+            let settings = self.settings.clone().or_else(|| self.presumed());
+            if settings.is_some_and(|settings| !settings.readable(text)) {
+                return self.guard_one(Kind::Unread, text, command, None).await;
+            }
+            let parts = split(text, mode).unwrap_or_default();
+            if self.only_read(text, &parts, mode).await? {
+                return Ok(Some(command));
+            }
+            if let Some(parts) = multi_statement::parts(text, mode) {
+                return self.several(text, parts, command).await.map(|()| None);
+            }
+            if kind::defines_routine(text, mode) {
+                if self.backside.multi_statements && !self.tables_locked && kind::goes_on(text, mode) {
+                    return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
+                }
+                let kind = match kind::kind(text, mode) {
+                    // A trigger.
+                    defines @ Kind::Defines(_) => defines,
+                    _ => Kind::Commits { chain: false },
+                };
+                return self.guard_one(kind, text, command, None).await;
+            }
+            if !kind::ends_plainly(text, mode) {
+                return self.guard_one(Kind::Unread, text, command, None).await;
+            }
+        }
+        self.guard_one(kind::kind(text, mode), text, command, execution).await
+    }
+
+    async fn guard_one(
+        &mut self,
+        kind: Kind,
+        text: &Bytes,
+        command: Command,
+        execution: Option<Execution>,
+    ) -> Result<Option<Command>, End> {
+        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |s| s.mode);
+        if matches!(kind, Kind::Commits { .. } | Kind::Defines(_))
+            && kind::computes(text, mode)
+            && (locking_reads::may_lock(text) && !surely_free(text)
+                || self.behind(text).await? != Behind::Nothing)
+        {
+            match self.tables_locked {
+                true => self.run_unread(text, command).await?,
+                false => Box::pin(self.run_fenced(text, command)).await?,
+            }
+            return Ok(None);
+        }
+        match kind {
+            Kind::Pass => return Ok(Some(command)),
+            Kind::Read => match self.behind(text).await? {
+                Behind::Writes => self.run_unread(text, command).await?,
+                Behind::Locks => self.read_untold(text, command).await?,
+                Behind::Nothing if locking_reads::may_lock(text) => {
+                    return self.guarded_read(text, command, execution).await;
+                }
+                Behind::Nothing => return Ok(Some(command)),
+            },
+            Kind::Write if !self.tables_locked => self.guarded_write(text, command, execution).await?,
+            Kind::Unread if self.gives_locked(text).await? => self.read_untold(text, command).await?,
+            Kind::Write | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
+            Kind::Defines(taken) => self.guarded_definition(taken, command).await?,
+            Kind::Commits { chain } => self.commits(command, chain, None).await?,
+            Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,
+            Kind::Lock => {
+                self.commits(command, false, None).await?;
+                self.tables_locked = self.last_relayed;
+            }
+            Kind::Unlock => {
+                self.commits(command, true, None).await?;
+                self.tables_locked &= !self.last_relayed;
+            }
+            Kind::Rollback | Kind::XaRollback => {
+                if self.relay_free(command).await? {
+                    self.touched.clear();
+                }
+            }
+            Kind::XaEnd => {
+                if let Err(failure) = self.resolve_keys().await? {
+                    return self.fail(&failure).await.map(|()| None);
+                }
+                self.relay_free(command).await?;
+            }
+            Kind::Savepoint(name) => {
+                if self.relay_free(command).await? {
+                    self.touched.savepoint(name);
+                }
+            }
+            Kind::UnnamedSavepoint => {
+                self.touched.forget_savepoints();
+                return Ok(Some(command));
+            }
+            Kind::RollbackTo(name) => {
+                if self.relay_free(command).await? {
+                    self.touched.rollback_to(&name);
+                }
+            }
+            Kind::Release(name) => {
+                if self.relay_free(command).await? {
+                    self.touched.release(&name);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The execution of a prepared statement outside global transactions.
+    pub async fn guard_prepared(
+        &mut self,
+        text: Option<Bytes>,
+        command: Command,
+    ) -> Result<Option<Command>, End> {
+        let attributes = self.backside.capabilities & QUERY_ATTRIBUTES != 0;
+        let Some(text) = text else {
+            // Perhaps one whose text was too large to be held; any other the server does not know either.
+            if !self.statements.overlooked {
+                return Ok(Some(command));
+            }
+            return self.run_reaching(Reach::Everything, None, &Bytes::new(), command).await.map(|()| None);
+        };
+        let open = !self.touched.is_clear() || self.tables_locked;
+        let by_view = kind::is_read(&text) && self.frontend.mysql.catalogue.had_writing_views();
+        if kind::look(&text, open) == Look::None && !locking_reads::may_lock(&text) && !by_view {
+            self.statements.note_types(&command.payload, attributes);
+            return Ok(Some(command));
+        }
+        let payload = command.payload.clone();
+        let execution = match command.code() {
+            command::STMT_EXECUTE => self.statements.params(&payload, attributes).map(Execution::Prepared),
+            _ => None,
+        };
+        let left = self.guard(&text, command, execution).await?;
+        if left.is_none() {
+            self.statements.forget_long_data(&payload);
+        }
+        Ok(left)
+    }
+
+    /// Several statements, or what the server may take for several, none of which writes or ends anything.
+    async fn only_read(&mut self, text: &[u8], parts: &[Range<usize>], mode: SqlMode) -> Result<bool, End> {
+        let quiet = |part: &Range<usize>| {
+            let part = &text[part.clone()];
+            !locking_reads::may_lock(part)
+                && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
+                    || !self.tables_locked && kind::look(part, !self.touched.is_clear()) == Look::None)
+        };
+        // Behind a SET the rest may be read in another way.
+        let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
+        if ends.iter().any(|part| scan::effect(&text[part.clone()]) != scan::Effect::None) {
+            return Ok(false);
+        }
+        // A part of a version comment means another thing alone.
+        let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
+        Ok(whole
+            && !parts.is_empty()
+            && parts.iter().all(quiet)
+            && self.behind(text).await? == Behind::Nothing)
+    }
+
+    /// How this text is read. The settings are asked for only where they matter.
+    async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
+        let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
+        // One that begins as a write is guarded however it is read, and has the settings confirmed.
+        let writes = kind::writes(text) && !may_be_several(text);
+        let presumed = if writes { self.presumed() } else { None };
+        let presumed = presumed.filter(|presumed| tokens(text, presumed.mode).is_ok());
+        Ok(match (&self.settings, presumed) {
+            (Some(known), _) => known.mode,
+            _ if plain => SqlMode::default(),
+            (None, Some(presumed)) => presumed.mode,
+            (None, None) => self.settings().await?.mode,
+        })
+    }
+
+    /// Does a read call what may write?
+    pub async fn calls_writers(&mut self, text: &[u8]) -> Result<bool, End> {
+        Ok(self.behind(text).await? == Behind::Writes)
+    }
+
+    async fn behind(&mut self, text: &[u8]) -> Result<Behind, End> {
+        let mode = self.mode_of(text).await?;
+        let Some(names) = names_in(text, mode) else { return Ok(Behind::Writes) };
+        let by_view = names.called.is_empty();
+        if by_view && (names.all.is_empty() || !self.frontend.mysql.catalogue.had_writing_views()) {
+            return Ok(Behind::Nothing);
+        }
+        // While our own account reaches no server, reads go on; only a view could hide what writes in them.
+        let unknown = if by_view { Behind::Nothing } else { Behind::Writes };
+        let Ok(mut writers) = self.frontend.mysql.writers(&names, None, false).await else {
+            return Ok(unknown);
+        };
+        // Of functions only names are compared.
+        let mut schema = None;
+        if writers.named(&names) {
+            schema = self.settings().await?.schema.as_ref().map(|s| s.to_lowercase());
+            match self.frontend.mysql.writers(&names, schema.as_deref(), false).await {
+                Ok(now) => writers = now,
+                Err(_) => return Ok(unknown),
+            }
+        }
+        Ok(match writers.mentioned(&names, schema.as_deref()) {
+            Some(_) => Behind::Writes,
+            None if writers.locking(&names, schema.as_deref()).is_some() => Behind::Locks,
+            None => Behind::Nothing,
+        })
+    }
+
+    /// Passes on a statement that is understood; was it done?
+    async fn relay_free(&mut self, command: Command) -> Result<bool, End> {
+        self.relay_free_asking(command, false).await
+    }
+
+    /// The same, and in the same message the settings are asked for, if it `asks`.
+    async fn relay_free_asking(&mut self, command: Command, asks: bool) -> Result<bool, End> {
+        let text = self.text_of(&command).unwrap_or_default();
+        let effect = scan::effect(&text);
+        let relayed = match asks {
+            true => {
+                self.send_behind(&[], true, &command).await?;
+                self.relay_answer(command).await?
+            }
+            false => self.relay(command).await?,
+        };
+        let done = relayed.outcome.error.is_none();
+        if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
+            self.frontend.mysql.catalogue.forget();
+        }
+        self.last_relayed = done;
+        Ok(done)
+    }
+
+    /// The text that a command runs.
+    pub fn text_of(&self, command: &Command) -> Option<Bytes> {
+        match command.code() {
+            crate::wire::mysql::command::QUERY => self.text_at(command).map(|at| command.payload.slice(at..)),
+            _ => self.statements.text(&command.payload),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! INSERT … RETURNING outside global transactions, as Django and Rails send it to MariaDB: its rows are passed on as they come, and
+//! only the end of its answer waits.
+
+use super::{
+    begin::BEGINS,
+    entries::Seen,
+    write::TOO_LARGE,
+    write_set::{Mark, Touched},
+};
+use crate::{
+    mysql::{
+        Command, End, Session, Settings,
+        capture::{auto_increment, computed_keys::told_keys, plan::Plan, returning::LAST_ID},
+        relay,
+    },
+    wire::mysql::reply::{Expect, OkPacket},
+};
+use bytes::Bytes;
+
+impl Session {
+    pub async fn guarded_returning(
+        &mut self,
+        plan: &Plan,
+        settings: &Settings,
+        text: &Bytes,
+        command: Command,
+    ) -> Result<(), End> {
+        let keys = plan.entry.table.as_ref().ok().and_then(|table| told_keys(plan, table, Vec::new()).ok());
+        let known = |keys: &Vec<auto_increment::Key>| plan.asked.is_empty() && !auto_increment::mixes(keys);
+        let Some(keys) = keys.filter(|keys| self.frontend.mysql.is_mariadb() && known(keys)) else {
+            return self.run_unread(text, command).await;
+        };
+        let (alone, asks) = (self.autocommits(), self.settings.is_none());
+        let (begins, behind) = (&BEGINS[..if alone { BEGINS.len() } else { 0 }], [LAST_ID]);
+        let behind = &behind[..usize::from(auto_increment::generated(&keys) > 0)];
+        let before = self.send_between(begins, asks, &command, behind).await?;
+        let (relayed, end, passed) = match alone {
+            true => self.answer_behind_begin(&before).await?,
+            false => {
+                let (client, server) = (&mut self.client, &mut self.backside);
+                let (relayed, end) = relay::reply_but_end(client, server, Expect::Results, false).await?;
+                (relayed, end, false)
+            }
+        };
+        if relayed.outcome.error == Some(TOO_LARGE) {
+            // The server has hung up.
+            self.client.send(&end.payload, end.sequence).await?;
+            return Err(End::Done);
+        }
+        let last_insert_id = match behind {
+            [] => Some(0),
+            _ => self.hear_last_id().await?,
+        };
+        let failed = relayed.outcome.error.is_some();
+        let mut touched = Touched::default();
+        if !failed && !passed {
+            let ok = OkPacket {
+                affected: relayed.rows,
+                last_insert_id: last_insert_id.unwrap_or_default(),
+                ..self.end_of_rows(&end.payload)
+            };
+            let seen = Seen { questions: Vec::new(), image: None, behind: None };
+            touched.add(match (self.reach_unless(settings, text, &command).await, last_insert_id) {
+                (Some(reach), _) => vec![Mark::Reach(reach)],
+                (None, Some(_)) => self.marks(plan, settings, &ok, seen),
+                (None, None) => vec![Mark::table(&plan.entry, plan.write.verb)],
+            });
+        }
+        if behind.is_empty() {
+            self.note_counts(&command, failed);
+        }
+        if alone {
+            return self.finish_relayed(&touched, Vec::new(), end.sequence, &end.payload, failed).await;
+        }
+        self.touched.add(touched.marks().to_vec());
+        self.tell_end(&end.payload, end.sequence).await?;
+        self.heard(&relayed).await
+    }
+}

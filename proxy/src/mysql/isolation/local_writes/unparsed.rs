@@ -1,0 +1,334 @@
+//! Statements outside global transactions of which only names are known: no key of the tables that they may reach may be
+//! locked, nor any key at all where even these are not known.
+
+use super::{
+    Behind,
+    commit::{combined, outside},
+    kind,
+    write::TOO_LARGE,
+    write_set::{Mark, Touched},
+};
+use crate::{
+    backend::Reach,
+    isolation::{lock_check::Wanted, read_committed::HOLD_LIMIT},
+    mysql::{
+        Command, End, Session, Settings,
+        diagnostics::{Leavings, NO_ROWS},
+        isolation::{locking_reads::may_lock, read_committed::SETTING, read_kind::surely_free},
+        multi_statement::may_be_several,
+    },
+    txn::ClientError,
+    wire::{
+        mysql::{
+            capability::{DEPRECATE_EOF, MORE_RESULTS},
+            packet::HEADER,
+            reply::OkPacket,
+            scan::first_word,
+        },
+        text::{mentions, places},
+    },
+};
+use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
+use bytes::Bytes;
+
+/// Errors that tell nothing of what was read: a wait that ran out, a deadlock, KILL QUERY, NOWAIT.
+const STOPPED: [u16; 4] = [1205, 1213, 1317, 3572];
+
+impl Session {
+    pub async fn run_unread(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
+        if !self.tables_locked && self.commits_by_itself(text).await {
+            return Box::pin(self.run_fenced(text, command)).await;
+        }
+        let presumed = self.presumed();
+        let mut reach = match &presumed {
+            Some(presumed) => self.reach_by(presumed, text, &command).await,
+            None => self.reach_of(text, &command).await?,
+        };
+        if presumed.is_some() && reach.is_nothing() {
+            // By the schema that the session really has it may reach some.
+            reach = self.reach_of(text, &command).await?;
+        }
+        self.run_reaching(reach, presumed.as_deref(), text, command).await
+    }
+
+    /// Does it give rows that it locks?
+    pub async fn gives_locked(&mut self, text: &Bytes) -> Result<bool, End> {
+        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        let text = &self.executed(text).unwrap_or(text).clone();
+        let reads = !may_be_several(text) && kind::only_reads(text, mode);
+        Ok(reads && (may_lock(text) && !surely_free(text) || self.behind(text).await? == Behind::Locks))
+    }
+
+    /// What it may reach was found out by settings that are perhaps only `presumed`.
+    pub async fn run_reaching(
+        &mut self,
+        reach: Reach,
+        presumed: Option<&Settings>,
+        text: &Bytes,
+        command: Command,
+    ) -> Result<(), End> {
+        let executes = first_word(text).eq_ignore_ascii_case(b"EXECUTE");
+        let unclear = may_be_several(text) || !self.stays_within(text);
+        if unclear {
+            self.touched.forget_savepoints();
+            self.doubt_prepared(text, &reach);
+        }
+        if self.tables_locked {
+            // Among several there may be one that unlocks.
+            let says = |word: &[u8]| mentions(text, word);
+            self.tables_locked =
+                !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
+            return self.run_under_table_locks(&reach, command).await;
+        }
+        // It may commit what was written before, by words that are not known here.
+        if (may_be_several(text) || executes && unclear)
+            && let Err(failure) = self.check_so_far().await?
+        {
+            return self.fail(&failure).await;
+        }
+        if reach.is_nothing() {
+            return self.relay_free(command).await.map(drop);
+        }
+        self.run_marked(Mark::Reach(reach), presumed, text, command).await
+    }
+
+    /// May it give what a locking read has found, in its own text or in a routine?
+    async fn tells_locked(&self, text: &Bytes) -> bool {
+        let text = self.named_by(text).map_or(text, |(_, prepared)| prepared);
+        // A file is asked for in between, and nothing can be held back.
+        if kind::writes(text) || may_load(text) {
+            return false;
+        }
+        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        match names_in(text, mode) {
+            Some(names) => self.frontend.mysql.calls_lock(&names).await,
+            None => true,
+        }
+    }
+
+    /// What such a statement has answered within a local transaction is given when nobody holds a row that it may reach.
+    async fn give_when_free(&mut self, wanted: Wanted, held: Option<Vec<u8>>) -> Result<(), End> {
+        let Some(held) = held else { return self.fail_all(ClientError::too_much_held(Some(SETTING))).await };
+        if let Some(&[0xff, low, high]) = held.get(HEADER..HEADER + 3)
+            && STOPPED.contains(&u16::from_le_bytes([low, high]))
+        {
+            return Ok(self.client.write(&held).await?);
+        }
+        match self.await_free(wanted, self.lock_wait()).await {
+            Ok(()) => Ok(self.client.write(&held).await?),
+            Err(failure) => self.fail_all(failure).await,
+        }
+    }
+
+    /// The local transaction ends with the statement.
+    async fn fail_all(&mut self, failure: ClientError) -> Result<(), End> {
+        let touched = std::mem::take(&mut self.touched);
+        self.give_up(touched).await?;
+        self.fail(&failure.of_all()).await
+    }
+
+    /// Runs a statement that writes no more than this says, if the settings are as `presumed`.
+    pub async fn run_marked(
+        &mut self,
+        mut mark: Mark,
+        presumed: Option<&Settings>,
+        text: &Bytes,
+        command: Command,
+    ) -> Result<(), End> {
+        let presumed = presumed.filter(|_| self.settings.is_none());
+        let locks = Box::pin(self.tells_locked(text)).await;
+        if !self.autocommits() {
+            let mut wanted = Wanted::default();
+            if let (Mark::Reach(reach), true) = (&mark, locks) {
+                wanted.reach(reach);
+            }
+            // Also where it fails: a procedure may have written before.
+            self.touched.add(vec![mark]);
+            if locks {
+                self.client.hold_up_to(HOLD_LIMIT);
+            }
+            let run = self.relay_free_asking(command.clone(), presumed.is_some()).await;
+            let held = locks.then(|| self.client.release_whole());
+            run?;
+            if let Some(presumed) = presumed
+                && let Some(other) = self.reach_unless(presumed, text, &command).await
+            {
+                wanted.reach(&other);
+                self.touched.add(vec![Mark::Reach(other)]);
+            }
+            let Some(held) = held else { return Ok(()) };
+            return Box::pin(self.give_when_free(wanted, held)).await;
+        }
+        // What failed half-way has written all the same, if it consists of several statements.
+        let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
+        let one = one.iter().any(|word| first_word(text).eq_ignore_ascii_case(word.as_bytes()));
+        let more = self.backside.multi_statements && may_be_several(text);
+        // A file is asked for in between, and what was said before cannot be held.
+        let several = more && !may_load(text);
+        // Nothing is said of any of them before all are committed.
+        if several || locks {
+            self.client.hold_up_to(if several { usize::MAX } else { HOLD_LIMIT });
+        }
+        let run = self.run_behind_begin(&command, presumed.is_some()).await;
+        let held = if several || locks { self.client.release_whole() } else { Some(Vec::new()) };
+        let (relayed, end, passed) = run?;
+        let Some(held) = held else { return self.fail_all(ClientError::too_much_held(Some(SETTING))).await };
+        if let Some(presumed) = presumed {
+            mark = self.reach_unless(presumed, text, &command).await.map_or(mark, Mark::Reach);
+        }
+        self.note_counts(&command, relayed.outcome.error.is_some());
+        let mut touched = Touched::default();
+        touched.add(vec![mark]);
+        let failed = relayed.outcome.error.is_some();
+        if passed || failed && one && !more {
+            touched.clear();
+        }
+        self.finish_relayed(&touched, held, end.sequence, &end.payload, failed).await
+    }
+
+    /// After a statement whose answer was passed on but for its end.
+    pub async fn finish_relayed(
+        &mut self,
+        touched: &Touched,
+        held: Vec<u8>,
+        sequence: u8,
+        end: &Bytes,
+        failed: bool,
+    ) -> Result<(), End> {
+        if failed && end.get(1..3) == Some(&TOO_LARGE.to_le_bytes()) {
+            self.client.send(end, sequence).await?;
+            return Err(End::Done);
+        }
+        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
+        let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());
+        let (rows, warned) = match (&ok, failed) {
+            (_, true) => (NO_ROWS, true),
+            (Some(ok), _) => (ok.affected.cast_signed(), ok.warnings > 0),
+            (None, _) => (NO_ROWS, last.as_ref().is_none_or(|ok| ok.warnings > 0)),
+        };
+        let left = Leavings::of(rows, warned);
+        let told = match self.commit_alone(touched, ok.as_ref().map(|ok| (ok, end)), left).await? {
+            Ok(told) if ok.is_some() => told,
+            Ok(_) => ended_outside(end, failed, deprecate_eof),
+            // Nothing was said yet, or rows were, which end in an error.
+            Err(failed) if !held.is_empty() => return self.tell(&failed).await,
+            Err(failed) => failed,
+        };
+        self.client.write(&held).await?;
+        self.tell_end(&told, sequence).await
+    }
+
+    /// LOCK TABLES is in force, which a BEGIN would end. Whoever wrote to these tables before has committed, and nobody can
+    /// come to write to them now: asked before is as good as asked after.
+    async fn run_under_table_locks(&mut self, reach: &Reach, command: Command) -> Result<(), End> {
+        let mut wanted = Wanted::default();
+        wanted.reach(reach);
+        if let Err(failure) = self.await_free(wanted, self.lock_wait()).await {
+            self.roll_back_locally().await?;
+            self.touched.clear();
+            return self.fail(&failure).await;
+        }
+        self.relay_free(command).await.map(drop)
+    }
+
+    /// A table whose engine has no transactions is nobody's but the statement's, unless its triggers reach others.
+    pub async fn run_without_transactions(
+        &mut self,
+        text: &Bytes,
+        table: &str,
+        command: Command,
+    ) -> Result<(), End> {
+        match self.reach_of(text, &command).await? {
+            Reach::Tables(tables) if tables.written.iter().all(|name| name == table) => {
+                self.relay_free(command).await.map(drop)
+            }
+            _ => self.run_unread(text, command).await,
+        }
+    }
+
+    /// The same while nothing may be asked of the server, by the schema that is known already.
+    async fn reach_unasked(&self, text: &Bytes) -> Reach {
+        let text = self.executed(text).unwrap_or(text);
+        let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
+        let verbs = [&b"INSERT"[..], b"UPDATE", b"DELETE", b"REPLACE", b"SELECT"];
+        let known = verbs.iter().any(|verb| first_word(text).eq_ignore_ascii_case(verb)) && plain;
+        let reading = self.readings.get(&self.reading).filter(|_| known);
+        let (Some((schema, _)), Some(names)) = (reading, names_in(text, SqlMode::default())) else {
+            return Reach::Everything;
+        };
+        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+        self.frontend.mysql.reach(&names, schema.as_deref(), only_deletes(text)).await
+    }
+
+    /// What it may write.
+    pub async fn reach_of(&mut self, text: &Bytes, command: &Command) -> Result<Reach, End> {
+        let settings = match &self.settings {
+            Some(known) => known.clone(),
+            None if self.tracked && !self.autocommits() => return Ok(self.reach_unasked(text).await),
+            None => self.settings().await?,
+        };
+        Ok(self.reach_by(&settings, text, command).await)
+    }
+
+    /// The same of a statement that ran, if the session's settings are not those by which it was planned.
+    pub async fn reach_unless(&self, planned: &Settings, text: &Bytes, command: &Command) -> Option<Reach> {
+        match &self.settings {
+            Some(now) if std::ptr::eq(&**now, planned) || now.told() == planned.told() => None,
+            Some(now) => Some(self.reach_by(now, text, command).await),
+            // The question was killed.
+            None => Some(Reach::Everything),
+        }
+    }
+
+    async fn reach_by(&self, settings: &Settings, text: &Bytes, command: &Command) -> Reach {
+        let is_query = command.code() == crate::wire::mysql::command::QUERY;
+        let word = first_word(text);
+        let executes = word.eq_ignore_ascii_case(b"EXECUTE");
+        let prepared = self.executed_in(text, settings);
+        let dynamic = executes && prepared.is_none() || word.eq_ignore_ascii_case(b"BINLOG");
+        let (text, schema) = prepared.unwrap_or((text, &settings.schema));
+        let known =
+            settings.readable(text) && (is_query || self.reads_as_prepared(&command.payload, settings));
+        if dynamic || !known {
+            return Reach::Everything;
+        }
+        let reads = executes && kind::only_reads(text, settings.mode) && !may_lock(text);
+        if reads && !self.frontend.mysql.catalogue.had_writing_views() {
+            return Reach::only([].into());
+        }
+        let names = names_in(text, settings.mode);
+        let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
+        let Some(names) = names else { return Reach::Everything };
+        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+        self.frontend.mysql.reach(&names, schema.as_deref(), only_deletes(text)).await
+    }
+}
+
+/// Is it one DELETE, whatever its triggers do?
+fn only_deletes(text: &[u8]) -> bool {
+    first_word(text).eq_ignore_ascii_case(b"DELETE") && !may_be_several(text)
+}
+
+/// Might a text read a file? A version comment's number may stand before the word.
+fn may_load(text: &[u8]) -> bool {
+    let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
+    places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
+}
+
+/// The end of a reply that is no OK, told behind our COMMIT.
+pub fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
+    let mut told = end.to_vec();
+    if failed {
+        return told;
+    }
+    let said = |status: u16| outside(status) & !MORE_RESULTS;
+    if let Some(ok) = OkPacket::read(end).filter(|_| deprecate_eof) {
+        return combined(&OkPacket { status: said(ok.status), ..ok }, end, None);
+    }
+    if let Some(status) = told.get_mut(3..5) {
+        let now = said(u16::from_le_bytes([status[0], status[1]]));
+        status.copy_from_slice(&now.to_le_bytes());
+    }
+    told
+}

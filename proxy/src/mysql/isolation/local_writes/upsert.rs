@@ -1,0 +1,58 @@
+//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions. They are asked about by their table, as all that is not
+//! captured; only when somebody holds a lock there are their rows read, so that they wait for no others.
+
+use super::{entries::ROWS, kind, write_set::Mark};
+use crate::mysql::{
+    Command, End, Session, Settings,
+    capture::{
+        plan::{OnlyKeys, Planner},
+        write::Execution,
+    },
+};
+use atone_undo_log::mysql::analyze::upsert;
+use bytes::Bytes;
+
+impl Session {
+    /// Runs a statement that is not captured, and may be one of these.
+    pub async fn run_uncaptured(
+        &mut self,
+        text: &Bytes,
+        command: Command,
+        execution: Option<Execution>,
+    ) -> Result<(), End> {
+        if !kind::writes(text) || self.tracked || self.tables_locked {
+            return self.run_unread(text, command).await;
+        }
+        let presumed = self.presumed();
+        let settings = match &presumed {
+            Some(presumed) => presumed.clone(),
+            None => self.settings().await?,
+        };
+        match Box::pin(self.upserted(&settings, text, &command, execution)).await {
+            Some(mark) => self.run_marked(mark, presumed.as_deref(), text, command).await,
+            None => self.run_unread(text, command).await,
+        }
+    }
+
+    async fn upserted(
+        &self,
+        settings: &Settings,
+        text: &Bytes,
+        command: &Command,
+        execution: Option<Execution>,
+    ) -> Option<Mark> {
+        let upsert = upsert(text, settings.mode).filter(|_| settings.readable(text))?;
+        let params = match execution.as_ref()? {
+            Execution::Text => &[][..],
+            Execution::Prepared(_) if !self.reads_as_prepared(&command.payload, settings) => return None,
+            Execution::Prepared(params) => params.get(..upsert.params)?,
+        };
+        let plan = self.plan_keys(&upsert.insert.clone().into(), params, settings, false).await.ok()?;
+        let only_keys = Some(OnlyKeys { most: ROWS, foreseen: false });
+        let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys };
+        planner.refuse_writers(text).await.ok()?;
+        let (queries, expected) = planner.upserted(&upsert, &plan, params)?;
+        let small = queries.iter().all(|query| query.len() + 1024 <= settings.max_allowed_packet);
+        (small && expected <= ROWS).then_some(Mark::Upserted { entry: plan.entry, queries, expected })
+    }
+}

@@ -1,0 +1,331 @@
+//! One INSERT, UPDATE or DELETE outside global transactions: its rows are locked and their keys read in the message that
+//! runs it.
+
+use super::{
+    begin::BEGIN,
+    by_key::known,
+    commit::outside,
+    entries::{ROWS, Seen},
+    predicted::foresight,
+    trailing::{Behind, look},
+    write_set::{Mark, Touched},
+};
+use crate::{
+    mysql::{
+        Answer, Command, Echo, End, Session, Settings,
+        capture::{
+            plan::{NoPlan, OnlyKeys, Plan, Planner, Statement},
+            write::Execution,
+        },
+        diagnostics::{Leavings, NO_ROWS, Told},
+        server,
+    },
+    txn::ServerError,
+    wire::mysql::{
+        capability::{DEPRECATE_EOF, IN_TRANS_READONLY},
+        params::Param,
+        reply::OkPacket,
+    },
+};
+use atone_protocol::planted::{Bug, planted};
+use atone_undo_log::{Unsupported, mysql::analyze::analyze_write};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// A packet that is larger than the server takes.
+pub const TOO_LARGE: u16 = 1153;
+
+/// Errors of a locking read that the statement itself would have met as well: waits, deadlocks, kills, time limits; a row that was
+/// changed since the snapshot, and a full lock table, both of which undo the whole local transaction.
+pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, 3572, 1020, 1206];
+
+/// Errors of an INSERT, UPDATE or DELETE that undo what it did and nothing else: values that a column, a key or a trigger does not take.
+const UNDOES_ITSELF: [u16; 18] = [
+    1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,
+    4025,
+];
+
+/// How the statement ran.
+pub enum Ran {
+    /// To its end.
+    Done { ok: OkPacket, payload: Bytes, seen: Seen },
+    /// It failed, and this is what it left, if that was asked.
+    Failed(ServerError, Option<Told>),
+    /// It did not run, since its keys could not be read.
+    Unreadable,
+}
+
+impl Session {
+    pub async fn guarded_write(
+        &mut self,
+        text: &Bytes,
+        command: Command,
+        execution: Option<Execution>,
+    ) -> Result<(), End> {
+        if self.tracked && !self.autocommits() {
+            return self.run_unread(text, command).await;
+        }
+        let presumed = self.presumed();
+        let settings = match &presumed {
+            Some(presumed) => presumed.clone(),
+            None => self.settings().await?,
+        };
+        let alone = self.autocommits();
+        let prepared = matches!(execution, Some(Execution::Prepared(_)));
+        let readable = settings.readable(text) && self.status & IN_TRANS_READONLY == 0;
+        let plan = match (
+            &execution,
+            readable && (!prepared || self.reads_as_prepared(&command.payload, &settings)),
+        ) {
+            (Some(Execution::Text), true) => self.plan_keys(text, &[], &settings, alone).await,
+            (Some(Execution::Prepared(params)), true) => self.plan_keys(text, params, &settings, alone).await,
+            _ => Err(Unsupported::new("what cannot be read").into()),
+        };
+        let mut plan = match plan {
+            Ok(plan) => plan,
+            // In the schema that the session really has there may be one.
+            Err(NoPlan::NoTable(_)) if presumed.is_some() => {
+                self.settings().await?;
+                return Box::pin(self.guarded_write(text, command, execution)).await;
+            }
+            // A temporary table, or none at all: nothing is written but by what it calls.
+            Err(NoPlan::NoTable(_)) if !self.calls_writers(text).await? => {
+                return self.relay_free(command).await.map(drop);
+            }
+            Err(NoPlan::NonTransactional(table, _)) => {
+                return self.run_without_transactions(text, &table, command).await;
+            }
+            Err(_) => return self.run_uncaptured(text, command, execution).await,
+        };
+        if plan.write.returning {
+            return self.guarded_returning(&plan, &settings, text, command).await;
+        }
+        let questions = plan.questions();
+        if questions.iter().chain(&plan.image).any(|query| query.len() + 1024 > settings.max_allowed_packet) {
+            return self.run_unread(text, command).await;
+        }
+        if planted(Bug::CheckBeforeRowLock)
+            && let Err(failure) = self.check_early(&plan.entry.name).await
+        {
+            self.roll_back_locally().await?;
+            self.touched.clear();
+            return self.fail(&failure).await;
+        }
+        let known = known(&plan);
+        if known.is_some() {
+            plan.image = None;
+        }
+        let ran = match prepared {
+            true => self.run_apart(&plan, &command, &settings, alone).await?,
+            false => self.run_text(&plan, text, &command, &settings, alone).await?,
+        };
+        // Without, the client has been answered.
+        let Some(ran) = ran else { return Ok(()) };
+        match ran {
+            Ran::Unreadable => {
+                if alone {
+                    self.roll_back_locally().await?;
+                }
+                if self.settings.is_none() {
+                    // They are not as was presumed: once more, by what they are.
+                    self.settings().await?;
+                    return Box::pin(self.guarded_write(text, command, execution)).await;
+                }
+                self.run_unread(text, command).await
+            }
+            Ran::Failed(error, told) => self.failed_leaving(error, told, alone).await,
+            Ran::Done { ok, payload, mut seen } => {
+                self.note_matched(plan.write.verb, &ok);
+                let told = seen.behind.as_mut().and_then(|behind| behind.told.take());
+                let marks = match known {
+                    Some(mark) => self.mark_of_one(&plan, &ok, mark),
+                    None => self.marks(&plan, &settings, &ok, seen),
+                };
+                let marks = match self.reach_unless(&settings, text, &command).await {
+                    Some(reach) => vec![Mark::Reach(reach)],
+                    None => marks,
+                };
+                if !alone {
+                    self.status = ok.status;
+                    self.touched.add(marks);
+                    return self.tell(&payload).await;
+                }
+                let mut touched = Touched::default();
+                touched.add(marks);
+                let (rows, warned) = (ok.affected.cast_signed(), ok.warnings > 0);
+                let left = match told {
+                    Some(told) => Leavings::Known(told.left(rows, warned)),
+                    None => Leavings::of(rows, warned),
+                };
+                let told = match foresight(touched.marks(), settings.max_allowed_packet) {
+                    Some(foresight) => {
+                        self.commit_as_foreseen(foresight, &touched, (&ok, &payload), left).await?
+                    }
+                    None => self.commit_alone(&touched, Some((&ok, &payload)), left).await?,
+                };
+                self.tell(&told.unwrap_or_else(|failed| failed)).await
+            }
+        }
+    }
+
+    pub async fn plan_keys(
+        &self,
+        text: &Bytes,
+        params: &[Param],
+        settings: &Settings,
+        alone: bool,
+    ) -> Result<Plan, NoPlan> {
+        if let Some(what) = &settings.unreadable {
+            return Err(what.clone().into());
+        }
+        let text = &settings.in_utf8(text);
+        let sql = std::str::from_utf8(text)
+            .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
+        // What the session asks about itself would be asked behind our questions.
+        if text.windows(2).any(|w| w == b"@@") {
+            return Err(Unsupported::new("a variable of the server").into());
+        }
+        let analyze = || analyze_write(text, settings.mode).map(Arc::new);
+        let write = self.frontend.analyses.get(text, settings.mode, analyze)?;
+        if !write.stable {
+            return Err(Unsupported::new("a condition that may match other rows the second time").into());
+        }
+        let only = OnlyKeys { most: ROWS + 1, foreseen: alone && !self.tracked };
+        let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys: Some(only) };
+        planner.plan(Statement { sql, write, params }).await
+    }
+
+    /// All in one message. A statement in it is run only if those before it succeeded.
+    async fn run_text(
+        &mut self,
+        plan: &Plan,
+        text: &Bytes,
+        command: &Command,
+        settings: &Settings,
+        alone: bool,
+    ) -> Result<Option<Ran>, End> {
+        let begin = alone.then(|| BEGIN.to_owned());
+        let asks = self.settings.is_none().then(|| self.question(Some(settings)));
+        let asked = asks.as_ref().map(|_| usize::from(alone));
+        let ours = begin.into_iter().chain(asks).chain(plan.questions()).chain(plan.image.clone());
+        let mut ours: Vec<String> = ours.collect();
+        if ours.is_empty() {
+            return self.run_whole(command, plan, alone).await.map(Some);
+        }
+        let head = &command.payload[..command.payload.len() - text.len()];
+        let together = command.payload.len() + ours.iter().map(|query| query.len() + 2).sum::<usize>();
+        if together + 1024 > settings.max_allowed_packet {
+            return self.run_apart(plan, command, settings, alone).await;
+        }
+        let found =
+            (ours.len() > usize::from(alone) && self.backside.found.is_none()).then_some(usize::from(alone));
+        if let Some(at) = found {
+            ours.insert(at, server::FOUND_ROWS.to_owned());
+        }
+        let payload = [head, ours.join("; ").as_bytes(), b"; ", text].concat();
+        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.tracked);
+        let questions = look.as_ref().map(|look| self.questions_behind(look)).unwrap_or_default();
+        let mut answers = self.backside.run_payload(&payload, &questions).await?;
+        let behind = match look {
+            Some(look) if !hung_up(&answers) => Some(self.answers_behind(look.len()).await?),
+            _ => None,
+        };
+        let own = if answers.len() > ours.len() { answers.pop() } else { None };
+        if let Some(at) = found.filter(|at| matches!(answers.get(*at), Some(Answer::Rows(_)))) {
+            let found = answers.remove(at);
+            // What was asked behind the statement counts the rows of our own questions.
+            self.backside.found = None;
+            self.backside.note_found(found);
+        }
+        if let Some(at) = asked.filter(|at| matches!(answers.get(*at), Some(Answer::Rows(_)))) {
+            self.hear_settings(answers.remove(at));
+        }
+        self.ran(answers, own, behind, plan, alone).map(Some)
+    }
+
+    /// The command as it came, if nothing is to be asked before it.
+    pub async fn run_whole(&mut self, command: &Command, plan: &Plan, alone: bool) -> Result<Ran, End> {
+        let own = self.backside.run_raw(&command.frames).await?;
+        self.ran(Vec::new(), Some(own), None, plan, alone)
+    }
+
+    pub fn ran(
+        &mut self,
+        before: Vec<Answer>,
+        own: Option<Answer>,
+        behind: Option<Behind>,
+        plan: &Plan,
+        alone: bool,
+    ) -> Result<Ran, End> {
+        let mut before = before.into_iter().peekable();
+        let told = |behind: Option<Behind>| behind.and_then(|behind| behind.told);
+        if alone {
+            match before.next() {
+                Some(Answer::Ok(ok, _)) => self.status = ok.status,
+                Some(Answer::Error(error)) => return Ok(Ran::Failed(error, told(behind))),
+                _ => return Err(End::Done),
+            }
+        }
+        let mut before: Vec<Answer> = before.collect();
+        match own {
+            Some(Answer::Ok(ok, payload)) => {
+                let image = if plan.image.is_some() { before.pop() } else { None };
+                Ok(Ran::Done { ok, payload, seen: Seen { questions: before, image, behind } })
+            }
+            Some(Answer::Error(error)) => Ok(Ran::Failed(error, told(behind))),
+            Some(Answer::Rows(_) | Answer::TooMany) => Err(End::Done),
+            None => {
+                let error = before.into_iter().find_map(|answer| match answer {
+                    Answer::Error(error) => Some(error),
+                    _ => None,
+                });
+                Ok(match error {
+                    Some(error) if LOCKED.contains(&error.code) => Ran::Failed(error, told(behind)),
+                    _ => Ran::Unreadable,
+                })
+            }
+        }
+    }
+
+    /// The statement failed: so does the local transaction that was opened for it.
+    pub async fn failed(&mut self, error: ServerError, alone: bool) -> Result<(), End> {
+        self.failed_leaving(error, None, alone).await
+    }
+
+    /// The same where it is known what it left for the client to ask about.
+    async fn failed_leaving(
+        &mut self,
+        error: ServerError,
+        told: Option<Told>,
+        alone: bool,
+    ) -> Result<(), End> {
+        if error.code == TOO_LARGE {
+            // The server has hung up.
+            self.tell(&error.payload).await?;
+            return Err(End::Done);
+        }
+        if alone {
+            // What was asked behind it has made the server forget it, which MariaDB remembers for longer than one statement.
+            let forgotten = told.is_some() && self.frontend.mysql.is_mariadb();
+            let echo = match told {
+                Some(told) => told.left(NO_ROWS, true),
+                None => Echo::keep(&mut self.backside, NO_ROWS, true).await?,
+            };
+            let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+            self.roll_back_locally().await?;
+            if forgotten {
+                self.leave(&error).await?;
+            }
+            self.status = outside(self.status);
+            self.echo = Some(echo.outside(deprecate_eof));
+        } else if !UNDOES_ITSELF.contains(&error.code) {
+            self.check_local_transaction(error.code).await?;
+        }
+        self.tell(&error.payload).await
+    }
+}
+
+/// Did it close the connection behind its answer?
+fn hung_up(answers: &[Answer]) -> bool {
+    matches!(answers.last(), Some(Answer::Error(error)) if error.code == TOO_LARGE)
+}

@@ -1,0 +1,147 @@
+//! Running a read whose rows are locked: on these rows where it might find others, and what tells that it has found others.
+
+use super::locking_reads::{NotTaken, Read, Taken};
+use crate::{
+    backend::Entry,
+    mysql::{Command, End, Session, diagnostics::whole_answer, relay},
+    txn::ServerError,
+    wire::mysql::{command, packet, reply::Expect},
+};
+use atone_undo_log::{mysql::capture::LockingRead, table::Captured};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// How a read was run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Run {
+    /// As the client has said it: it finds what was locked, and what has come since.
+    AsItCame,
+    /// On the rows that were locked.
+    OnItsRows,
+    /// As it came, although it may have found any rows.
+    Unsure,
+}
+
+impl Session {
+    /// Did it return other rows than were locked? Where their number does not tell, they are asked for once more: others may have
+    /// come while we waited, at READ COMMITTED. Err: the server says no, and may have undone the local transaction.
+    pub async fn found_others(
+        &mut self,
+        read: &Read<'_>,
+        relayed: &relay::Relayed,
+        taken: &Taken,
+        run: Run,
+    ) -> Result<Result<bool, ServerError>, End> {
+        if run == Run::Unsure || read.locking.plain && relayed.rows != taken.count {
+            return Ok(Ok(true));
+        }
+        // Of more rows than are kept the whole table was asked about.
+        if run == Run::OnItsRows || read.locking.plain && !read.locking.outer || taken.count == u64::MAX {
+            return Ok(Ok(false));
+        }
+        let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
+        let now = self.take(read, false, &[]).await?;
+        self.backside.found = Some(relayed.rows.cast_signed());
+        Ok(match now {
+            Ok(now) => {
+                let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
+                Ok(now.whole != taken.whole || now.rows.iter().any(new))
+            }
+            Err(NotTaken::Server(error)) => Err(error),
+            Err(NotTaken::Refused(_) | NotTaken::Unreadable(_)) => Ok(true),
+        })
+    }
+
+    /// Runs the read itself, on the rows that were locked where it might find others.
+    pub async fn give(
+        &mut self,
+        read: &Read<'_>,
+        taken: &Taken,
+        alone: bool,
+    ) -> Result<(relay::Relayed, crate::net::Packet, Run), End> {
+        let mut command = read.command.clone();
+        let mut run = if read.may_find_others(taken) { Run::Unsure } else { Run::AsItCame };
+        let mut executed = None;
+        if let Some(sql) = (run == Run::Unsure).then(|| read.on_rows(taken)).flatten() {
+            if !read.prepared {
+                let head = &command.payload[..command.payload.len() - read.text.len()];
+                let payload = [head, sql.as_bytes()].concat();
+                command = Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() };
+                run = Run::OnItsRows;
+            } else if let Some(ours) = self.prepare_once(&sql).await? {
+                (command, run, executed) = (ours, Run::OnItsRows, Some(self.backside.executed));
+            }
+        }
+        let given = relay::relay_but_end(&mut self.client, &mut self.backside, &command, alone).await;
+        if let Some(executed) = executed {
+            self.backside.executed = executed;
+        }
+        given.map(|(relayed, end)| (relayed, end, run))
+    }
+
+    /// Prepares this, to stand in for a prepared statement, whose rows come in binary form; the command that executes and closes it.
+    /// None: the server does not. The client's own will mostly meet the same mistake.
+    async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
+        let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
+        self.backside.packets.write(&packet::frames(&prepare, 0).0).await?;
+        let answer = whole_answer(&mut self.backside, Expect::Prepared).await?;
+        let prepared = answer.get(packet::HEADER..).filter(|answer| answer.first() == Some(&0));
+        Ok(prepared.and_then(|answer| answer.get(1..5)).map(|number| {
+            let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
+            let close = [&[command::STMT_CLOSE], number].concat();
+            let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
+            Command { frames: frames.into(), payload: payload.into() }
+        }))
+    }
+}
+
+impl Read<'_> {
+    /// Would it be told its rows for the time or a subquery alone? They may be very many, and come in another order then.
+    pub fn only_drifts(&self) -> bool {
+        let locking = &self.locking;
+        locking.drifts && !locking.skips && locking.limit.is_none()
+    }
+
+    /// Is it a join of which the server may choose any rows for its LIMIT? Asked for the keys, it may have chosen others.
+    pub fn is_left_to_the_server(&self, taken: &Taken) -> bool {
+        let locking = &self.locking;
+        !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
+    }
+
+    /// Run as it came, may it find as many rows as were locked, and others?
+    fn may_find_others(&self, taken: &Taken) -> bool {
+        let locking = &self.locking;
+        let all_fit = !locking.single && self.most().is_some_and(|most| taken.count < most);
+        locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
+    }
+
+    /// The number behind LIMIT, if there is only one.
+    fn most(&self) -> Option<u64> {
+        let limit = self.locking.limit.as_ref()?;
+        let number = std::str::from_utf8(self.sql.get(limit.clone())?.get(b"LIMIT".len()..)?).ok()?.trim();
+        let param = self.locking.params.iter().position(|at| limit.contains(at));
+        let number = if number == "?" { self.literals.get(param?)? } else { number };
+        number.trim().parse().ok()
+    }
+
+    /// Its text for the rows that were locked, and no others. None: not all of them are known.
+    fn on_rows(&self, taken: &Taken) -> Option<String> {
+        let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
+        let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
+        self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
+    }
+
+    /// The query for the keys of its rows, without those that are `passed` over.
+    pub fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
+        let rows_of = |entry: &Entry| {
+            passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()
+        };
+        let passed: Vec<_> = self.tables.iter().flatten().map(|(entry, _)| rows_of(entry)).collect();
+        self.queries()?.keys(&passed)
+    }
+
+    fn queries(&self) -> Option<LockingRead<'_>> {
+        let tables = self.tables.as_ref().ok()?.iter().map(|(_, table)| table).collect();
+        let sql = std::str::from_utf8(&self.sql).ok()?;
+        Some(LockingRead { sql, locking: &self.locking, params: &self.literals, tables })
+    }
+}

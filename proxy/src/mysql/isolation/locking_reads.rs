@@ -1,0 +1,503 @@
+//! Reads that lock rows. Inside a global transaction they take their global locks too, FOR SHARE those that others may share;
+//! outside they see to it that nobody holds them. Rows are given to the client only then: what it reads under a lock is never undone later.
+//!
+//! The keys are asked for first, under the same locks; what the read then returns is counted.
+
+use super::{
+    local_writes::{LOCKED, Mark, Touched, ended_outside, outside},
+    read_kind::{reads_more, surely_free},
+};
+use crate::{
+    backend::{Entry, Reach, Tables},
+    isolation::{lock_check::Wanted, locks::lock_key},
+    mysql::{
+        Answer, Command, Echo, End, Session, Settings,
+        capture::{
+            plan::{NoPlan, Planner},
+            write::Execution,
+        },
+        diagnostics::NO_ROWS,
+        relay,
+    },
+    txn::{Branch, Change, ClientError},
+    wire::{
+        mysql::{
+            capability::{DEPRECATE_EOF, IN_TRANS_READONLY},
+            command, params,
+            reply::OkPacket,
+            scan::first_word,
+        },
+        text::places,
+    },
+};
+use atone_undo_log::{
+    Unsupported,
+    mysql::{
+        analyze::{Locking, Locks, locks},
+        capture,
+    },
+    table::{Captured, Table},
+};
+use bytes::Bytes;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+/// Flags of an execution that asks for a cursor.
+const CURSORS: u8 = 7;
+
+/// First words behind which nothing is locked, whatever is quoted there.
+const NO_LOCKS: [&[u8]; 7] = [b"PREPARE", b"DEALLOCATE", b"SHOW", b"DESC", b"DESCRIBE", b"HELP", b"KILL"];
+
+/// May a read lock rows?
+pub fn may_lock(text: &[u8]) -> bool {
+    if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
+        return false;
+    }
+    let follows = |rest: &[u8], words: &[&[u8]]| {
+        let rest = rest.trim_ascii_start();
+        // Perhaps a blank of another character set.
+        rest.first().is_some_and(|b| !b.is_ascii())
+            || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+    };
+    places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
+        || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
+}
+
+/// What is to be locked.
+pub struct Read<'a> {
+    pub text: &'a Bytes,
+    /// The same in UTF-8.
+    pub sql: Bytes,
+    pub command: &'a Command,
+    pub locking: Locking,
+    pub literals: Vec<String>,
+    pub prepared: bool,
+    /// Each of its tables; or those that are asked for as a whole.
+    pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
+    /// Those of which no row is ever locked globally.
+    keyless: BTreeSet<String>,
+}
+
+/// What was locked.
+#[derive(Default)]
+pub struct Taken {
+    pub rows: Vec<(Arc<Entry>, Captured)>,
+    /// For each row of the answer, where its row of each table is among these.
+    pub matches: Vec<Vec<Option<usize>>>,
+    /// Rows of the answer.
+    pub count: u64,
+    /// Too many to be told apart, or not to be told.
+    pub whole: BTreeSet<String>,
+}
+
+/// Why nothing was.
+pub enum NotTaken {
+    Server(crate::txn::ServerError),
+    Unreadable(String),
+    /// It was, and must not be.
+    Refused(ClientError),
+}
+
+impl Session {
+    /// A locking read outside global transactions; gives it back where it concerns no table that is known.
+    pub async fn guarded_read(
+        &mut self,
+        text: &Bytes,
+        command: Command,
+        execution: Option<Execution>,
+    ) -> Result<Option<Command>, End> {
+        if surely_free(text) {
+            return Ok(Some(command));
+        }
+        if self.tables_locked || self.tracked {
+            return self.read_untold(text, command).await.map(|()| None);
+        }
+        let settings = self.settings().await?;
+        if locks(&settings.in_utf8(text), settings.mode) == Locks::None {
+            return Ok(Some(command));
+        }
+        let read = match self.read_of(text, &command, execution.as_ref(), &settings).await? {
+            Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
+            Ok(None) => return Ok(Some(command)),
+            Ok(Some(_)) | Err(_) => return self.read_untold(text, command).await.map(|()| None),
+        };
+        let alone = self.autocommits();
+        let taken = match self.take_free(&read, alone, usize::MAX).await? {
+            Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
+            Err(NotTaken::Server(error)) => return self.failed(error, alone).await.map(|()| None),
+            Err(NotTaken::Refused(failure)) => {
+                self.roll_back_locally().await?;
+                self.touched.clear();
+                let failure = if alone { failure } else { failure.of_all() };
+                return self.fail(&failure).await.map(|()| None);
+            }
+            Ok(_) | Err(NotTaken::Unreadable(_)) => {
+                if alone {
+                    self.roll_back_locally().await?;
+                }
+                return self.read_untold(text, command).await.map(|()| None);
+            }
+        };
+        self.backside.found = None;
+        let (relayed, end, run) = self.give(&read, &taken, alone).await?;
+        let failed = relayed.outcome.error.is_some();
+        let mut more = Touched::default();
+        let warned = has_warnings(&end.payload, self.backside.capabilities & DEPRECATE_EOF != 0);
+        let others = match failed {
+            true => Ok(false),
+            // Asked again, the server would forget what it has warned of.
+            false if warned && !read.locking.plain => Ok(true),
+            false => self.found_others(&read, &relayed, &taken, run).await?,
+        };
+        let others = match others {
+            Ok(others) => others,
+            Err(error) => {
+                // Its rows are out: the error ends them.
+                self.client.send(&error.payload, end.sequence).await?;
+                return match alone {
+                    true => self.roll_back_locally().await.map(|()| None),
+                    false => self.check_local_transaction(error.code).await.map(|()| None),
+                };
+            }
+        };
+        if others {
+            more.add(vec![Mark::Reach(Reach::only(read.names()))]);
+        }
+        if alone {
+            self.backside.found = (!failed).then_some(relayed.rows.cast_signed());
+            self.finish_relayed(&more, Vec::new(), end.sequence, &end.payload, failed).await?;
+            return Ok(None);
+        }
+        self.end_read(&relayed, &more, &end).await.map(|()| None)
+    }
+
+    /// The end of a read in a local transaction that goes on.
+    pub async fn end_read(
+        &mut self,
+        relayed: &relay::Relayed,
+        more: &Touched,
+        end: &crate::net::Packet,
+    ) -> Result<(), End> {
+        if let Some(status) = relayed.outcome.status {
+            self.status = status;
+        }
+        if let Err(failure) = self.check(more).await? {
+            self.roll_back_locally().await?;
+            self.touched.clear();
+            return Ok(self.client.send(&failure.of_all().payload(), end.sequence).await?);
+        }
+        self.backside.tracked.read();
+        self.tell_end(&end.payload, end.sequence).await?;
+        match relayed.outcome.error {
+            Some(code) => self.check_local_transaction(code).await,
+            None => Ok(()),
+        }
+    }
+
+    /// A locking read inside a global transaction.
+    pub async fn bound_read(
+        &mut self,
+        text: &Bytes,
+        command: Command,
+        execution: Execution,
+        settings: &Settings,
+    ) -> Result<(), End> {
+        let alone = self.autocommits();
+        let read = match self.read_of(text, &command, Some(&execution), settings).await? {
+            Ok(Some(read)) => read,
+            // Of a temporary table.
+            Ok(None) => return self.relay(command).await.map(drop),
+            Err(what) => return self.fail(&ClientError::unsupported(&what)).await,
+        };
+        if let Err(reach) = &read.tables {
+            let keyless = match reach {
+                Reach::Tables(tables) => Some(&tables.written).filter(|all| all.is_subset(&read.keyless)),
+                Reach::Everything => None,
+            };
+            let Some(keyless) = keyless else {
+                let what = "a locking read of a view, or of tables with keys and tables without,";
+                return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
+            };
+            // None of their rows can be locked; but somebody may hold what was locked before.
+            let wanted = Wanted::tables(Tables::only(keyless.clone()));
+            return match self.await_free(wanted, self.lock_wait()).await {
+                Ok(()) => self.relay(command).await.map(drop),
+                Err(failure) => self.stop_read(failure, alone).await,
+            };
+        }
+        let most = self.resource.max_rows.saturating_sub(self.branch.as_ref().map_or(0, Branch::rows));
+        let taken = match self.take_free(&read, alone, most).await? {
+            Ok(taken) => taken,
+            Err(NotTaken::Server(error)) => return self.failed(error, alone).await,
+            Err(NotTaken::Refused(failure)) => return self.stop_read(failure, alone).await,
+            Err(NotTaken::Unreadable(why)) => {
+                if alone {
+                    self.roll_back_locally().await?;
+                }
+                let what = format!("a locking read whose rows cannot be asked for first ({why})");
+                return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
+            }
+        };
+        // Where nothing can be written there is no branch: its undo record could not be.
+        let kept = if self.status & IN_TRANS_READONLY == 0 { taken.rows.as_slice() } else { &[] };
+        for (entry, row) in kept {
+            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
+            branch.changes.push(Change::Locked { table, key, shared });
+        }
+        if alone {
+            self.client.hold();
+        }
+        self.backside.found = None;
+        let given = self.give(&read, &taken, alone).await;
+        let held = if alone { self.client.release() } else { Vec::new() };
+        let (relayed, end, run) = given?;
+        if relayed.outcome.error.is_none()
+            && self.found_others(&read, &relayed, &taken, run).await?.unwrap_or(true)
+        {
+            let failure = ClientError::moved(&read.first(), taken.count, relayed.rows);
+            if !alone {
+                // Its rows are out: an error ends them.
+                self.roll_back_locally().await?;
+                self.dead = Some(failure.clone());
+                return Ok(self.client.send(&failure.payload(), end.sequence).await?);
+            }
+            return self.stop_read(failure, alone).await;
+        }
+        if !alone {
+            return self.end_read(&relayed, &Touched::default(), &end).await;
+        }
+        self.end_bound_alone(relayed.outcome.error.is_some(), held, end).await
+    }
+
+    /// A locking read that is its own local transaction: its locks are registered before its rows are given.
+    async fn end_bound_alone(
+        &mut self,
+        failed: bool,
+        held: Vec<u8>,
+        end: crate::net::Packet,
+    ) -> Result<(), End> {
+        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let warned =
+            failed || !deprecate_eof || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
+        let echo = Echo::keep(&mut self.backside, NO_ROWS, warned).await?;
+        let branch = self.branch.take().filter(|branch| !branch.changes.is_empty() && !failed);
+        let mut lost = false;
+        match branch {
+            None => self.roll_back_locally().await?,
+            Some(branch) => match self.settle(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
+                Ok(answer) => lost = answer.is_none(),
+                Err((failure, lost)) => {
+                    self.fail(&failure).await?;
+                    return if lost { Err(End::Done) } else { Ok(()) };
+                }
+            },
+        }
+        self.status = outside(self.status);
+        self.echo = Some(echo.outside(deprecate_eof));
+        let told = ended_outside(&end.payload, failed, deprecate_eof);
+        self.client.write(&held).await?;
+        self.tell_end(&told, end.sequence).await?;
+        if lost { Err(End::Done) } else { Ok(()) }
+    }
+
+    async fn stop_read(&mut self, failure: ClientError, alone: bool) -> Result<(), End> {
+        self.roll_back_locally().await?;
+        self.dead = (!alone).then(|| failure.clone());
+        self.fail(&failure).await
+    }
+
+    /// May its words be taken for what it locks?
+    fn can_tell_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
+        let prepared = command.code() != command::QUERY;
+        let cursor = command.code() == command::STMT_EXECUTE
+            && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0);
+        let stale = prepared && !self.reads_as_prepared(&command.payload, settings);
+        settings.unreadable.is_none() && settings.readable(text) && !cursor && !stale
+    }
+
+    /// Does a locking read give nothing but rows of which it is known that it locks them?
+    pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
+        !self.tables_locked
+            && !self.tracked
+            && self.can_tell_locks(text, command, settings)
+            && matches!(locks(text, settings.mode), Locks::Of(_))
+            && !reads_more(text, settings.mode)
+    }
+
+    /// What the text says of its locks. None: it concerns no table that is known. Err: it is not sure.
+    async fn read_of<'a>(
+        &mut self,
+        text: &'a Bytes,
+        command: &'a Command,
+        execution: Option<&Execution>,
+        settings: &Settings,
+    ) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
+        let unclear = || Unsupported::new("a locking read of which it is not sure which rows it locks");
+        let prepared = !matches!(execution, Some(Execution::Text));
+        let readable = self.can_tell_locks(text, command, settings);
+        let sql = settings.in_utf8(text);
+        let (Locks::Of(locking), true) = (locks(&sql, settings.mode), readable) else {
+            return Ok(Err(unclear()));
+        };
+        let given = match execution {
+            Some(Execution::Prepared(params)) => params.as_slice(),
+            Some(Execution::Text) => &[],
+            None => return Ok(Err(unclear())),
+        };
+        if given.len() != locking.params.len() {
+            return Ok(Err(unclear()));
+        }
+        let limit = locking.limit.as_ref().map(|limit| limit.start);
+        let literals = params::literals(given, &locking.params, limit, &settings.charset);
+        let mysql = self.frontend.mysql.clone();
+        let planner = Planner { mysql: &mysql, settings, only_keys: None };
+        let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
+        for locked in &locking.tables {
+            match planner.keyed(&locked.name).await {
+                Ok((entry, Ok(table))) => {
+                    if let Ok(tables) = &mut tables {
+                        tables.push((entry, table));
+                    }
+                }
+                Ok((entry, Err(_))) => {
+                    keyless.insert(entry.name.clone());
+                    tables = Err(self.reach_of(text, command).await?);
+                }
+                Err(NoPlan::NoTable(_)) if locking.single => return Ok(Ok(None)),
+                Err(_) => return Ok(Err(unclear())),
+            }
+        }
+        Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
+    }
+
+    /// Locks the rows, and waits until nobody else holds them globally.
+    async fn take_free(
+        &mut self,
+        read: &Read<'_>,
+        alone: bool,
+        most: usize,
+    ) -> Result<Result<Taken, NotTaken>, End> {
+        if read.locking.skips {
+            return Box::pin(self.skip_locked(read, alone, most)).await;
+        }
+        Ok(match self.take_few(read, alone, most, &[]).await? {
+            Ok(taken) => {
+                let free = self.await_free(wanted(read, &taken), read.patience(self.lock_wait())).await;
+                free.map(|()| taken).map_err(NotTaken::Refused)
+            }
+            not => not,
+        })
+    }
+
+    /// Locks so many rows at most, if each must be told.
+    pub async fn take_few(
+        &mut self,
+        read: &Read<'_>,
+        alone: bool,
+        most: usize,
+        passed: &[(Arc<Entry>, Captured)],
+    ) -> Result<Result<Taken, NotTaken>, End> {
+        let taken = self.take(read, alone, passed).await?;
+        let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
+        Ok(match taken {
+            Ok(taken) if !few(&taken) => {
+                let most = self.resource.max_rows;
+                let what = format!("the read would lock over {most} rows (max_rows)");
+                Err(NotTaken::Refused(ClientError::too_large(&what)))
+            }
+            taken => taken,
+        })
+    }
+
+    /// Locks the rows but those that are `passed` over, and reads their keys, in a local transaction of its own if the read stands
+    /// alone.
+    pub async fn take(
+        &mut self,
+        read: &Read<'_>,
+        alone: bool,
+        passed: &[(Arc<Entry>, Captured)],
+    ) -> Result<Result<Taken, NotTaken>, End> {
+        let tables = read.tables.as_deref().unwrap_or_default();
+        let Some(query) = read.keys(passed) else {
+            return Ok(Err(NotTaken::Unreadable("it is not UTF-8, or a key is damaged".into())));
+        };
+        let mut queries = vec![query];
+        if alone {
+            queries.insert(0, "BEGIN".into());
+        }
+        let mut answers = self.backside.ask(&queries).await?;
+        let keys = answers.pop();
+        match answers.pop() {
+            Some(Answer::Error(error)) => return Ok(Err(NotTaken::Server(error))),
+            Some(Answer::Ok(ok, _)) => self.status = ok.status,
+            _ => {}
+        }
+        let mut taken = Taken::default();
+        let rows = match keys {
+            Some(Answer::Rows(rows)) => rows,
+            Some(Answer::Error(error)) if LOCKED.contains(&error.code) => {
+                return Ok(Err(NotTaken::Server(error)));
+            }
+            Some(Answer::Error(error)) => return Ok(Err(NotTaken::Unreadable(error.message()))),
+            Some(Answer::TooMany) => {
+                taken.whole = read.names();
+                taken.count = u64::MAX;
+                return Ok(Ok(taken));
+            }
+            Some(Answer::Ok(..)) | None => return Err(End::Done),
+        };
+        taken.count = rows.len() as u64;
+        for mut row in rows {
+            let mut places = vec![None; tables.len()];
+            for ((entry, table), place) in tables.iter().zip(&mut places) {
+                let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
+                let own = std::mem::replace(&mut row, behind);
+                // An outer join found none.
+                if own.iter().all(Option::is_none) {
+                    continue;
+                }
+                match capture::decode(table, own) {
+                    Some(captured) => {
+                        *place = Some(taken.rows.len());
+                        taken.rows.push((entry.clone(), captured));
+                    }
+                    None => drop(taken.whole.insert(entry.name.clone())),
+                }
+            }
+            taken.matches.push(places);
+        }
+        Ok(Ok(taken))
+    }
+}
+
+/// Does the end of a reply tell of warnings?
+fn has_warnings(end: &[u8], deprecate_eof: bool) -> bool {
+    match deprecate_eof {
+        true => OkPacket::read(end).is_none_or(|ok| ok.warnings > 0),
+        false => end.get(1..3) != Some(&[0, 0]),
+    }
+}
+
+impl Read<'_> {
+    fn names(&self) -> BTreeSet<String> {
+        self.tables.iter().flatten().map(|(entry, _)| entry.name.clone()).collect()
+    }
+
+    fn first(&self) -> String {
+        self.names().into_iter().next().unwrap_or_default()
+    }
+
+    fn patience(&self, wait: Duration) -> Duration {
+        if self.locking.waits { wait } else { Duration::ZERO }
+    }
+}
+
+pub fn wanted(read: &Read<'_>, taken: &Taken) -> Wanted {
+    let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    let mut wanted = Wanted::tables(Tables::only(taken.whole.clone()));
+    *(match read.locking.exclusive {
+        true => &mut wanted.locks.alone,
+        false => &mut wanted.locks.shared,
+    }) = keys;
+    wanted
+}

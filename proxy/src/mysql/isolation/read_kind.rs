@@ -1,0 +1,206 @@
+//! What the words of a statement say about checked reads (`checked`): does it give rows of tables, does it name the setting?
+
+use super::{local_writes::kind, locking_reads::may_lock, read_committed::SETTING};
+use crate::{
+    isolation::{lock_wait, read_committed},
+    wire::{mysql::scan::first_word, text::mentions},
+};
+use atone_undo_log::{
+    mysql::{
+        analyze::{Class, Locks, classify, locks, names_in},
+        sql::{SqlMode, tokens},
+    },
+    token::{Kind as TokenKind, Token},
+};
+
+/// How long the session queues for global locks.
+pub const WAIT: &str = "@atone_lock_wait_ms";
+
+/// What a statement's words say.
+pub enum Words {
+    Other,
+    Read,
+    /// A read that locks rows.
+    Locks,
+    /// It runs a statement that was prepared.
+    Executes,
+    Uncheckable(&'static str),
+}
+
+pub fn words(text: &[u8], mode: SqlMode) -> Words {
+    let Ok(all) = tokens(text, mode) else {
+        return Words::Uncheckable("a text that the proxy cannot read");
+    };
+    let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
+    let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return Words::Other };
+    let gives = ["SELECT", "TABLE", "VALUES"];
+    if first.kind != TokenKind::Word {
+        return if says(&gives) {
+            Words::Uncheckable("a text that begins with no word")
+        } else {
+            Words::Other
+        };
+    }
+    let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
+    match first.text(text).to_ascii_uppercase().as_slice() {
+        b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
+            let locking = may_lock(text) && locks(text, mode) != Locks::None;
+            let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
+            match classify(text, mode) {
+                Class::Write | Class::Control(_) => Words::Other,
+                _ if with => Words::Other,
+                _ if locking => Words::Locks,
+                _ if keeps(text, &all) => {
+                    Words::Uncheckable("a read that keeps what it finds in a variable or a file")
+                }
+                _ => Words::Read,
+            }
+        }
+        b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => Words::Read,
+        b"ANALYZE" if says(&gives[..1]) && !writes() => Words::Read,
+        b"EXECUTE" => match kind::executes(text, mode) {
+            Some(_) => Words::Executes,
+            None => Words::Uncheckable("EXECUTE of no name"),
+        },
+        b"HANDLER" => Words::Uncheckable("HANDLER"),
+        b"SET" if says(&["STATEMENT"]) && says(&gives) => Words::Uncheckable("SET STATEMENT … FOR a read"),
+        b"SET" if says(&["TRANSACTION"]) && says(&["UNCOMMITTED"]) => Words::Uncheckable(
+            "the isolation level READ UNCOMMITTED, which shows what is not even committed locally,",
+        ),
+        _ => Words::Other,
+    }
+}
+
+/// Does a locking read give rows of other tables than those that it locks?
+pub fn reads_more(text: &[u8], mode: SqlMode) -> bool {
+    let all = tokens(text, mode).unwrap_or_default();
+    let count = |word| all.iter().filter(|t| t.is_word(text, word)).count();
+    count("SELECT") != 1 || count("OF") > 0
+}
+
+/// Does it surely lock nothing, though its words look like it?
+pub fn surely_free(text: &[u8]) -> bool {
+    let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
+    plain && locks(text, SqlMode::default()) == Locks::None
+}
+
+/// Does a read put what it finds into variables or files, where it stays whatever becomes of the answer?
+fn keeps(text: &[u8], all: &[Token]) -> bool {
+    let assigns = |two: &[Token]| {
+        two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
+    };
+    all.iter().any(|t| t.is_word(text, "INTO"))
+        || all.windows(2).any(assigns)
+        || all.iter().any(|t| t.text(text) == b":=")
+}
+
+/// Does it name the setting?
+pub fn names_setting(text: &[u8]) -> bool {
+    mentions(text, b"atone_isolation")
+}
+
+/// Surely reads no table, by a cheap look.
+pub fn reads_nothing(text: &[u8]) -> bool {
+    let says = |word: &[u8]| mentions(text, word);
+    let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
+    let names = || names_in(text, SqlMode::default()).is_some_and(|names| names.called.is_empty());
+    first_word(text).eq_ignore_ascii_case(b"SELECT") && plain && !says(b"FROM") && !says(b"TABLE") && names()
+}
+
+/// A value that `SET @atone_isolation = '…'` or `SET @atone_lock_wait_ms = …` may not have.
+pub fn wrong_value(text: &[u8]) -> Option<String> {
+    if !first_word(text).eq_ignore_ascii_case(b"SET") {
+        return None;
+    }
+    let all = tokens(text, SqlMode::default()).ok()?;
+    let variable = all.get(1)?.text(text);
+    let value = all[2..].iter().find(|t| !t.is_punct(text, b'=') && !t.is_punct(text, b':'))?;
+    if !matches!(value.kind, TokenKind::String | TokenKind::Number) {
+        return None;
+    }
+    let value = Some(std::str::from_utf8(value.text(text)).ok()?.trim_matches(['\'', '"']));
+    if variable.eq_ignore_ascii_case(SETTING.as_bytes()) {
+        return read_committed::read(SETTING, value).err();
+    }
+    let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
+    waits.then(|| lock_wait::read(WAIT, value).err()).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_tell_reads_from_the_rest() {
+        let of = |sql: &str| match words(sql.as_bytes(), SqlMode::default()) {
+            Words::Other => "other",
+            Words::Read => "read",
+            Words::Locks => "locks",
+            Words::Executes => "executes",
+            Words::Uncheckable(_) => "uncheckable",
+        };
+        for (sql, expected) in [
+            ("SELECT * FROM t", "read"),
+            ("/* x */ (SELECT v FROM t) UNION SELECT 1", "read"),
+            ("WITH a AS (SELECT 1 FROM t) SELECT * FROM a", "read"),
+            ("TABLE t", "read"),
+            ("EXPLAIN ANALYZE SELECT * FROM t", "read"),
+            ("ANALYZE SELECT * FROM t", "read"),
+            ("EXECUTE s", "executes"),
+            ("HANDLER t READ FIRST", "uncheckable"),
+            ("SELECT v INTO @x FROM t", "uncheckable"),
+            ("SELECT @x := v FROM t", "uncheckable"),
+            ("SET STATEMENT max_statement_time = 1 FOR SELECT * FROM t", "uncheckable"),
+            ("SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", "uncheckable"),
+            ("SELECT * FROM t FOR UPDATE", "locks"),
+            ("WITH a AS (SELECT 1) UPDATE t SET v = 1", "other"),
+            ("ANALYZE TABLE t", "other"),
+            ("SHOW TABLES", "other"),
+            ("CALL p()", "other"),
+            ("SET NAMES utf8mb4", "other"),
+            ("UPDATE t SET v = (SELECT 1)", "other"),
+        ] {
+            assert_eq!(of(sql), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_locking_read_may_read_more() {
+        let more = |sql: &str| reads_more(sql.as_bytes(), SqlMode::default());
+        assert!(!more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE"));
+        assert!(more("SELECT t.id, c.v FROM c JOIN t ON t.id = c.t_id FOR UPDATE OF t"));
+        assert!(more("SELECT (SELECT 1 FROM c) FROM t FOR UPDATE"));
+    }
+
+    #[test]
+    fn what_names_no_table_needs_no_look() {
+        for sql in ["SELECT 1", "SELECT FOUND_ROWS()", "select last_insert_id(), @@version"] {
+            assert!(reads_nothing(sql.as_bytes()), "{sql}");
+        }
+        for sql in ["SELECT f(1)", "SELECT v FROM t", "TABLE t", "SELECT (SELECT 1 FROM t)"] {
+            assert!(!reads_nothing(sql.as_bytes()), "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_is_none_is_told_from_the_statement() {
+        for sql in [
+            "SET @atone_isolation = 'x'",
+            "set @Atone_Isolation := \"serializable\"",
+            "SET @atone_lock_wait_ms = 60000",
+        ] {
+            assert!(wrong_value(sql.as_bytes()).is_some(), "{sql}");
+        }
+        for sql in [
+            "SET @atone_isolation = 'read_committed'",
+            "SET @atone_isolation = NULL",
+            "SET @atone_isolation = ?",
+            "SELECT @atone_isolation",
+            "SET @atone_lock_wait_ms = 0",
+            "SET @atone_lock_wait_ms = '2s'",
+            "SET @atone_lock_wait_ms = @other",
+        ] {
+            assert_eq!(wrong_value(sql.as_bytes()), None, "{sql}");
+        }
+    }
+}

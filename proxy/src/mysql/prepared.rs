@@ -1,0 +1,225 @@
+//! The session's prepared statements: their texts, and what was sent ahead of their executions.
+
+use super::{Command, End, Session};
+use crate::wire::mysql::{
+    capability, command, packet,
+    params::{self, Param, ParamType},
+};
+use atone_undo_log::control::Control;
+use bytes::Bytes;
+use std::collections::HashMap;
+
+/// Bytes of long data kept per session; a statement that was sent more is not executed inside a global transaction.
+const LONG_DATA_LIMIT: usize = 64 << 20;
+
+/// A number that no statement has.
+const NO_STATEMENT: u32 = u32::MAX - 1;
+
+#[derive(Default)]
+pub struct Statements {
+    known: HashMap<u32, Prepared>,
+    long_data: usize,
+    /// The one that was prepared last, unless that failed.
+    last: Option<u32>,
+    /// One was prepared whose text was too large to be held.
+    pub overlooked: bool,
+}
+
+struct Prepared {
+    text: Bytes,
+    params: u16,
+    control: Option<Control>,
+    types: Vec<ParamType>,
+    /// The server has not seen them: the execution that bound them was refused before.
+    unseen: bool,
+    long: Vec<Option<Vec<u8>>>,
+    too_long: bool,
+    reading: (u64, u64),
+}
+
+impl Statements {
+    /// `reading` counts the changes of schema and sql_mode, and those of the character set: the text means what it meant when it was prepared.
+    pub fn prepared(
+        &mut self,
+        id: u32,
+        params: u16,
+        text: Bytes,
+        control: Option<Control>,
+        reading: (u64, u64),
+    ) {
+        // A slice would keep the whole read buffer alive for as long as the statement.
+        let text = Bytes::copy_from_slice(&text);
+        let long = vec![None; usize::from(params)];
+        self.last = Some(id);
+        self.known.insert(
+            id,
+            Prepared {
+                text,
+                params,
+                control,
+                types: Vec::new(),
+                unseen: false,
+                long,
+                too_long: false,
+                reading,
+            },
+        );
+    }
+
+    /// The proxy has refused to prepare one: nothing is the last.
+    pub fn refused(&mut self) {
+        self.last = Some(NO_STATEMENT);
+    }
+
+    /// MariaDB knows the statement that was prepared last by -1, too, so that clients need not wait for its number.
+    pub fn numbered(&self, command: Command) -> Command {
+        let names = [
+            command::STMT_EXECUTE,
+            command::STMT_BULK_EXECUTE,
+            command::STMT_SEND_LONG_DATA,
+            command::STMT_RESET,
+            command::STMT_FETCH,
+            command::STMT_CLOSE,
+        ];
+        match (params::statement_id(&command.payload), self.last) {
+            (Some(u32::MAX), Some(last)) if names.contains(&command.code()) => {
+                let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
+                Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() }
+            }
+            _ => command,
+        }
+    }
+
+    /// Follows the commands that say something about prepared statements.
+    pub fn note(&mut self, payload: &[u8]) {
+        match payload.first() {
+            Some(&command::STMT_PREPARE) => self.last = None,
+            Some(&command::STMT_CLOSE) => {
+                self.last = self.last.filter(|last| Some(*last) != params::statement_id(payload));
+                if let Some(gone) = params::statement_id(payload).and_then(|id| self.known.remove(&id)) {
+                    self.long_data -= gone.long.iter().flatten().map(Vec::len).sum::<usize>();
+                }
+            }
+            Some(&command::STMT_RESET) => self.forget_long_data(payload),
+            Some(&command::STMT_SEND_LONG_DATA) => self.long_data(payload),
+            _ => {}
+        }
+    }
+
+    /// What was sent ahead was too large to look into.
+    pub fn too_long(&mut self, payload: &[u8]) {
+        let id = params::statement_id(payload);
+        let id = if id == Some(u32::MAX) { self.last } else { id };
+        if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
+            prepared.too_long = true;
+        }
+    }
+
+    fn long_data(&mut self, payload: &[u8]) {
+        let total = self.long_data;
+        let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) else {
+            return;
+        };
+        let (Some(at), Some(data)) = (payload.get(5..7), payload.get(7..)) else { return };
+        let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
+            return;
+        };
+        if total + data.len() > LONG_DATA_LIMIT {
+            prepared.too_long = true;
+        } else {
+            slot.get_or_insert_default().extend_from_slice(data);
+            self.long_data += data.len();
+        }
+    }
+
+    /// After an execution or a reset the server has forgotten what was sent ahead.
+    pub fn forget_long_data(&mut self, payload: &[u8]) {
+        let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) else {
+            return;
+        };
+        self.long_data -= prepared.long.iter_mut().filter_map(Option::take).map(|d| d.len()).sum::<usize>();
+        prepared.too_long = false;
+    }
+
+    /// Was a parameter of the next execution sent ahead? The server has it for one only.
+    pub fn sent_ahead(&self, payload: &[u8]) -> bool {
+        let known = params::statement_id(payload).and_then(|id| self.known.get(&id));
+        known.is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
+    }
+
+    pub fn text(&self, payload: &[u8]) -> Option<Bytes> {
+        self.known.get(&params::statement_id(payload)?).map(|p| p.text.clone())
+    }
+
+    pub fn control(&self, payload: &[u8]) -> Option<Control> {
+        self.known.get(&params::statement_id(payload)?)?.control.clone()
+    }
+
+    /// The counts of these changes when it was prepared.
+    pub fn reading(&self, payload: &[u8]) -> Option<(u64, u64)> {
+        self.known.get(&params::statement_id(payload)?).map(|p| p.reading)
+    }
+
+    /// Remembers what an execution that is only relayed binds: later ones may leave the types out.
+    pub fn note_types(&mut self, payload: &[u8], attributes: bool) {
+        let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) else {
+            return;
+        };
+        if params::note_types(payload, usize::from(prepared.params), attributes, &mut prepared.types)
+            .is_none()
+        {
+            prepared.types.clear();
+        }
+    }
+
+    /// Was an execution sent to the server? If not, the next one must bring the types that it brought.
+    pub fn executed(&mut self, payload: &[u8], sent: bool) {
+        if let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) {
+            prepared.unseen = !sent;
+        }
+    }
+
+    /// An execution as the server needs it, if that is not as it came.
+    pub fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
+        let prepared = self.known.get(&params::statement_id(payload)?).filter(|prepared| prepared.unseen)?;
+        params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
+    }
+
+    /// An execution passed that was too large to look into.
+    pub fn forget_types(&mut self) {
+        self.known.values_mut().for_each(|p| p.types.clear());
+    }
+
+    /// The parameters of an execution; also remembers their types for the next. None: they cannot be read.
+    pub fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
+        let prepared = self.known.get_mut(&params::statement_id(payload)?)?;
+        if prepared.too_long {
+            return None;
+        }
+        let count = usize::from(prepared.params);
+        params::execute(payload, count, attributes, &mut prepared.types, &prepared.long)
+    }
+}
+
+impl Session {
+    /// An execution may be refused before the server has seen it. It would have remembered the types of parameters, which
+    /// clients send once, and forgotten what was sent ahead.
+    pub async fn dispatch_execution(&mut self, mut command: Command) -> Result<(), End> {
+        let attributes = self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0;
+        if let Some(payload) = self.statements.with_unseen_types(&command.payload, attributes) {
+            let frames = packet::frames(&payload, 0).0.into();
+            command = Command { frames, payload: payload.into() };
+        }
+        let payload = command.payload.clone();
+        let ahead = self.statements.sent_ahead(&payload);
+        self.backside.executed = false;
+        self.dispatch_where_it_belongs(command).await?;
+        let sent = self.backside.executed;
+        self.statements.executed(&payload, sent);
+        if !sent && ahead {
+            let reset = [&[command::STMT_RESET], &payload[1..5]].concat();
+            self.backside.run_raw(&packet::frames(&reset, 0).0).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! Tells the sessions of this proxy that their global transaction is being rolled back.
+//!
+//! An idle session with an open local transaction would otherwise block the undo with its row locks for as long as its client likes.
+
+use atone_protocol::Xid;
+use dashmap::DashMap;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// The number of subscribers and their signal, for each xid that a session is bound to.
+#[derive(Default)]
+pub struct RollbackSignals(DashMap<Xid, (usize, CancellationToken)>);
+
+/// One session's subscription. Dropping it unsubscribes.
+pub struct Subscription {
+    xid: Xid,
+    signal: CancellationToken,
+    all: Arc<RollbackSignals>,
+}
+
+impl RollbackSignals {
+    /// Subscribes a session to the rollback of `xid`.
+    pub fn subscribe(self: &Arc<Self>, xid: Xid) -> Subscription {
+        let mut entry = self.0.entry(xid).or_default();
+        entry.0 += 1;
+        Subscription { xid, signal: entry.1.clone(), all: self.clone() }
+    }
+
+    /// Signals every subscriber of `xid`.
+    pub fn roll_back(&self, xid: Xid) {
+        if let Some(entry) = self.0.get(&xid) {
+            entry.1.cancel();
+        }
+    }
+}
+
+impl Subscription {
+    /// Waits for the signal. It stays set until [`Self::acknowledge`].
+    pub async fn signalled(&self) {
+        self.signal.cancelled().await;
+    }
+
+    /// Whether no other session of this proxy is bound to the xid.
+    pub fn is_only_subscriber(&self) -> bool {
+        self.all.0.get(&self.xid).is_some_and(|entry| entry.0 == 1)
+    }
+
+    /// Clears the signal, so that the next undo attempt sets it again.
+    pub fn acknowledge(&mut self) {
+        let Some(mut entry) = self.all.0.get_mut(&self.xid) else { return };
+        if entry.1.is_cancelled() {
+            entry.1 = CancellationToken::new();
+        }
+        self.signal = entry.1.clone();
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        if let Some(mut entry) = self.all.0.get_mut(&self.xid) {
+            entry.0 -= 1;
+        }
+        self.all.0.remove_if(&self.xid, |_, entry| entry.0 == 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscribers_get_every_signal_and_leave_nothing_behind() {
+        let all = Arc::new(RollbackSignals::default());
+        let xid = Xid::from_u128(1);
+        let (mut one, mut two) = (all.subscribe(xid), all.subscribe(xid));
+        all.roll_back(Xid::from_u128(2));
+        assert!(!one.signal.is_cancelled());
+        all.roll_back(xid);
+        assert!(one.signal.is_cancelled() && two.signal.is_cancelled());
+        one.acknowledge();
+        two.acknowledge();
+        assert!(!one.signal.is_cancelled() && !two.signal.is_cancelled());
+        all.roll_back(xid);
+        assert!(one.signal.is_cancelled() && two.signal.is_cancelled());
+        drop(one);
+        assert!(two.is_only_subscriber());
+        drop(two);
+        assert!(all.0.is_empty());
+    }
+}

@@ -1,0 +1,275 @@
+//! What the server's counts are asked, and when; and statements of which nothing else tells what they wrote.
+
+use super::{
+    counters::{Counters, Counts, Question, Unseen},
+    write::{NOT_KEPT, UNCOUNTED},
+};
+use crate::{
+    backend::Entry,
+    isolation::lock_wait,
+    postgres::{
+        End, FAILED, Session,
+        pipeline::{Ask, Fate},
+        prepared::Prepared,
+        scan::first_word,
+    },
+    txn::{Branch, ClientError},
+    wire::postgres::Bind,
+};
+use atone_undo_log::{
+    Unsupported,
+    postgres::{Class, Counted},
+};
+use std::time::Duration;
+
+impl Session {
+    /// The local transaction has failed: the server refuses everything but its end.
+    pub fn failed(&self) -> bool {
+        self.block && self.status == FAILED
+    }
+
+    /// Before the first statement of a local transaction that may change rows, the counters are asked.
+    pub fn begin_counting(&mut self) {
+        if !self.counters.known() && !self.counting && !self.failed() {
+            self.ask_counters(Question::Baseline);
+            self.counters.before = self.writes.len();
+        }
+    }
+
+    /// A statement is about to be bound. The planner runs functions that say they are IMMUTABLE or STABLE, whatever they call.
+    pub fn count_planning(&mut self, prepared: Option<&Prepared>) {
+        let counted = |one: &Prepared| match one.class() {
+            Class::Counted(Counted::Plain) => true,
+            _ => self.proves_read(one),
+        };
+        if self.captures() && prepared.is_some_and(counted) {
+            self.begin_counting();
+        }
+    }
+
+    /// Must the counts prove this to be a read? SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
+    pub fn proves_read(&self, prepared: &Prepared) -> bool {
+        let shows = || first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
+        !self.guarding() && *prepared.class() == Class::Read && !shows()
+    }
+
+    /// Only the counts will tell what the next statement has written.
+    pub fn rely_on_counts(&mut self, procedure: bool) {
+        let first = !self.block && !self.text_block && !self.guard_is_up() && !self.counting;
+        if procedure && first && self.guarding() && !self.counters.known() {
+            // From PostgreSQL 18 on it could not commit by itself behind a question of ours.
+            self.counters.begin_unasked();
+        }
+        self.begin_counting();
+        self.counters.rely();
+    }
+
+    /// Asks the counters; [`Session::absorb`] hears the answer.
+    pub fn ask_counters(&mut self, question: Question) {
+        let fate = if question == Question::Proof { Fate::Drop } else { Fate::Keep };
+        self.ask_around(question, fate);
+        self.counting = true;
+    }
+
+    /// Will there be something to compare when what was gathered has run?
+    pub fn expects_counts(&self) -> bool {
+        !self.failed() && (self.counting || self.counters.known())
+    }
+
+    /// Something was run of which only the counts can tell, and they were not asked for before it: this must not be.
+    pub fn unaccounted(&self) -> bool {
+        self.counters.relied_on() && !self.counting && !self.counters.known() && !self.failed()
+    }
+
+    /// Runs what was gathered and compares the counts.
+    pub async fn check_counters(&mut self) -> Result<(), End> {
+        if self.unaccounted() {
+            let failure = ClientError::internal("what was written was not counted");
+            return self.refuse(&failure).await;
+        }
+        if self.expects_counts() {
+            self.ask_counters(Question::Counts);
+        }
+        self.send().await
+    }
+
+    /// The same before a word that ends or marks something. What prepares it may go with it, if nothing is to be compared.
+    pub async fn check_before(&mut self) -> Result<(), End> {
+        if !self.expects_counts() && !self.unaccounted() && self.pipeline.only_prepares() {
+            return Ok(());
+        }
+        self.check_counters().await
+    }
+
+    /// What is deferred fires at the COMMIT, and must be counted though the counts were forgotten before.
+    pub async fn count_what_is_deferred(&mut self) {
+        let fires =
+            |branch: &Branch| !branch.unseen.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
+        let missing = self.counters.are_missing() && self.branch.as_ref().is_some_and(fires);
+        if missing && (!self.guarding() || self.may_defer().await) {
+            self.begin_counting();
+        }
+    }
+
+    /// SAVEPOINT or RELEASE: what came before can be told apart from what comes after only now.
+    pub async fn mark(&mut self, frame: &[u8]) -> Result<(), End> {
+        if self.guarding() && self.expects_counts() {
+            // Whatever they say nothing is refused, so that they can be heard behind it.
+            self.ask_counters(Question::Counts);
+            self.pipeline.pass(frame, Ask::Execute);
+            return self.send_last().await;
+        }
+        self.check_before().await?;
+        if !self.skipping {
+            self.pipeline.pass(frame, Ask::Execute);
+        }
+        Ok(())
+    }
+
+    /// Deferred triggers and constraints have their say before the counts are asked for the last time: what they do is
+    /// part of the local transaction, and what they refuse is refused before anything is registered.
+    pub fn fire_deferred(&mut self) {
+        let name = self.own_name();
+        let bind = Bind {
+            portal: name.clone().into_bytes(),
+            statement: name.clone().into_bytes(),
+            formats: Vec::new(),
+            values: Vec::new(),
+            results: Vec::new(),
+        };
+        self.pipeline.parse(&name, "SET CONSTRAINTS ALL IMMEDIATE", &[], Fate::Drop);
+        self.pipeline.bind(&bind, Fate::Drop);
+        self.pipeline.execute(&name, Fate::Commits);
+        self.pipeline.close(b'S', &name);
+    }
+
+    /// How long the session queues for global locks.
+    pub fn lock_wait(&self) -> Duration {
+        self.lock_wait.unwrap_or(self.resource.lock_wait)
+    }
+
+    /// The same, as it says now.
+    pub fn note_lock_wait(&mut self, rows: &[Vec<Option<Vec<u8>>>]) -> Result<(), String> {
+        if !rows.is_empty() {
+            self.lock_wait = lock_wait::read("atone.lock_wait", Counters::lock_wait(rows))?;
+        }
+        Ok(())
+    }
+
+    pub async fn uncountable(&mut self) -> Result<(), End> {
+        if self.guarding() {
+            // What statements tell is checked; nothing is refused.
+            self.counters.begin(Counts::new());
+            return Ok(());
+        }
+        let what = Unsupported::new(UNCOUNTED);
+        self.answer.extend(ClientError::unsupported(&what).response());
+        self.fail_locally().await
+    }
+
+    /// `rows`: as the counts came.
+    pub async fn compare(
+        &mut self,
+        counts: Counts,
+        rows: &[Vec<Option<Vec<u8>>>],
+        last_complete: Option<usize>,
+    ) -> Result<(), End> {
+        for unseen in self.counters.check(counts, Counters::has_written(rows)) {
+            if let Err(failure) = self.unseen(&unseen).await {
+                self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
+                self.refused = true;
+                self.answer.extend(failure.response());
+                return self.fail_locally().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rows of this table were changed that no statement told of: they will be looked for at the end.
+    pub async fn unseen(&mut self, unseen: &Unseen) -> Result<(), ClientError> {
+        if self.guarding() {
+            return self.guard_unseen(unseen).await;
+        }
+        let refused = |why: &str| ClientError::unseen(&unseen.table, why);
+        if unseen.counted < unseen.captured {
+            let why = format!("{} rows were told of and {} counted", unseen.captured, unseen.counted);
+            return Err(refused(&why));
+        }
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres() else { return Ok(()) };
+        let entry = backend.entry(unseen.oid).await.map_err(|e| ClientError::backend(&e))?;
+        let entry = entry.ok_or_else(|| refused(NOT_KEPT))?;
+        protectable(&entry).map_err(|why| refused(&why))?;
+        let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        branch.written.insert(unseen.oid, entry.name.clone());
+        branch.unseen.insert(entry.name.clone());
+        branch.counted += usize::try_from(unseen.counted).unwrap_or(usize::MAX);
+        self.few_enough(0)
+    }
+
+    /// Nothing but reads since the local transaction began, as far as words tell.
+    pub fn only_read(&self) -> bool {
+        self.branch.is_none() && self.writes.is_empty() && !self.counters.relied_on()
+    }
+
+    /// A statement of which only the counts tell what it writes. `frame` executes it.
+    pub async fn counted(&mut self, how: &Counted, frame: &[u8]) -> Result<(), End> {
+        if self.skipping {
+            // What was asked about it first has met an error: the server passes over all up to the Sync.
+            return Ok(());
+        }
+        let refused = match how {
+            _ if self.guarding() => None,
+            Counted::Plain | Counted::Copy => None,
+            Counted::Execute(name) if self.statements.locks(name) => {
+                Some("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)".to_owned())
+            }
+            Counted::Procedure if self.block || self.text_block => None,
+            Counted::Procedure => {
+                Some("CALL or DO, which could commit by itself, outside BEGIN … COMMIT".to_owned())
+            }
+            // The protocol's statements can be executed in SQL too, and may be of any kind.
+            Counted::Execute(name) => match self.statements.statement(name.as_bytes()) {
+                None if self.statements.forgetful => {
+                    Some("EXECUTE of a statement that may have been prepared too long ago".to_owned())
+                }
+                None => None,
+                Some(prepared) => match prepared.class() {
+                    Class::Read | Class::Write(_) | Class::Counted(Counted::Plain) => None,
+                    _ => Some("EXECUTE of a statement other than a read or a plain write".to_owned()),
+                },
+            },
+        };
+        if let Some(what) = refused {
+            return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
+        }
+        if *how == Counted::Copy {
+            // Whatever came before is done with before the client is asked for rows.
+            self.send().await?;
+            if self.skipping {
+                return Ok(());
+            }
+        }
+        let reads = matches!(how, Counted::Execute(name) if self.statements.reads(name));
+        if !(reads && self.guarding()) {
+            self.rely_on_counts(*how == Counted::Procedure);
+        }
+        self.pipeline.pass(frame, Ask::Execute);
+        if *how == Counted::Copy {
+            // What comes next from the client are the rows.
+            self.send().await?;
+        }
+        Ok(())
+    }
+}
+
+/// The table as an undo needs it, or why it cannot put its rows back.
+pub fn protectable(entry: &Entry) -> Result<&atone_undo_log::table::Table, String> {
+    if let Some(trigger) = entry.triggers.first() {
+        return Err(format!(
+            "it has the trigger {trigger}, which the undo would fire. For most triggers the proxy's account can keep it \
+             still, if a DBA lets it: GRANT SET ON PARAMETER session_replication_role TO that account"
+        ));
+    }
+    entry.table.as_ref().map_err(Clone::clone)
+}

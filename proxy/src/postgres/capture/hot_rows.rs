@@ -1,0 +1,27 @@
+//! The first write of a global transaction waits for its turn where many want the same rows (`crowds.rs`).
+
+use crate::{
+    postgres::{End, Session},
+    wire::postgres::Bind,
+};
+use atone_undo_log::postgres::{Verb, Write};
+
+impl Session {
+    /// Of those who want the same rows few at once go on, if nothing was written in the local transaction yet.
+    pub async fn take_turn(&mut self, write: &Write, text: &str, bind: &Bind) -> Result<(), End> {
+        let begins = self.branch.is_none() && self.writes.is_empty() && !self.counters.known();
+        if write.verb == Verb::Insert || !begins {
+            return Ok(());
+        }
+        let behind = &text[write.table.end..write.end];
+        let condition = behind.to_ascii_lowercase().find("where").map_or("", |at| &behind[at..]);
+        let param = |after: &str| {
+            let digits = after.split(|c: char| !c.is_ascii_digit()).next()?;
+            bind.values.get(digits.parse::<usize>().ok()?.checked_sub(1)?).cloned().flatten()
+        };
+        let values: Vec<Option<Vec<u8>>> = condition.split('$').skip(1).map(param).collect();
+        let rows = (&text[write.table.clone()], condition, values);
+        let there = self.binding.take_turn(rows, self.client.gone()).await;
+        if there { Ok(()) } else { Err(End::Done) }
+    }
+}

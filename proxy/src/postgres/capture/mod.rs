@@ -1,0 +1,15 @@
+//! Row capture on PostgreSQL.
+//!
+//! An extended RETURNING clause gives the after images. The service account reads the before images at COMMIT, since it still sees
+//! the old row versions. The server's row counters prove that no change was missed.
+
+pub mod columns;
+pub mod commit;
+pub mod counters;
+pub mod counting;
+pub mod hot_rows;
+pub mod key_changes;
+pub mod portals;
+pub mod rows;
+pub mod search;
+pub mod write;

@@ -1,0 +1,78 @@
+//! Portals of writes and of reads that lock rows: the client's are bound and never run; ours are, with more columns. What a write returns is
+//! known at its first Execute, and given as the client asks for it; a read locks only the rows that it gives.
+
+use super::write::{Asked, Running};
+use crate::{
+    postgres::{End, Session, pipeline::Fate, prepared::Prepared},
+    wire::postgres::{
+        Bind, build,
+        message::{HEADER, command_tag},
+    },
+};
+use atone_undo_log::postgres::Class;
+use std::{collections::VecDeque, sync::Arc};
+
+impl Session {
+    /// A write, or a read that locks rows, whose rows are captured; or more of its rows.
+    pub async fn run_portal(
+        &mut self,
+        portal: &[u8],
+        prepared: &Arc<Prepared>,
+        bind: &Bind,
+        (most, done): (i32, bool),
+    ) -> Result<(), End> {
+        if self.skipping {
+            return Ok(());
+        }
+        let most = usize::try_from(most).unwrap_or(0);
+        if done {
+            if self.more_of_read(portal, most).await? {
+                return Ok(());
+            }
+            return self.go_on(portal, most).await;
+        }
+        if let Some(portal) = self.statements.portal(portal) {
+            portal.done = Some(VecDeque::new());
+        }
+        self.write(prepared, bind, Asked::Execute { most }).await
+    }
+
+    /// More rows of a write that has run.
+    async fn go_on(&mut self, portal: &[u8], most: usize) -> Result<(), End> {
+        self.send().await?;
+        let Some(rest) = self.statements.portal(portal).and_then(|p| p.done.as_mut()) else { return Ok(()) };
+        // The last message says that it is complete.
+        let rows = rest.len().saturating_sub(1);
+        let now = if most == 0 || rows < most { rest.len() } else { most };
+        for (given, frame) in rest.drain(..now).enumerate() {
+            if frame.first() == Some(&b'C') {
+                // The tag counts the rows of this Execute.
+                let tag = command_tag(frame.get(HEADER..).unwrap_or_default());
+                let verb = tag.rsplit_once(' ').map_or(tag, |(verb, _)| verb);
+                build::complete(&mut self.answer, &format!("{verb} {given}"));
+                return Ok(());
+            }
+            self.answer.extend(frame);
+        }
+        build::suspended(&mut self.answer);
+        Ok(())
+    }
+
+    /// More rows of a read that locks them. False: it is none, or has no more.
+    async fn more_of_read(&mut self, name: &[u8], most: usize) -> Result<bool, End> {
+        // What it has given before may have been all.
+        self.send().await?;
+        let Some(portal) = self.statements.portal(name) else { return Ok(false) };
+        let (Some(own), Class::Locking(Some(locking))) = (&portal.own, portal.prepared.class()) else {
+            return Ok(self.skipping);
+        };
+        if self.skipping {
+            return Ok(true);
+        }
+        let capture = Fate::Capture { write: self.writes.len(), most, reads: locking.tables.len() };
+        self.pipeline.execute_some(&own.name, most, capture);
+        let (statement, entries) = (portal.prepared.clone(), own.entries.clone());
+        self.writes.push(Running { statement, portal: name.to_vec(), entries });
+        Ok(true)
+    }
+}

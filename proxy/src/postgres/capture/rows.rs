@@ -1,0 +1,98 @@
+//! The rows that a write inside a global transaction has returned become changes of its branch.
+
+use super::{counters::Unseen, counting::protectable, write::NOT_KEPT};
+use crate::{
+    postgres::{Session, pipeline::Seen},
+    txn::{BRANCH_BYTES, Branch, ClientError, size},
+};
+use atone_undo_log::{Unsupported, postgres::Verb};
+use std::collections::BTreeSet;
+
+impl Session {
+    pub async fn change(
+        &mut self,
+        (verb, assigned): (Verb, Vec<String>),
+        rows: Vec<Seen>,
+    ) -> Result<(), ClientError> {
+        let Some(meant) = rows.first().map(|r| r.meant) else {
+            // Its triggers may have written all the same.
+            self.counters.rely();
+            return Ok(());
+        };
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres() else { return Ok(()) };
+        let entry = backend.entry(meant).await.map_err(|e| ClientError::backend(&e))?;
+        let entry = entry.ok_or_else(|| ClientError::table(&format!("number {meant}"), NOT_KEPT))?;
+        let table = protectable(&entry).map_err(|why| ClientError::table(&entry.name, &why))?;
+        let layout =
+            entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
+        let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
+        // An assigned key does not tell from where a row came, unless the server tells what the row was. An assigned identity
+        // takes no other value than the next. A trigger may assign either, which shows in an UPDATE, but not where the row
+        // may be new.
+        let always = table.auto_increment.map(|c| &table.columns[c].name);
+        let upsert = verb == Verb::Insert && !assigned.is_empty();
+        if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
+            let what = format!(
+                "an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which cannot be given back,"
+            );
+            return Err(ClientError::unsupported(&Unsupported::new(what)));
+        }
+        let told = rows.iter().all(|row| row.old.is_some());
+        let moves = assigned.iter().any(|a| key(&a) || Some(a) == always) || upsert && entry.fires;
+        let own = rows.iter().filter(|row| row.found == row.meant || layout.partitioned);
+        let folds =
+            backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(Seen::records))).await;
+        let folds = folds.map_err(|e| ClientError::backend(&e))?;
+        let mut unseen = moves && !told;
+        let mut moved = false;
+        let (mut captured, mut heirs) = (Vec::with_capacity(rows.len()), BTreeSet::new());
+        for row in &rows {
+            self.counters.captured(row.found, 1);
+            if row.found != row.meant && !layout.partitioned {
+                // A table that inherits from it, with a key and columns of its own.
+                heirs.insert(row.found);
+                continue;
+            }
+            let changed =
+                || ClientError::internal("a row that does not fit its table; its schema was changed");
+            let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
+            let now = image(&row.row)?;
+            let old = match verb {
+                // All rows are new; or this is what they were.
+                Verb::Insert if !upsert => Some(None),
+                Verb::Delete => None,
+                Verb::Insert | Verb::Update => {
+                    row.old.as_ref().map(|old| old.as_ref().map(image).transpose()).transpose()?
+                }
+            };
+            moved |= matches!(&old, Some(Some(old)) if old.key.bytes != now.key.bytes);
+            captured.push((now, old));
+        }
+        let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        // Under two names, a partition's and its parent's, the same row may have been written.
+        unseen |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
+        let own = rows.iter().filter(|row| !heirs.contains(&row.found));
+        branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
+        if unseen {
+            branch.unseen.insert(entry.name.clone());
+        } else if moved {
+            branch.moved.insert(entry.name.clone());
+        }
+        let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
+        if bytes > BRANCH_BYTES {
+            return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
+        }
+        self.few_enough(captured.len())?;
+        let Some(branch) = self.branch.as_mut() else { return Ok(()) };
+        let at = branch.table(&entry);
+        branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
+        for heir in heirs {
+            let rows = rows.iter().filter(|row| row.found == heir).count() as u64;
+            let table = format!("a table that inherits from {}", entry.name);
+            let unseen = Unseen { oid: heir, table, captured: 0, counted: rows };
+            self.unseen(&unseen).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,178 @@
+//! Rows that a local transaction changed and no statement told of: its counts say in which tables (`counters`). When it ends,
+//! all that it changed there is found by looking at them from both sides, at READ COMMITTED.
+//!
+//! A row that the local transaction made is one that it sees and whose maker has not ended. A row that it took away is one
+//! that stands outside before and after it is asked, and that it does not see: nobody else can have deleted it by then.
+
+use super::{commit::Ending, counting::protectable, key_changes};
+use crate::{
+    backend::{Entry, HELD_LIMIT, Places, Postgres},
+    postgres::pipeline::{Fate, Pipeline},
+    txn::{AfterImages, BRANCH_BYTES, Branch, ServerError, SettleError},
+    wire::postgres::Bind,
+};
+use atone_undo_log::{
+    postgres::search::{net, not_seen, own_rows},
+    table::{Captured, Table},
+};
+use std::sync::Arc;
+
+/// A question to the local transaction, and its parameters.
+type Question = (String, Vec<String>);
+/// The rows of its answer.
+type Answer = Vec<Vec<Option<Vec<u8>>>>;
+
+/// At which isolation level, and which of the tables the client may not read. Rows are sent in the client's encoding, which is to be the undo's for the rest of the local
+/// transaction.
+const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'), \
+    CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
+    ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
+    (SELECT pg_catalog.string_agg(c.oid::pg_catalog.regclass::pg_catalog.text, ', ') FROM pg_catalog.pg_class c \
+    WHERE c.oid = ANY ($1::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+    AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
+
+impl Ending<'_> {
+    /// Adds to the branch what was changed in tables where no statement told of it.
+    pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), SettleError> {
+        if branch.unseen.is_empty() {
+            return Ok(());
+        }
+        let resource = self.session.resource.clone();
+        let backend =
+            resource.backend.postgres().ok_or(SettleError::Malformed("not a PostgreSQL database"))?;
+        let entries = written(backend, branch).await?;
+        let tables: Vec<&Table> = entries.iter().filter_map(|e| e.table.as_ref().ok()).collect();
+        let newest = backend.newest_transaction().await.map_err(SettleError::Backend)?;
+        self.may_look(&entries).await?;
+        let questions: Vec<Question> =
+            tables.iter().map(|table| (own_rows(table, newest), Vec::new())).collect();
+        let answers = self.questions(&questions, &entries).await?;
+        let mut questions = Vec::new();
+        for (entry, table) in entries.iter().zip(&tables) {
+            let held = match backend.held(table).await {
+                Err(error) if error.is_lock_wait() => {
+                    let why = "it is locked as a whole, by LOCK TABLE or the like".to_owned();
+                    return Err(SettleError::Unsearchable(entry.name.clone(), why));
+                }
+                held => held.map_err(SettleError::Backend)?,
+            };
+            let Some(places) = held else {
+                let why = format!("over {HELD_LIMIT} of its rows are, or once were, locked");
+                return Err(SettleError::Unsearchable(entry.name.clone(), why));
+            };
+            questions.push((not_seen(table), vec![places.at, places.by]));
+        }
+        let gone = self.questions(&questions, &entries).await?;
+        for (((entry, table), made), gone) in entries.iter().zip(&tables).zip(answers).zip(gone) {
+            let made = rows(backend, entry, table, made).await?;
+            let taken = match texts(gone).as_deref() {
+                Some([at, by]) => {
+                    let places = Places { at: at.clone(), by: by.clone() };
+                    backend.rows_at(entry, &places).await.map_err(SettleError::Backend)?
+                }
+                _ => Vec::new(),
+            };
+            let keys: Vec<&Captured> = made.iter().collect();
+            let before = backend.before_images(entry, &keys).await.map_err(SettleError::Backend)?;
+            let at = branch.table(entry);
+            key_changes::record(branch, at, net(table, &made, before, taken));
+            after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
+        }
+        let bytes: usize = after.values().map(|row| row.row.size()).sum();
+        if branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
+            return Err(SettleError::TooLarge);
+        }
+        Ok(())
+    }
+
+    /// Can what it sees in these tables be told from what others do, and may it see that? An error would end it.
+    async fn may_look(&mut self, entries: &[Arc<Entry>]) -> Result<(), SettleError> {
+        let oids: Vec<String> =
+            entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string())).collect();
+        let first = (FIRST.to_owned(), vec![format!("{{{}}}", oids.join(","))]);
+        let row = self.questions(&[first], entries).await?.pop().and_then(|mut rows| rows.pop());
+        let mut values = row.unwrap_or_default().into_iter();
+        let mut text = || values.next().flatten().and_then(|value| String::from_utf8(value).ok());
+        let (isolation, _, closed) = (text().unwrap_or_default(), text(), text());
+        let why = match closed {
+            Some(closed) => format!("the account may not read {closed}"),
+            None if isolation == "read committed" => return Ok(()),
+            None => format!("at isolation level {isolation} they cannot be told from those of others"),
+        };
+        let name = entries.first().map_or_else(String::new, |e| e.name.clone());
+        Err(SettleError::Unsearchable(name, why))
+    }
+
+    /// Asks the local transaction, in one go.
+    pub async fn questions(
+        &mut self,
+        questions: &[Question],
+        entries: &[Arc<Entry>],
+    ) -> Result<Vec<Answer>, SettleError> {
+        let mut pipeline = Pipeline::default();
+        for (sql, params) in questions {
+            let name = self.session.own_name();
+            let bind = Bind {
+                portal: name.clone().into_bytes(),
+                statement: name.clone().into_bytes(),
+                formats: Vec::new(),
+                values: params.iter().map(|value| Some(value.clone().into_bytes())).collect(),
+                results: Vec::new(),
+            };
+            pipeline.parse(&name, sql, &[], Fate::Drop);
+            pipeline.bind(&bind, Fate::Drop);
+            pipeline.execute(&name, Fate::Keep);
+            pipeline.close(b'P', &name);
+            pipeline.close(b'S', &name);
+        }
+        let ran = self.run(&mut pipeline, &mut Vec::new()).await?;
+        if let Some((error, _)) = ran.error {
+            let names: Vec<&str> = entries.iter().map(|e| e.name.as_str()).collect();
+            let said = crate::wire::postgres::Fault::read(error.body());
+            // Timeouts, cancels, and what is to be tried again.
+            if ["40", "55", "57"].iter().any(|class| said.state.starts_with(class)) {
+                return Err(SettleError::Database(ServerError { code: 0, payload: error.frame }));
+            }
+            let why = format!("they cannot be looked for: {} ({})", said.message, said.state);
+            return Err(SettleError::Unsupported(names.join(", "), why));
+        }
+        Ok(ran.kept)
+    }
+}
+
+/// The tables and partitions that were written under the names to search.
+async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>, SettleError> {
+    let mut entries = Vec::new();
+    for (oid, name) in branch.written.iter().filter(|(_, name)| branch.unseen.contains(*name)) {
+        let refused = |why: &str| SettleError::Unsearchable(name.clone(), why.to_owned());
+        let entry = backend.entry(*oid).await.map_err(SettleError::Backend)?;
+        let entry = entry.ok_or_else(|| refused("it is gone"))?;
+        protectable(&entry).map_err(|why| refused(&why))?;
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+async fn rows(
+    backend: &Postgres,
+    entry: &Entry,
+    table: &Table,
+    answer: Answer,
+) -> Result<Vec<Captured>, SettleError> {
+    let changed = || SettleError::Changed(entry.name.clone());
+    let layout = entry.layout.as_ref().ok_or_else(changed)?;
+    let record = |values: &Vec<Option<Vec<u8>>>| {
+        super::columns::unhex(std::str::from_utf8(values.first()?.as_deref()?).ok()?)
+    };
+    let records: Option<Vec<Vec<u8>>> = answer.iter().map(record).collect();
+    let records = records.ok_or_else(changed)?;
+    let asked: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
+    let folds = backend.folds_and_index_values(entry, &asked).await.map_err(SettleError::Backend)?;
+    records.iter().map(|record| layout.decode(table, record, &folds).ok_or_else(changed)).collect()
+}
+
+/// The values of an only row; None when one is NULL.
+fn texts(answer: Answer) -> Option<Vec<String>> {
+    let values = answer.into_iter().next()?;
+    values.into_iter().map(|value| String::from_utf8(value?).ok()).collect()
+}

@@ -1,0 +1,407 @@
+//! A write inside a global transaction: run with three more columns in its RETURNING clause, which tell the table meant,
+//! the table or partition of each row, and the row.
+
+use super::counters::{Counters, Counts, disproved, uncounted};
+use crate::{
+    backend::Entry,
+    postgres::{
+        End, Session,
+        isolation::local_writes::key_parts,
+        pipeline::{Fate, Ran, Seen},
+        prepared::Prepared,
+        query::QUERY,
+        statements::Own,
+    },
+    txn::ClientError,
+    wire::postgres::Bind,
+};
+use atone_protocol::planted::{Bug, planted};
+use atone_undo_log::{
+    Unsupported,
+    postgres::{Class, Write},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// undefined_column
+const UNDEFINED_COLUMN: &str = "42703";
+/// undefined_function
+const UNDEFINED_FUNCTION: &str = "42883";
+/// feature_not_supported
+const NOT_SUPPORTED: &str = "0A000";
+
+/// How the client asked for a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Asked {
+    /// By a simple Query: it awaits a description of the rows.
+    Query,
+    /// By Execute, for so many rows at most; 0 is all.
+    Execute {
+        /// Rows.
+        most: usize,
+    },
+}
+
+/// A write that was sent and whose rows are not in the branch yet.
+#[derive(Debug)]
+pub struct Running {
+    pub statement: Arc<Prepared>,
+    /// The client's portal.
+    pub portal: Vec<u8>,
+    /// The tables of which only keys are told.
+    pub entries: Vec<Option<Arc<Entry>>>,
+}
+
+/// A write or a locking read as we run it.
+pub struct Respelt {
+    /// The client's.
+    pub prepared: Arc<Prepared>,
+    /// With formats for our columns too.
+    pub bind: Bind,
+    sql: String,
+    entries: Vec<Option<Arc<Entry>>>,
+    /// So many rows the client wants now; 0 is all.
+    most: usize,
+    /// It is a read that locks rows of so many tables; 0: a write.
+    reads: usize,
+    /// It came by a simple Query.
+    simple: bool,
+}
+
+impl Running {
+    fn write(&self) -> Option<&Write> {
+        match self.statement.class() {
+            Class::Write(write) => Some(write),
+            _ => None,
+        }
+    }
+}
+
+impl Session {
+    /// RETURNING tells what a row was before, from PostgreSQL 18 on.
+    fn tells_old(&self) -> bool {
+        self.major() >= 18
+    }
+
+    /// The server's version.
+    pub fn major(&self) -> u32 {
+        let version = self.parameters.get("server_version").map_or("", String::as_str);
+        let major = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+        major.parse().unwrap_or(0)
+    }
+
+    /// A name for a statement or portal of ours that no other has or had.
+    pub fn own_name(&mut self) -> String {
+        self.names += 1;
+        format!("atone {}", self.names)
+    }
+
+    /// Gathers a write.
+    pub async fn write(&mut self, prepared: &Arc<Prepared>, bind: &Bind, asked: Asked) -> Result<(), End> {
+        if let Some(why) = self.ended.clone() {
+            return self.refuse(&why).await;
+        }
+        let (returns, reads) = match prepared.class() {
+            Class::Write(write) => (write.returning, 0),
+            Class::Locking(Some(locking)) => (true, locking.tables.len()),
+            _ => return Ok(()),
+        };
+        let bound = self.binding.is_bound();
+        let recoded = self.parameters.get("client_encoding").is_some_and(|e| e != "UTF8");
+        if bound && (recoded || self.statements.recoded) {
+            let what = "a session whose client_encoding is not UTF8";
+            return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
+        }
+        if let Class::Write(write) = prepared.class()
+            && bound
+        {
+            self.take_turn(write, &prepared.text, bind).await?;
+        }
+        let entries = self.targets_of(prepared).await;
+        if planted(Bug::CheckBeforeRowLock)
+            && reads == 0
+            && self.guarding()
+            && let Err(failure) = self.check_early(&entries).await
+        {
+            return self.refuse(&failure).await;
+        }
+        let mut results = bind.results.clone();
+        if results.len() > 1 {
+            // One format per column of the client's; ours are text in any format.
+            results.extend(vec![0; super::columns::OURS * reads.max(1)]);
+        }
+        self.pipeline.most = self.guarding().then_some(self.resource.max_rows);
+        let keys: Vec<_> =
+            entries.iter().map(|entry| Some(key_parts(entry.as_deref()?, reads == 0))).collect();
+        let sql = match prepared.class() {
+            Class::Locking(Some(locking)) => locking.with_rows(&prepared.text, &keys),
+            Class::Write(write) => {
+                let keys = keys.first().and_then(Option::as_ref);
+                write.with_returning(&prepared.text, self.tells_old(), keys)
+            }
+            _ => prepared.text.clone(),
+        };
+        let most = match asked {
+            // Without rows for the client it runs to its end at once.
+            Asked::Execute { most } if returns => most,
+            Asked::Execute { .. } | Asked::Query => 0,
+        };
+        let simple = asked == Asked::Query;
+        let (prepared, bind) = (prepared.clone(), Bind { results, ..bind.clone() });
+        let write = Respelt { prepared, bind, sql, entries, most, reads, simple };
+        match write.prepared.class() {
+            Class::Locking(Some(locking)) if locking.skips => Box::pin(self.skip_locked(&write)).await?,
+            _ => self.gather(&write, None),
+        }
+        Ok(())
+    }
+
+    /// Gathers the messages of a write or a locking read; a savepoint of ours stands before it, if it has a name.
+    pub fn gather(&mut self, write: &Respelt, savepoint: Option<&str>) {
+        let Respelt { prepared, bind, sql, entries, most, reads, simple } = write;
+        let (simple, reads) = (*simple, *reads);
+        let calls = matches!(prepared.class(), Class::Locking(_)) && prepared.calls();
+        if self.binding.is_bound() || calls || reads == 0 && !self.tells_all(prepared, entries) {
+            self.begin_counting();
+        }
+        if calls {
+            // What its functions write only the counts tell.
+            self.counters.rely();
+        }
+        if let Some(name) = savepoint {
+            self.gather_alone(&format!("SAVEPOINT {name}"));
+        }
+        let name = self.own_name();
+        // A statement that the client keeps is kept by us too.
+        let kept = !simple && !bind.statement.is_empty();
+        let name = if simple { String::new() } else { name };
+        let (statement, new) = match (simple, kept) {
+            (true, _) => (QUERY.to_owned(), true),
+            (false, true) => self.statements.own(&bind.statement, &name, sql),
+            (false, false) => (name.clone(), true),
+        };
+        // One that was spelled otherwise.
+        for stale in self.statements.stale() {
+            self.pipeline.close(b'S', &stale);
+        }
+        if simple {
+            self.pipeline.close(b'S', QUERY);
+        }
+        if new {
+            // What the server says of our re-spelling of the client's statement is for the client, unless it has said it already.
+            let mut fate = if simple { Fate::DropUnlessSaid } else { Fate::DropUnlessError };
+            if simple && reads > 0 {
+                // Our columns are not at its end: of its errors it tells itself, with their places.
+                self.pipeline.parse(QUERY, &prepared.text, &[], fate);
+                self.pipeline.close(b'S', QUERY);
+                fate = Fate::DropUnlessError;
+            }
+            self.pipeline.parse(&statement, sql, &prepared.types, fate);
+        }
+        let own =
+            Bind { portal: name.clone().into_bytes(), statement: statement.into_bytes(), ..bind.clone() };
+        self.pipeline.bind(&own, Fate::DropUnlessError);
+        let number = self.writes.len();
+        let capture = Fate::Capture { write: number, most: *most, reads };
+        if simple {
+            self.pipeline.describe(&name, capture.clone());
+        }
+        // A write runs to its end at once, a read locks no more rows than are asked for.
+        // One that passes over rows of others can do so only as a whole, or for its first row.
+        let skips = matches!(prepared.class(), Class::Locking(Some(locking)) if locking.skips);
+        let some = reads > 0 && *most > 0 && (!skips || *most == 1);
+        self.pipeline.execute_some(&name, if some { *most } else { 0 }, capture);
+        if some {
+            if let Some(portal) = self.statements.portal(&bind.portal) {
+                portal.own = Some(Own { name: name.clone(), entries: entries.clone() });
+            }
+        } else if !simple {
+            self.pipeline.close(b'P', &name);
+        }
+        if !kept && !simple {
+            self.pipeline.close(b'S', &name);
+        }
+        let (statement, entries) = (prepared.clone(), entries.clone());
+        self.writes.push(Running { statement, portal: bind.portal.clone(), entries });
+    }
+
+    /// Takes in what came of running: errors, rows of writes, counts.
+    pub async fn absorb(&mut self, mut ran: Ran) -> Result<(), End> {
+        self.hear(&mut ran);
+        let Ran { kept, seen, flood, writes, error, last_complete, .. } = ran;
+        let Ran { mut rest, suspended, refused, handed_over, .. } = ran;
+        self.refused |= refused;
+        self.complete = last_complete.or(self.complete.filter(|_| !handed_over));
+        if let (Some((error, true)), true, Some(at)) = (&error, self.querying && refused, self.complete) {
+            self.answer.truncate(at);
+            self.answer.extend(&error.frame);
+        }
+        for (number, running) in self.writes.iter().enumerate() {
+            if writes.iter().any(|(write, ..)| *write == number) && !suspended.contains(&number) {
+                self.statements.emptied(&running.portal);
+            }
+            let portal = self.statements.portal(&running.portal);
+            if let (Some(rest), Some(portal)) = (rest.remove(&number), portal) {
+                portal.done = Some(rest.frames);
+            }
+        }
+        self.counting = false;
+        self.counters.answered(error.is_some());
+        self.statements.answered(error.is_some());
+        let begun = self.counters.known();
+        let mut kept = kept.into_iter();
+        if error.is_some() {
+            self.skip_locked.give_up();
+        }
+        // The first counts of a local transaction stand before its statements, all others behind.
+        if !begun && let Some(rows) = kept.next() {
+            if let Err(what) = self.note_lock_wait(&rows)
+                && error.is_none()
+            {
+                self.answer.extend(ClientError::misuse(&what).response());
+                return self.fail_locally().await;
+            }
+            match Counters::read_baseline(&rows) {
+                Some(counts) => self.counters.begin(counts),
+                // What statements tell is checked; nothing is refused.
+                None if self.guarding() => self.counters.begin(Counts::new()),
+                None if error.is_none() => return self.uncountable().await,
+                None => {}
+            }
+        }
+        if let Err((at, failure)) = self.take_in(&writes, seen, flood).await {
+            self.answer.truncate(at);
+            self.answer.extend(failure.response());
+            if error.is_some() {
+                self.skipping = true;
+                self.writes.clear();
+                return Ok(());
+            }
+            return self.fail_locally().await;
+        }
+        self.writes.clear();
+        if let Some((error, own)) = error {
+            // Where the client has said COMMIT, a question of ours that fails has stopped it.
+            self.refused |= !own;
+            let fault = crate::wire::postgres::Fault::read(error.body());
+            let told = ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state));
+            if !own && !told && writes.is_empty() && self.targets.presumed.is_some() {
+                (self.skipping, self.targets.wrong) = (true, true);
+                return Ok(());
+            }
+            let says = |words: &str| fault.message.contains(words);
+            let refused = match fault.state.as_str() {
+                UNDEFINED_COLUMN if says("tableoid") => {
+                    "a write to, or a read FOR UPDATE of, something other than a table (a view, most likely)"
+                        .into()
+                }
+                NOT_SUPPORTED if says("RETURNING on relation") => {
+                    "a write to a table or view whose rules rewrite statements".into()
+                }
+                UNDEFINED_FUNCTION if says("no binary output function") => {
+                    format!("a write to a table with a column that cannot be captured ({})", fault.message)
+                }
+                _ => String::new(),
+            };
+            if own && !refused.is_empty() {
+                self.answer.truncate(self.answer.len().saturating_sub(error.frame.len()));
+                self.answer.extend(ClientError::unsupported(&Unsupported::new(refused)).response());
+            }
+            if !own && told {
+                // The client cancelled, or there was a deadlock, or the server is ending, or in no state to answer anybody.
+                self.answer.extend(&error.frame);
+            } else if !own {
+                if let Some(table) = disproved(&fault.message) {
+                    self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
+                    self.answer.extend(ClientError::unseen_by_read(table).response());
+                    (self.skipping, self.refused) = (true, true);
+                    return Ok(());
+                }
+                if uncounted(&fault.message) {
+                    self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
+                    self.answer.extend(ClientError::unsupported(&Unsupported::new(UNCOUNTED)).response());
+                    (self.skipping, self.refused) = (true, true);
+                    return Ok(());
+                }
+                let what = format!("a question of the proxy failed: {} ({})", fault.message, fault.state);
+                self.counters.forget_statement();
+                self.answer.extend(ClientError::internal(&what).response());
+            }
+            self.skipping = true;
+            return Ok(());
+        }
+        for rows in kept {
+            if let Err(what) = self.note_lock_wait(&rows) {
+                self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
+                self.answer.extend(ClientError::misuse(&what).response());
+                return self.fail_locally().await;
+            }
+            match Counters::read(&rows) {
+                Some(counts) => self.compare(counts, &rows, last_complete).await?,
+                None => return self.uncountable().await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Would these be too many rows?
+    pub fn few_enough(&self, more: usize) -> Result<(), ClientError> {
+        let most = self.resource.max_rows;
+        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
+        if rows.saturating_add(more) <= most {
+            return Ok(());
+        }
+        let what = format!("the local transaction would change over {most} rows (max_rows)");
+        Err(ClientError::too_large(&what))
+    }
+
+    /// The rows of writes become changes of the branch. An error stands where the write's result began.
+    async fn take_in(
+        &mut self,
+        writes: &[(usize, usize, u64)],
+        seen: Vec<Seen>,
+        mut flood: BTreeMap<usize, BTreeMap<u32, u64>>,
+    ) -> Result<(), (usize, ClientError)> {
+        let mut seen = seen.into_iter().peekable();
+        let before = std::mem::take(&mut self.counters.before);
+        for (number, at, counted) in writes {
+            let mut rows = Vec::new();
+            while let Some(row) = seen.next_if(|s| s.write == *number) {
+                rows.push(row);
+            }
+            let Some(running) = self.writes.get(*number) else { continue };
+            self.counters.deaf = *number < before;
+            let (statement, entries) = (running.statement.clone(), running.entries.clone());
+            let entries: Vec<Arc<Entry>> = entries.into_iter().flatten().collect();
+            if let Class::Locking(Some(locking)) = statement.class() {
+                let flood = flood.remove(number).unwrap_or_default();
+                self.locked_rows(locking, &rows, &flood, &entries).await.map_err(|failure| (*at, failure))?;
+                if self.skip_locked.met.is_some() {
+                    // Others hold some of them: none is given.
+                    self.answer.truncate(*at);
+                    self.complete = self.complete.filter(|complete| complete < at);
+                }
+                continue;
+            }
+            let Some(write) = running.write() else { continue };
+            let verb = (write.verb, write.assigned.clone());
+            if let Some(flood) = flood.remove(number) {
+                self.guard_flood(verb.0, &flood).await.map_err(|failure| (*at, failure))?;
+            } else if rows.len() as u64 != *counted {
+                let what = format!("{} rows were told of {counted} that were written", rows.len());
+                return Err((*at, ClientError::internal(&what)));
+            }
+            if self.guarding() {
+                let (verb, assigned) = (verb.0, verb.1.as_slice());
+                self.guard_rows(verb, assigned, &rows, &entries).await.map_err(|failure| (*at, failure))?;
+                continue;
+            }
+            self.change(verb, rows).await.map_err(|failure| (*at, failure))?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts that are off would prove nothing.
+pub const UNCOUNTED: &str = "a session whose track_counts is off";
+/// Why a table of ours cannot be there.
+pub const NOT_KEPT: &str = "it is a temporary table, or was made in this transaction";

@@ -1,0 +1,95 @@
+//! The SQLSTATE of each [`ClientError`], its ErrorResponse, and the errors that only PostgreSQL sessions raise.
+
+use crate::{
+    txn::{ClientError, ErrorKind},
+    wire::postgres::build,
+};
+use atone_undo_log::Unsupported;
+
+/// These are released and must not change.
+fn sqlstate(kind: ErrorKind) -> &'static str {
+    match kind {
+        ErrorKind::Unsupported => "0A000",
+        ErrorKind::TransactionTooLarge | ErrorKind::ResultTooLarge => "54000",
+        ErrorKind::AccessDenied => "42501",
+        ErrorKind::Authentication => "28000",
+        ErrorKind::InvalidState => "55000",
+        ErrorKind::InvalidValue => "22023",
+        ErrorKind::LockTimeout => "55P03",
+        ErrorKind::Deadlock => "40P01",
+        ErrorKind::Retry => "40001",
+        // read_only_sql_transaction: a finished global transaction accepts no more writes.
+        ErrorKind::Finished => "25006",
+        ErrorKind::Unavailable => "08006",
+        ErrorKind::InDoubt => "08007",
+        ErrorKind::NotPrimary | ErrorKind::Shutdown => "57P01",
+        ErrorKind::Protocol => "08P01",
+        ErrorKind::TableChanged | ErrorKind::Server(_) | ErrorKind::Internal => "XX000",
+    }
+}
+
+impl ClientError {
+    /// The ErrorResponse with severity ERROR.
+    pub fn response(&self) -> Vec<u8> {
+        self.with_severity("ERROR")
+    }
+
+    /// The ErrorResponse with severity FATAL, which ends the session.
+    pub fn fatal_response(&self) -> Vec<u8> {
+        self.with_severity("FATAL")
+    }
+
+    fn with_severity(&self, severity: &str) -> Vec<u8> {
+        let mut out = Vec::new();
+        build::error(&mut out, severity, sqlstate(self.kind()), &self.to_string());
+        out
+    }
+
+    pub fn stopping() -> Self {
+        Self::new(ErrorKind::Shutdown, "the proxy is shutting down; reconnect")
+    }
+
+    /// A local write that cannot be checked for global locks.
+    pub fn unguarded(construct: &Unsupported) -> Self {
+        let message = format!(
+            "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// A function called by a read changed rows.
+    pub fn unseen_by_read(table: &str) -> Self {
+        let message = format!(
+            "rows of {table} were changed by a function that a read called; such changes are not captured and cannot be \
+             undone. The local transaction was rolled back"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub fn unreachable(cause: &str) -> Self {
+        Self::new(ErrorKind::Unavailable, format!("the database cannot be reached: {cause}"))
+    }
+
+    pub fn cleartext_password() -> Self {
+        let message = "the database requests a cleartext password, and only one of the client and database connections uses \
+             TLS. Use TLS on both, or scram-sha-256 for the account";
+        Self::new(ErrorKind::Authentication, message)
+    }
+
+    pub fn protocol(violation: &str) -> Self {
+        Self::new(ErrorKind::Protocol, violation)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::postgres::{Fault, message::HEADER};
+
+    #[test]
+    fn a_response_carries_the_sqlstate_and_the_prefixed_message() {
+        let response = ClientError::new(ErrorKind::LockTimeout, "x").response();
+        let fault = Fault::read(&response[HEADER..]);
+        assert_eq!((response[0], fault.state.as_str(), fault.message.as_str()), (b'E', "55P03", "atone: x"));
+    }
+}

@@ -1,0 +1,497 @@
+//! One message of the client after the other: inside a global transaction, and wherever the client speaks to us.
+//!
+//! Messages are gathered until the client waits for answers (Sync, Flush, Query), and then run in one go, together with our
+//! questions. The server's implicit local transaction ends at the Sync; a branch is settled exactly there, or where the
+//! client's COMMIT stands.
+
+use super::{
+    End, IDLE, OPEN, Session,
+    isolation::name_cache::Again,
+    pipeline::{Ask, Fate},
+    prepared::Prepared,
+    scan,
+    statements::{ENCODING, keeps},
+};
+use crate::{
+    txn::ClientError,
+    wire::postgres::{
+        Bind, Parse,
+        message::{HEADER, LIMIT, Message, Reader, parameter},
+    },
+};
+use atone_undo_log::{
+    Unsupported,
+    control::Function,
+    postgres::{Class, Counted},
+};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// A read whose locks cannot be told.
+const UNCLEAR: &str = "a read that locks rows (FOR UPDATE, FOR SHARE) of other things than plain tables in its own FROM, or by several \
+    such clauses, a cursor, COPY or the text of a view, routine or write,";
+/// A message inside a global transaction may not be larger.
+const MESSAGE_LIMIT: usize = 64 << 20;
+/// Messages gathered are run when they are so many bytes, though the client goes on.
+const GATHER_LIMIT: usize = 4 << 20;
+
+impl Session {
+    /// Serves the client message by message until it is in no global transaction and between local ones.
+    pub async fn attend(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        loop {
+            let message = self.next_message(stop).await?;
+            let Some(message) = message else { continue };
+            let ends = matches!(message.tag, b'S' | b'Q' | b'F');
+            match self.binding.xid() {
+                Some(xid) => self.on_message_inside(xid, message).await?,
+                None => self.on_message(message).await?,
+            }
+            if ends {
+                self.lift_fences().await;
+                self.heed_definitions().await;
+            }
+            // What is relayed runs portals as the server knows them.
+            let portals = self.block
+                && self.captures()
+                && (self.statements.has_open_portal() || self.statements.cursor_locks);
+            let between = self.pipeline.is_empty()
+                && !self.guard_is_up()
+                && !self.skipping
+                && self.due.is_none()
+                && self.fences.standing.is_empty()
+                && !portals;
+            if ends && between && !self.binding.is_bound() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The client's next message; None when something else happened, which has been seen to.
+    async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
+        if !self.answer.is_empty() && self.client.arrived().is_empty() {
+            self.hand_over().await?;
+        }
+        let open = self.block || self.branch.is_some();
+        let quiet = !open && self.pipeline.is_empty() && !self.skipping;
+        let limit = if self.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
+        tokio::select! {
+            biased;
+            message = self.client.message(limit) => match message {
+                Ok(message) => Ok(Some(message)),
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                    let told = ClientError::protocol(&error.to_string());
+                    self.answer.extend(told.fatal_response());
+                    Err(End::Done)
+                }
+                Err(error) => Err(error.into()),
+            },
+            more = self.database.fill() => {
+                if !more? {
+                    let said = self.database.arrived().len();
+                    self.database.pass_on(said, &mut self.client).await?;
+                    return Err(End::Done);
+                }
+                self.unasked().await?;
+                Ok(None)
+            }
+            () = stop.cancelled(), if quiet => Err(End::Stopping),
+            () = self.binding.rolled_back(), if open && self.ended.is_none() => {
+                self.end_behind_back().await?;
+                Ok(None)
+            }
+        }
+    }
+
+    /// What the server says unasked: notices, notifications, settings; or that it is closing.
+    async fn unasked(&mut self) -> Result<(), End> {
+        while let Some(head) = crate::wire::postgres::header(self.database.arrived()) {
+            let (tag, length) = head.map_err(super::invalid)?;
+            if self.database.arrived().len() < length {
+                break;
+            }
+            let frame = self.database.take(length);
+            if tag == b'S' {
+                let reported = parameter(&frame[HEADER..]);
+                self.reported(reported);
+            }
+            self.client.write(&frame).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the client what waits for it.
+    pub async fn hand_over(&mut self) -> Result<(), End> {
+        self.complete = None;
+        if !self.answer.is_empty() {
+            let answer = std::mem::take(&mut self.answer);
+            self.client.write(&answer).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn on_message(&mut self, message: Message) -> Result<(), End> {
+        if self.pipeline.size() > GATHER_LIMIT || self.targets.presumed.is_some() && message.tag != b'S' {
+            self.disappointed().await?;
+        }
+        if self.skipping && !matches!(message.tag, b'S' | b'X') {
+            return Ok(());
+        }
+        if self.is_due(&message) {
+            return self.on_due(message.tag).await;
+        }
+        if std::mem::take(&mut self.statements.lost) {
+            self.counters.forget_statement();
+            self.statements.forget_own();
+        }
+        if self.attend_to_fences(&message).await? || self.attend_to_settings(&message).await? {
+            return Ok(());
+        }
+        self.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
+        if message.tag == b'Q' {
+            // The server drops it.
+            self.statements.close(b'P', b"");
+        }
+        for portal in self.statements.stale_portals() {
+            self.pipeline.close(b'P', &portal);
+        }
+        match message.tag {
+            b'P' => self.on_parse(&message).await,
+            b'B' => {
+                let Some(bind) = Bind::read(message.body()) else { return self.malformed().await };
+                self.unmask_bound(&bind.statement);
+                self.count_planning(self.statements.statement(&bind.statement).as_deref());
+                self.statements.bind(bind, self.resource.marks.known());
+                self.pipeline.pass(&message.frame, Ask::Bind);
+                Ok(())
+            }
+            b'D' => {
+                let ask = if message.body().first() == Some(&b'S') {
+                    Ask::DescribeStatement
+                } else {
+                    Ask::DescribePortal
+                };
+                self.pipeline.pass(&message.frame, ask);
+                Ok(())
+            }
+            b'C' => {
+                let mut reader = Reader(message.body());
+                let (Some(kind), Some(name)) = (reader.byte(), reader.text()) else {
+                    return self.malformed().await;
+                };
+                if kind == b'P' {
+                    self.statements.close(kind, name);
+                }
+                self.statements.close_sent((kind == b'S').then_some(name));
+                self.pipeline.pass(&message.frame, Ask::Close);
+                Ok(())
+            }
+            b'E' => {
+                let mut reader = Reader(message.body());
+                let (Some(portal), Some(most)) = (reader.text(), reader.int()) else {
+                    return self.malformed().await;
+                };
+                let portal = portal.to_vec();
+                self.on_execute(&portal, most, &message).await
+            }
+            b'H' => {
+                self.send().await?;
+                self.hand_over().await
+            }
+            b'S' => self.on_sync().await,
+            b'Q' => self.on_query(&message).await,
+            b'X' => {
+                self.database.write(&message.frame).await?;
+                Err(End::Done)
+            }
+            // Rows of a COPY that failed: the server ignores them too.
+            b'd' | b'c' | b'f' => Ok(()),
+            // In a pipeline behind a write it would end the local transaction.
+            b'F' if self.wants_committed().await? => {
+                self.refuse(&super::isolation::read_committed::uncheckable("a function called by itself"))
+                    .await?;
+                self.on_sync().await
+            }
+            b'F' if !self.captures() || self.guarding() && (self.block || !self.guard_is_up()) => {
+                self.relay(&message).await
+            }
+            tag => {
+                let what = Unsupported::new(format!("message '{}' of the protocol", tag.escape_ascii()));
+                self.refuse(&ClientError::unsupported(&what)).await?;
+                if tag == b'F' { self.on_sync().await } else { Ok(()) }
+            }
+        }
+    }
+
+    pub async fn malformed(&mut self) -> Result<(), End> {
+        self.answer.extend(ClientError::protocol("a malformed message").fatal_response());
+        Err(End::Done)
+    }
+
+    async fn on_parse(&mut self, message: &Message) -> Result<(), End> {
+        let Some(parse) = Parse::read(message.body()) else { return self.malformed().await };
+        let name = String::from_utf8_lossy(&parse.name).into_owned();
+        let strings = self.reading_of_strings();
+        if self.unsynced {
+            self.statements.behind.push(name.clone());
+        }
+        let prepared = self.statements.prepare(parse, strings);
+        self.statements.parse_sent();
+        let given = prepared.as_deref().map_or(&[][..], |p| &p.types);
+        match prepared.as_deref().map(Prepared::class) {
+            Some(Class::Control(control)) if control.function != Function::SetXid => {
+                let (text, types) = super::control::stand_in(control, given);
+                self.pipeline.parse(&name, &text, &types, Fate::Pass);
+            }
+            Some(Class::Unsupported(what @ Unsupported::Control(_))) => {
+                let failure = ClientError::unsupported(&what.clone());
+                return self.refuse(&failure).await;
+            }
+            _ => self.pipeline.pass(&message.frame, Ask::Parse),
+        }
+        Ok(())
+    }
+
+    pub async fn on_execute(&mut self, portal: &[u8], most: i32, message: &Message) -> Result<(), End> {
+        let bound = self.binding.is_bound();
+        self.note_first();
+        self.last = self.client.arrived().first() == Some(&b'S');
+        self.executed |= !self.block;
+        let found =
+            self.statements.portal(portal).map(|p| (p.prepared.clone(), p.bind.clone(), p.done.is_some()));
+        let Some((prepared, bind, done)) = found else {
+            self.unsynced = true;
+            if bound && self.statements.forgetful {
+                // The server knows it or does not; what it does cannot be told here.
+                let what = Unsupported::new("a portal whose statement the proxy has not seen");
+                return self.refuse(&ClientError::unsupported(&what)).await;
+            }
+            if self.captures() {
+                // A cursor that was declared in SQL, a read or a plain write that was prepared there, or nothing.
+                self.begin_counting();
+                self.counters.rely();
+            }
+            let locks = self.statements.cursor_locks && self.guarding();
+            if (self.reads.watched || locks) && !self.failed() {
+                return self.checked_cursor(&message.frame).await;
+            }
+            self.pipeline.pass(&message.frame, Ask::Execute);
+            return Ok(());
+        };
+        if matches!(prepared.class(), Class::Control(_)) {
+            return self.execute_control(&prepared, &bind).await;
+        }
+        self.unsynced = true;
+        if let Class::Locking(Some(locking)) = prepared.class()
+            && (bound
+                || done
+                || self.only_locks(&prepared).await? && self.plain_targets(&prepared.text, locking).await?)
+        {
+            return self.run_portal(portal, &prepared, &bind, (most, done)).await;
+        }
+        if self.is_checked(&prepared) || self.locks_untold(&prepared) {
+            return self.checked_portal(portal, &prepared, &bind, &message.frame).await;
+        }
+        if !self.captures() {
+            self.pipeline.pass(&message.frame, Ask::Execute);
+            if matches!(prepared.class(), Class::Counted(Counted::Copy)) {
+                // What comes next from the client are the rows.
+                self.send().await?;
+            }
+            return Ok(());
+        }
+        if let Class::Write(write) = prepared.class() {
+            let table = &prepared.text[write.table.clone()];
+            if !bound && !done && !self.is_plain(table, || Again::Execute(message.clone())).await? {
+                return self.counted(&Counted::Plain, &message.frame).await;
+            }
+            return self.run_portal(portal, &prepared, &bind, (most, done)).await;
+        }
+        self.statement(&prepared, &message.frame).await
+    }
+
+    /// A statement inside a global transaction that is neither a write nor ours. `frame` executes it.
+    pub async fn statement(&mut self, prepared: &Arc<Prepared>, frame: &[u8]) -> Result<(), End> {
+        if self.skipping {
+            return Ok(());
+        }
+        let ends = matches!(prepared.class(), Class::Rollback { .. } | Class::Commit { .. });
+        if let (Some(why), false) = (self.ended.clone(), ends) {
+            return self.refuse(&why).await;
+        }
+        if matches!(prepared.class(), Class::Read | Class::Counted(_))
+            && scan::changes_names(prepared.text.as_bytes())
+        {
+            self.targets.forget(prepared.text.as_bytes());
+        }
+        // The server reports it at the next Sync.
+        let encoding = self.parameters.get(ENCODING).map_or("", String::as_str);
+        self.statements.recoded |=
+            scan::recodes(&prepared.text) && !keeps(prepared.text.as_bytes(), ENCODING, encoding);
+        self.note_cursor(prepared);
+        match prepared.class() {
+            Class::Empty => self.pipeline.pass(frame, Ask::Execute),
+            Class::Read => {
+                if self.proves_read(prepared) {
+                    self.begin_counting();
+                }
+                self.pipeline.pass(frame, Ask::Execute);
+            }
+            // What functions write only the counts tell.
+            Class::Locking(_) if self.guarding() => {
+                self.statements.cursor_locks |= scan::declares(&prepared.text);
+                if prepared.calls() {
+                    return self.counted(&Counted::Plain, frame).await;
+                }
+                self.pipeline.pass(frame, Ask::Execute);
+            }
+            Class::Locking(_) => {
+                return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
+            }
+            Class::Session => {
+                // SET CONSTRAINTS fires what waits for the commit.
+                self.count_what_is_deferred().await;
+                self.targets.forget(prepared.text.as_bytes());
+                self.pipeline.pass(frame, Ask::Execute);
+                if prepared.text.to_ascii_uppercase().contains("DEALLOCATE") {
+                    self.send().await?;
+                    self.counters.forget_statement();
+                    self.statements.forget_own();
+                }
+            }
+            Class::ResetAll => {
+                self.targets.forget(prepared.text.as_bytes());
+                // The server forgets the counts at the beginning with its other settings.
+                self.check_counters().await?;
+                if self.skipping {
+                    return Ok(());
+                }
+                self.pipeline.pass(frame, Ask::Execute);
+                self.send().await?;
+                self.counters.forget_within();
+                // What the session was given back for ends its binding; the global transaction goes on.
+                if !self.skipping && !self.block && self.branch.is_none() {
+                    self.binding.unbind();
+                }
+            }
+            Class::DiscardAll => {
+                self.targets.forget(prepared.text.as_bytes());
+                self.pipeline.pass(frame, Ask::Execute);
+                self.send().await?;
+                if !self.skipping {
+                    // A reset of the session ends its binding; the global transaction goes on.
+                    self.counters.forget_statement();
+                    self.statements.clear();
+                    self.binding.unbind();
+                }
+            }
+            Class::Begin => {
+                if self.skip_locked.is_first {
+                    // Nothing was run outside the block that it begins.
+                    self.executed = false;
+                }
+                if std::mem::take(&mut self.text_block) {
+                    self.pipeline.give(frame, Ask::Execute, Fate::Silently);
+                } else {
+                    self.pipeline.pass(frame, Ask::Execute);
+                }
+                self.block = true;
+            }
+            Class::Commit { chain } => return self.commit(frame, *chain).await,
+            Class::Rollback { chain } => {
+                if !self.pipeline.only_prepares() {
+                    self.send().await?;
+                }
+                if self.skipping {
+                    return Ok(());
+                }
+                (self.branch, self.ended) = (None, None);
+                self.counters.forget();
+                self.targets.ended();
+                self.pipeline.pass(frame, Ask::Execute);
+                self.ended_well(*chain);
+                self.send_last().await?;
+            }
+            Class::Savepoint(name) => {
+                self.mark(frame).await?;
+                if let (Some(branch), false) = (&mut self.branch, self.skipping) {
+                    branch.savepoint_nested(name.clone());
+                }
+            }
+            Class::RollbackTo(name) => {
+                self.pipeline.pass(frame, Ask::Execute);
+                self.send_last().await?;
+                if !self.skipping {
+                    self.ended_well(true);
+                    self.targets.forget(b"ROLLBACK");
+                    self.counters.forget_within();
+                    if let Some(branch) = &mut self.branch {
+                        branch.rollback_to_nested(name);
+                    }
+                }
+            }
+            Class::Release(name) => {
+                self.mark(frame).await?;
+                if let (Some(branch), false) = (&mut self.branch, self.skipping) {
+                    branch.release_nested(name);
+                }
+            }
+            Class::Counted(_) if prepared.locks_within() && !self.guarding() => {
+                return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
+            }
+            Class::Counted(how) => return self.counted(how, frame).await,
+            Class::Unsupported(_)
+                if self.guarding()
+                    && (self.guard_is_up() || self.block)
+                    && scan::prepares_transaction(&prepared.text) =>
+            {
+                return self.commit(frame, false).await;
+            }
+            Class::Unsupported(_) if self.guarding() => return self.unread(&prepared.text, frame).await,
+            Class::Unsupported(what) => return self.refuse(&ClientError::unsupported(what)).await,
+            // One that cannot be captured, outside a global transaction; others are seen to by the callers.
+            Class::Write(_) => return self.counted(&Counted::Plain, frame).await,
+            Class::Control(_) => {}
+        }
+        Ok(())
+    }
+
+    /// A local transaction has ended, or gone back to a savepoint: one that had failed has not any more, though no
+    /// ReadyForQuery has said so yet. Is one open now?
+    pub fn ended_well(&mut self, open: bool) {
+        self.block = open;
+        self.status = if open { OPEN } else { IDLE };
+    }
+
+    /// Tells the client no, and makes its local transaction fail as any error would.
+    pub async fn refuse(&mut self, failure: &ClientError) -> Result<(), End> {
+        self.send().await?;
+        if self.skipping {
+            // An error came first.
+            return Ok(());
+        }
+        let xid = self.binding.xid().map(tracing::field::display);
+        tracing::debug!(xid, resource = %self.resource.backend.name(), %failure, "refused");
+        self.answer.extend(failure.response());
+        self.fail_locally().await
+    }
+
+    /// Makes the server's local transaction fail; the rest up to the Sync is skipped.
+    pub async fn fail_locally(&mut self) -> Result<(), End> {
+        self.pipeline.poison();
+        let ran = self.run_unheard().await?;
+        (self.skipping, self.poisoned) = (true, true);
+        self.writes.clear();
+        debug_assert!(ran.error.is_some());
+        Ok(())
+    }
+
+    /// Sends what was gathered and sees to the answers. Errors end in `skipping`.
+    pub async fn send(&mut self) -> Result<(), End> {
+        if self.pipeline.is_empty() {
+            return Ok(());
+        }
+        let ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        self.absorb(ran).await
+    }
+}

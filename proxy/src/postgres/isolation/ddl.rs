@@ -1,0 +1,207 @@
+//! Statements outside global transactions that empty tables, take them away or give them another shape: an undo would not
+//! find its rows there. They are run, and at their commit, while the database holds their table locks, the coordinator is
+//! asked whether a global transaction holds a row of these tables; nobody can come to write one meanwhile.
+
+use crate::{
+    backend::Tables,
+    isolation::lock_check::Wanted,
+    postgres::{
+        End, IDLE, Session,
+        capture::commit::Ending,
+        pipeline::Ask,
+        scan::{counts, first_word, sets_savepoint},
+        statements::may_define,
+    },
+    txn::{Branch, SettleError},
+    wire::text::mentions,
+};
+use atone_undo_log::postgres::tokens;
+
+/// Tables that nobody else can use until this local transaction ends, whatever has locked them so: cascades, partitions; those that it has
+/// named to give them triggers, unique indexes or foreign keys; and those that new foreign keys refer to, to which nobody can write.
+/// They are told by their names alone, of whatever schema: the session may not look into that any more. What a routine has
+/// made is told by being no older than the local transaction.
+const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'alone' \
+    WHEN n.named THEN 'named' ELSE 'referred' END \
+    FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = l.relation AND NOT g.tgisinternal AND pg_catalog.age(g.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = l.relation AND i.indisunique AND pg_catalog.age(i.xmin) <= 0) \
+        OR EXISTS (SELECT FROM pg_catalog.pg_constraint k WHERE k.conrelid = l.relation AND pg_catalog.age(k.xmin) <= 0) AS named) n \
+    WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
+    AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
+
+/// The numbers of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
+const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
+
+/// Does this statement make something new that refers to other tables?
+pub fn links(text: &str) -> bool {
+    let says = |word: &str| mentions(text.as_bytes(), word.as_bytes());
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"CREATE") && says("REFERENCES")
+}
+
+/// May this statement empty, drop or reshape tables? Not those that commit by themselves on their way.
+pub fn takes_tables(text: &str) -> bool {
+    let sql = text.as_bytes();
+    let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };
+    let is = |at: usize, words: &[&str]| {
+        tokens.get(at).is_some_and(|token| words.iter().any(|word| token.is_word(sql, word)))
+    };
+    let takes = is(0, &["TRUNCATE"])
+        || is(0, &["ALTER", "DROP"]) && is(1, &["TABLE"])
+        || is(0, &["DROP"]) && is(1, &["SCHEMA", "OWNED", "TYPE", "DOMAIN", "INDEX"])
+        || is(0, &["DROP"]) && !is(1, &["SUBSCRIPTION"]) && (2..tokens.len()).any(|at| is(at, &["CASCADE"]))
+        || is(0, &["CREATE"]) && (is(1, &["RULE"]) || is(2, &["REPLACE"]) && is(3, &["RULE"]))
+        || is(0, &["CREATE"]) && named(text).is_some();
+    takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
+}
+
+/// The name of the table that a statement gives a trigger, a unique index, or another shape.
+fn named(text: &str) -> Option<String> {
+    let sql = text.as_bytes();
+    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
+    let is = |at: usize, word: &str| all.get(at).is_some_and(|token| token.is_word(sql, word));
+    let mut at = match () {
+        () if is(0, "ALTER") && is(1, "TABLE") => 2,
+        () if is(0, "CREATE")
+            && (1..5).any(|at| is(at, "TRIGGER") || is(at, "INDEX") && is(at - 1, "UNIQUE")) =>
+        {
+            1 + (2..all.len()).find(|at| is(*at, "ON"))?
+        }
+        () => return None,
+    };
+    while ["IF", "EXISTS", "ONLY"].iter().any(|word| is(at, word)) {
+        at += 1;
+    }
+    let qualified = all.get(at + 1).is_some_and(|token| token.is_punct(sql, b'.'));
+    let name = text.get(all.get(if qualified { at + 2 } else { at })?.span())?;
+    Some(match name.strip_prefix('"') {
+        Some(quoted) => quoted.trim_end_matches('"').replace("\"\"", "\""),
+        None => name.to_ascii_lowercase(),
+    })
+}
+
+impl Session {
+    /// A statement outside global transactions that our reading does not understand, or that defines things. Never refused;
+    /// if it may write rows, the counts tell which tables to ask about.
+    pub async fn unread(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
+        if sets_savepoint(text) {
+            self.mark(frame).await?;
+            self.send().await?;
+            if let Some(branch) = &mut self.branch {
+                // No ROLLBACK TO tells any more which of their rows it takes back.
+                branch.unseen.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+            }
+            return Ok(());
+        }
+        let (takes, links) = (takes_tables(text), links(text));
+        // The triggers of a TRUNCATE may write, and so may what fills or checks a column.
+        if counts(text) || takes {
+            let word = first_word(text.as_bytes());
+            self.rely_on_counts(word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
+        }
+        if takes || links {
+            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            branch.takes_tables |= takes;
+            branch.named.extend(named(text));
+            branch.links |= links;
+        }
+        self.defines |= may_define(text.as_bytes());
+        self.targets.forget(text.as_bytes());
+        self.pipeline.pass(frame, Ask::Execute);
+        Ok(())
+    }
+
+    /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.
+    pub fn catalogue_written(&mut self, oid: u32) {
+        if DEFINITIONS.contains(&oid) {
+            self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch())).takes_tables = true;
+        }
+    }
+
+    /// The server is ready. Once a definition is committed, other sessions are not to wait for the catalogue to be asked again by itself.
+    pub fn defined(&mut self) {
+        if self.status == IDLE
+            && std::mem::take(&mut self.defines)
+            && let Some(backend) = self.resource.backend.postgres()
+        {
+            backend.forget_tables();
+            self.has_defined = true;
+        }
+    }
+}
+
+impl Ending<'_> {
+    /// Waits until no global transaction holds a row of the tables that this local transaction has taken, nor the existence of one
+    /// that new foreign keys may refer to.
+    pub async fn check_tables(&mut self, named: &[String]) -> Result<(), SettleError> {
+        let rows = self.questions(&[(TAKEN.to_owned(), vec![named.join("\n")])], &[]).await?;
+        let (mut taken, mut named, mut referred) = (Vec::new(), Vec::new(), Vec::new());
+        for row in rows.into_iter().flatten() {
+            let text = |at: usize| std::str::from_utf8(row.get(at)?.as_deref()?).ok();
+            let Some(number) = text(0).and_then(|number| number.parse::<u32>().ok()) else { continue };
+            match text(1) {
+                Some("alone") => taken.push(number),
+                Some("named") => named.push(number),
+                _ => referred.push(number),
+            }
+        }
+        let resource = self.session.resource.clone();
+        let Some(backend) = resource.backend.postgres() else { return Ok(()) };
+        // As they were called before: the service account does not see what is not committed.
+        let names = async |tables: &[u32]| backend.locked_as(tables).await.map_err(SettleError::Backend);
+        let (named, wait) = (names(&named).await?, self.session.lock_wait());
+        self.session.outlast(named, wait).await?;
+        let written = names(&taken).await?.into_iter().collect();
+        let tables = Tables { written, referred: names(&referred).await?.into_iter().collect() };
+        Ok(self.session.lock_check().await_free(Wanted::tables(tables), wait).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_takes_tables_is_told_by_its_first_words() {
+        for text in [
+            "TRUNCATE t",
+            "truncate table only t, u cascade",
+            "/* x */ ALTER TABLE t ADD v int",
+            "DROP TABLE IF EXISTS t",
+            "DROP SCHEMA s CASCADE",
+            "DROP TYPE m CASCADE;",
+            "CREATE UNIQUE INDEX ON t (v)",
+            "CREATE OR REPLACE TRIGGER a AFTER DELETE ON t FOR EACH ROW EXECUTE FUNCTION f()",
+        ] {
+            assert!(takes_tables(text), "{text}");
+        }
+        for text in [
+            "CREATE TABLE t (id int REFERENCES u)",
+            "CREATE INDEX ON t (v)",
+            "CREATE UNIQUE INDEX CONCURRENTLY ON t (v)",
+            "ALTER INDEX i RENAME TO j",
+            "DROP INDEX CONCURRENTLY i",
+            "ALTER TABLE t DETACH PARTITION p CONCURRENTLY",
+            "DROP VIEW v",
+            "VACUUM FULL t",
+            "SELECT 'TRUNCATE'",
+            "DROP",
+            "",
+        ] {
+            assert!(!takes_tables(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_table_that_is_named_is_found() {
+        for (text, name) in [
+            ("ALTER TABLE IF EXISTS ONLY s.\"T\" ADD FOREIGN KEY (a) REFERENCES u", Some("T")),
+            ("create unique index i on T (v)", Some("t")),
+            ("CREATE CONSTRAINT TRIGGER a AFTER INSERT ON s.t FOR EACH ROW EXECUTE FUNCTION f()", Some("t")),
+            ("CREATE TABLE t (id int)", None),
+        ] {
+            assert_eq!(named(text).as_deref(), name, "{text}");
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, functions that
+//! the protocol calls by their number or the COMMIT runs for a cursor, and DDL that changes tables without locking them. They run behind a fence (`crate::isolation::fence`), up
+//! to the end of their local transaction.
+//!
+//! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
+
+use super::local_writes::FIRST_OF_USERS;
+use crate::{
+    backend::{Follow, Reach},
+    isolation::fence::Fence,
+    postgres::{
+        End, FAILED, IDLE, Session,
+        capture::counters::Question,
+        pipeline::{Fate, Ran},
+        scan::first_word,
+    },
+    txn::ClientError,
+    wire::{
+        postgres::message::Message,
+        text::{fields, mentions, places},
+    },
+};
+use atone_undo_log::{
+    postgres::{split, tokens},
+    token::Kind,
+};
+
+pub const PATH: &str = "SHOW search_path";
+
+/// A session's fences.
+#[derive(Default)]
+pub struct Fences {
+    pub standing: Vec<(Reach, Fence)>,
+    /// So many of them are of statements that have succeeded.
+    earned: usize,
+    /// Its search path, if nothing was run since it was asked for.
+    path: Option<String>,
+}
+
+/// What a statement needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Fence(Follow),
+    /// A fence, whether it commits or not.
+    Call,
+    /// The same if it is known to write: the query of a cursor WITH HOLD is run within the COMMIT.
+    Cursor,
+    Wait,
+}
+
+/// What each statement of a text needs; a procedure only if it commits.
+fn needs(text: &[u8]) -> Vec<Need> {
+    let begins = |word: &&str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
+    let anywhere = || mentions(text, b"ALTER") || mentions(text, b"DECLARE");
+    if !["CALL", "DO", "CREATE", "DROP"].iter().any(begins) && !anywhere() {
+        return Vec::new();
+    }
+    let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
+    let mut needs: Vec<Need> = parts.iter().filter_map(|part| need(&text[part.clone()])).collect();
+    needs.extend(parts.iter().flat_map(|part| within_block(&text[part.clone()])));
+    // Several are a block to the server, in which nothing commits.
+    needs.retain(|need| parts.len() == 1 || *need != Need::Fence(Follow::Writes));
+    needs.dedup();
+    needs
+}
+
+/// What the ALTERs in a DO need, where migrations have them behind an IF.
+fn within_block(sql: &[u8]) -> Vec<Need> {
+    if !first_word(sql).eq_ignore_ascii_case(b"DO") {
+        return Vec::new();
+    }
+    let altering = |at: usize| {
+        let statement = sql[at..].iter().take_while(|byte| **byte != b';');
+        need(&statement.map(|byte| if b"'$".contains(byte) { b' ' } else { *byte }).collect::<Vec<_>>())
+    };
+    places(sql, b"ALTER").filter_map(altering).collect()
+}
+
+fn need(sql: &[u8]) -> Option<Need> {
+    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
+    let word = |at: usize| all.get(at).map(|token| token.text(sql).to_ascii_uppercase()).unwrap_or_default();
+    let says = |words: &str| words.split(' ').any(|word| all.iter().any(|token| token.is_word(sql, word)));
+    Some(match (word(0).as_slice(), word(1).as_slice()) {
+        (b"CALL" | b"DO", _) => Need::Fence(Follow::Writes),
+        (b"DECLARE", _) if (1..all.len()).any(|at| word(at - 1) == b"WITH" && word(at) == b"HOLD") => {
+            Need::Cursor
+        }
+        (b"ALTER", b"SCHEMA") if says("RENAME") => Need::Fence(Follow::Schemas),
+        (b"ALTER", b"INDEX" | b"TYPE") if says("RENAME SCHEMA ATTRIBUTE") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"DOMAIN") if says("RENAME SCHEMA ADD NULL") => Need::Fence(Follow::Parts),
+        (b"ALTER", b"TABLE") | (b"CREATE", b"UNIQUE") | (b"DROP", b"INDEX") if says("CONCURRENTLY") => {
+            Need::Wait
+        }
+        _ => return None,
+    })
+}
+
+/// The answer to [`PATH`].
+fn told(ran: &mut Ran) -> Option<String> {
+    let path = std::mem::take(&mut ran.kept).into_iter().flatten().flatten().flatten().next()?;
+    String::from_utf8(path).ok()
+}
+
+/// What may be names in a statement: the strings that a procedure is given are none.
+fn naming(text: &[u8]) -> String {
+    let calls = first_word(text).eq_ignore_ascii_case(b"CALL") && !text.contains(&b'\\');
+    let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
+        return String::from_utf8_lossy(text).into_owned();
+    };
+    let names: Vec<&[u8]> =
+        all.iter().filter(|token| token.kind != Kind::String).map(|token| token.text(text)).collect();
+    String::from_utf8_lossy(&names.join(&b' ')).into_owned()
+}
+
+impl Session {
+    /// Puts up what the statements of a Query or Bind need. True: they are not to run.
+    pub async fn attend_to_fences(&mut self, message: &Message) -> Result<bool, End> {
+        let tag = message.tag;
+        if matches!(tag, b'E' | b'S' | b'Q') {
+            self.fences.path = None;
+        }
+        if tag == b'F' && self.guarding() {
+            return self.fence_call(message).await;
+        }
+        if !matches!(tag, b'Q' | b'P' | b'B') || !self.guarding() {
+            return Ok(false);
+        }
+        let field = fields(message.body()).nth(usize::from(tag != b'Q')).unwrap_or_default();
+        let bound = if tag == b'B' { self.statements.statement(field) } else { None };
+        let text = bound.as_ref().map_or(field, |prepared| prepared.text.as_bytes());
+        for need in needs(text) {
+            if let Err(failure) = Box::pin(self.fence(need, &naming(text), tag != b'P')).await? {
+                self.refuse(&failure).await?;
+                if tag == b'Q' {
+                    self.on_sync().await?;
+                }
+                return Ok(true);
+            }
+        }
+        // What was gathered before it may have failed meanwhile.
+        Ok(self.skipping)
+    }
+
+    /// The same of a FunctionCall. Most are of the server's own functions, for large objects.
+    async fn fence_call(&mut self, message: &Message) -> Result<bool, End> {
+        let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_OF_USERS) else {
+            return Ok(false);
+        };
+        let fenced = match backend.call_of(oid).await {
+            Ok(text) => Box::pin(self.fence(Need::Call, &text, true)).await?,
+            Err(error) => Err(ClientError::backend(&error)),
+        };
+        let Err(failure) = fenced else { return Ok(self.skipping) };
+        self.refuse(&failure).await?;
+        self.on_sync().await.map(|()| true)
+    }
+
+    /// Of a statement that is only prepared, and not about to `run`, the search path is asked for while it can be.
+    async fn fence(&mut self, need: Need, text: &str, run: bool) -> Result<Result<(), ClientError>, End> {
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres().filter(|_| !self.failed()) else { return Ok(Ok(())) };
+        let how = match need {
+            Need::Fence(how) => how,
+            Need::Cursor if !backend.disguises().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
+            Need::Call | Need::Cursor => Follow::Writes,
+            Need::Wait => Follow::Parts,
+        };
+        let procedure = need == Need::Fence(Follow::Writes);
+        if procedure && (self.block || !backend.commits(text).await.unwrap_or(true)) {
+            return Ok(Ok(()));
+        }
+        self.ask_path().await?;
+        if !run {
+            return Ok(Ok(()));
+        }
+        let path = match self.fences.path.take() {
+            None if need != Need::Wait => self.path_within().await?,
+            path => path,
+        };
+        let mut reach = match backend.reach(text, path.as_deref(), how).await {
+            Ok(reach) => reach,
+            Err(error) => return Ok(Err(ClientError::backend(&error))),
+        };
+        if procedure && self.guard_is_up() {
+            // It commits what was written before it in its pipeline.
+            self.check_counters().await?;
+            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.branch) {
+                branch.tables.iter().for_each(|entry| tables.whole(entry));
+                tables.written.extend(branch.unseen.iter().cloned());
+                tables.referred.extend(branch.referred.iter().cloned());
+            }
+        }
+        if self.skipping
+            || reach.is_nothing()
+            || self.fences.standing.iter().any(|(around, _)| *around == reach)
+        {
+            return Ok(Ok(()));
+        }
+        let site = resource.fence_site(reach.clone(), self.number);
+        let free = match need {
+            Need::Wait => site.await_free(self.lock_wait()).await,
+            Need::Fence(_) | Need::Call | Need::Cursor => {
+                let fence = site.fence(self.lock_wait(), self.cancellable.interrupt()).await;
+                fence.map(|fence| self.fences.standing.push((reach, fence)))
+            }
+        };
+        Ok(free.map_err(|error| ClientError::guarded(&error)))
+    }
+
+    /// With a Sync of its own, since such statements do not run behind another in a pipeline: so only where that ends nothing.
+    async fn ask_path(&mut self) -> Result<(), End> {
+        let begun = self.unsynced || self.pipelined() || self.skip_locked.bound_unseen;
+        if self.reads.ended && !begun && self.pipeline.is_empty() {
+            self.fences.path = told(&mut self.ask_alone(PATH).await?);
+        }
+        Ok(())
+    }
+
+    /// The same within a pipeline. From 18 on nothing could commit behind the question, but the server tells it at each Sync.
+    async fn path_within(&mut self) -> Result<Option<String>, End> {
+        if self.major() >= 18 {
+            return Ok(self.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
+        }
+        self.send().await?;
+        if self.skipping {
+            return Ok(None);
+        }
+        self.ask_around(Question::Path, Fate::Keep);
+        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let path = told(&mut ran);
+        self.absorb(ran).await?;
+        Ok(path)
+    }
+
+    /// The client has been told that the server is ready: if its local transaction is over, so are its fences; if it has failed,
+    /// those of its last statements.
+    pub async fn lift_fences(&mut self) {
+        let Fences { standing, earned, .. } = &mut self.fences;
+        *earned = match self.status {
+            _ if self.skipping => return,
+            IDLE => 0,
+            FAILED => *earned,
+            _ => standing.len(),
+        };
+        for (_, fence) in standing.split_off(*earned) {
+            fence.lift().await;
+        }
+    }
+
+    /// The session ends. A statement goes on without its client, and keeps its fence.
+    pub async fn leave_database(&mut self) {
+        match self.fences.standing.is_empty() {
+            true => self.database.close().await,
+            false => self.database.outlast().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_name_nothing() {
+        assert_eq!(naming(b"CALL note('rollback') -- commit"), "CALL note ( )");
+        assert_eq!(naming(b"DO 'BEGIN COMMIT; END'"), "DO 'BEGIN COMMIT; END'");
+    }
+
+    #[test]
+    fn what_cannot_be_asked_about_at_its_end() {
+        for (text, need) in [
+            ("DO $$BEGIN COMMIT; END$$;", Some(Need::Fence(Follow::Writes))),
+            ("CALL p(); CALL p()", None),
+            ("BEGIN; DECLARE c CURSOR with hold FOR SELECT f()", Some(Need::Cursor)),
+            ("DECLARE c NO SCROLL CURSOR WITHOUT HOLD FOR SELECT f(), hold FROM t", None),
+            ("BEGIN; alter schema a rename to b; COMMIT", Some(Need::Fence(Follow::Schemas))),
+            ("ALTER TYPE mood RENAME VALUE 'a' TO 'b'", Some(Need::Fence(Follow::Parts))),
+            ("ALTER TYPE mood ADD VALUE 'b'", None),
+            ("CREATE UNIQUE INDEX CONCURRENTLY ON t (v)", Some(Need::Wait)),
+            ("CREATE INDEX CONCURRENTLY ON t (v)", None),
+            ("UPDATE t SET s = 'a; ALTER SCHEMA a RENAME TO b'", None),
+        ] {
+            assert_eq!(needs(text.as_bytes()), Vec::from_iter(need), "{text}");
+        }
+    }
+}

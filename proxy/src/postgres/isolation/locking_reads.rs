@@ -1,0 +1,143 @@
+//! Reads that lock rows. Inside a global transaction they take the global locks too, FOR SHARE those that others may share;
+//! outside they see to it that nobody holds them. Rows are given to the client only then: what it reads under a lock is never undone later.
+
+use super::{
+    local_writes::keys_of,
+    read_kind::{gives_rows, is_fetch},
+};
+use crate::{
+    backend::{Entry, Reach, Tables},
+    isolation::{
+        lock_check::{CheckError, LockCheck, Wanted},
+        locks::lock_key,
+    },
+    postgres::{Session, pipeline::Seen, prepared::Prepared},
+    txn::{Branch, Change, ClientError},
+};
+use atone_undo_log::postgres::{Class, Counted, Locking};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+impl Session {
+    /// Outside global transactions: does it give rows that it may have locked, and not tell which? Then its answer is held back
+    /// until nobody holds any row of the tables in which it has locked some (`checked`).
+    pub fn locks_untold(&self, prepared: &Prepared) -> bool {
+        let locks = match prepared.class() {
+            Class::Locking(_) => true,
+            Class::Read => self.statements.cursor_locks && is_fetch(prepared),
+            Class::Counted(Counted::Execute(name)) => self.statements.locks(name),
+            _ => false,
+        };
+        // A procedure that commits has a fence, and could not commit behind a question.
+        let fenced = *prepared.class() == Class::Counted(Counted::Procedure)
+            && !self.block
+            && !self.fences.standing.is_empty();
+        self.guarding()
+            && !self.failed()
+            && (prepared.locks_within() && !fenced || locks && gives_rows(prepared))
+    }
+
+    /// Takes in the rows that a read has locked in the database.
+    pub async fn locked_rows(
+        &mut self,
+        locking: &Locking,
+        rows: &[Seen],
+        flood: &BTreeMap<u32, u64>,
+        told: &[Arc<Entry>],
+    ) -> Result<(), ClientError> {
+        let bound = self.binding.is_bound();
+        if bound && !flood.is_empty() {
+            let most = self.resource.max_rows;
+            return Err(ClientError::too_large(&format!("the read would lock over {most} rows (max_rows)")));
+        }
+        let resource = self.resource.clone();
+        let Some(backend) = resource.backend.postgres() else { return Ok(()) };
+        let (mut tables, mut taken) = (BTreeSet::new(), Vec::new());
+        let meant: BTreeSet<u32> = rows.iter().map(|row| row.meant).collect();
+        for oid in meant.iter().chain(flood.keys()) {
+            // One that is not known is temporary, or made in this local transaction.
+            let entry = backend.entry(*oid).await.map_err(|e| ClientError::backend(&e))?;
+            let Some(entry) = entry else { continue };
+            let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, flood.contains_key(oid)) else {
+                tables.insert(entry.name.clone());
+                continue;
+            };
+            let of_table = || rows.iter().filter(|row| row.meant == *oid);
+            let folds =
+                self.folds_of(told, &entry, of_table(), false).await.map_err(|e| ClientError::backend(&e))?;
+            for row in of_table() {
+                let captured = match row.found != row.meant && !layout.partitioned {
+                    // A table that inherits from it, with a key of its own.
+                    true => None,
+                    false => keys_of(told, &entry, &row.row, &folds),
+                };
+                match captured {
+                    Some(captured) => taken.push((entry.clone(), captured)),
+                    None => {
+                        let found = backend.entry(row.found).await.map_err(|e| ClientError::backend(&e))?;
+                        tables.extend(found.map(|found| found.name.clone()));
+                    }
+                }
+            }
+        }
+        let shared = !locking.exclusive;
+        let mut wanted = Wanted::tables(Tables::only(tables));
+        let keys = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key));
+        if shared {
+            wanted.locks.shared.extend(keys)
+        } else {
+            wanted.locks.alone.extend(keys)
+        }
+        if bound {
+            self.few_enough(taken.len())?;
+        }
+        if locking.skips && self.meets(&wanted, &taken).await? {
+            return Ok(());
+        }
+        if bound {
+            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            for (entry, row) in taken {
+                let at = branch.table(&entry);
+                branch.changes.push(Change::Locked { table: at, key: row.key, shared });
+            }
+            if !self.block && wanted.tables.is_empty() && locking.waits {
+                // They are registered, and waited for, before anything is given to the client.
+                return Ok(());
+            }
+        }
+        if locking.skips {
+            // It has been asked whether they are free.
+            return Ok(());
+        }
+        let wait = if locking.waits { self.lock_wait() } else { Duration::ZERO };
+        self.await_free(wanted, wait).await
+    }
+
+    /// Global lock checks for this session.
+    pub fn lock_check(&mut self) -> LockCheck<'_> {
+        self.resource.lock_check(self.binding.xid(), self.number, &mut self.client)
+    }
+
+    /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
+    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), ClientError> {
+        let checked = self.lock_check().await_free(wanted, wait).await;
+        checked.map_err(|error| self.not_free(&error))
+    }
+
+    /// The client's error for a failed lock check.
+    pub fn not_free(&self, error: &CheckError) -> ClientError {
+        ClientError::lock_check(self.binding.xid(), error)
+    }
+
+    /// Waits until the transactions that now hold rows of `tables` are decided.
+    ///
+    /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
+    /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
+    pub async fn outlast(&mut self, tables: Vec<String>, wait: Duration) -> Result<(), CheckError> {
+        let (reach, since) = (Reach::only(tables.into_iter().collect()), self.resource.marks.known());
+        self.lock_check().await_holders(&reach, since, wait).await
+    }
+}

@@ -1,0 +1,12 @@
+//! Isolation on PostgreSQL: local writes, DDL, locking reads and `read_committed`.
+
+pub mod ddl;
+pub mod fenced;
+pub mod local_writes;
+pub mod locking_reads;
+pub mod name_cache;
+pub mod read_committed;
+pub mod read_kind;
+pub mod side_effects;
+pub mod skip_locked;
+pub mod targets;

@@ -1,0 +1,441 @@
+//! Plain reads under `atone.isolation = 'read_committed'`: their rows are held back until the coordinator has said that nobody
+//! who wrote the tables is undecided, and read again if somebody has been undone meanwhile.
+//!
+//! Which tables those are the server tells by the locks that the session holds on them behind the read, whatever stood between:
+//! views, functions, partitions, cursors. A session that began without the setting and has never named it pays nothing; from then on the server is
+//! asked for its value before each read, since it may be set locally, taken back by a rollback, or reset.
+//!
+//! Reads outside global transactions that lock rows and do not tell which (in a subquery, of a view, through a cursor, EXECUTE or
+//! COPY) are held back in the same way, whatever the setting, until nobody holds a row of the tables in which they have locked some.
+
+use super::read_kind::{
+    begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set,
+};
+use crate::{
+    backend::Reach,
+    isolation::{
+        lock_check::{CheckError, ReadCheck},
+        lock_wait,
+        read_committed::{self, READS},
+    },
+    postgres::{
+        End, IDLE, Session,
+        capture::counters::{PORTAL, Question},
+        held_reply::Held,
+        pipeline::{Ask, Fate},
+        prepared::Prepared,
+        query::{QUERY, runs_first},
+        scan::declares,
+    },
+    txn::ClientError,
+    wire::{
+        postgres::{Bind, build, message::Message, startup::Startup},
+        text::{fields, mentions_atone},
+    },
+};
+use atone_protocol::UndoMark;
+use atone_undo_log::postgres::Class;
+use std::{sync::Arc, time::Duration};
+
+/// How the session wants to read.
+pub const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
+
+/// The same where the answer is held back in any case.
+pub const LOCKING: &str = "SELECT 'read_committed', \
+    pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
+    pg_catalog.current_setting('atone.isolation', true)";
+
+/// Has the local transaction written or locked rows, are there cursors that outlived another, and all tables that it has
+/// touched, under the names by which their rows are locked, with whether it has locked rows of theirs.
+pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
+    CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks FROM (VALUES (1)) one \
+    LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
+    CASE WHEN pg_catalog.bool_or(l.mode = 'RowShareLock') THEN 'l' END AS locks \
+    FROM pg_catalog.pg_locks l JOIN pg_catalog.pg_class c ON c.oid = l.relation \
+    JOIN pg_catalog.pg_class r ON r.oid = coalesce(pg_catalog.pg_partition_root(c.oid), c.oid) \
+    JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace WHERE l.locktype = 'relation' \
+    AND l.pid = pg_catalog.pg_backend_pid() AND l.granted AND l.relation >= 16384 \
+    AND c.relkind IN ('r', 'p', 'f', 'm') AND c.relpersistence <> 't' GROUP BY 1, 2) t ON true";
+
+pub const SETTING: &str = "atone.isolation";
+
+/// What a session's checked reads need.
+#[derive(Debug)]
+pub struct Reads {
+    /// It has named the setting.
+    pub watched: bool,
+    /// Known before the local transaction began; None where that is not known.
+    since: Option<UndoMark>,
+    /// The message before this one ended what it stood in.
+    pub ended: bool,
+}
+
+impl Reads {
+    /// A session that begins like this, and perhaps was `given` the setting by its server.
+    pub fn new(startup: &Startup, given: bool) -> Self {
+        let names = |text: &str| text.to_ascii_lowercase().contains(SETTING);
+        let watched = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
+        Self { watched, since: None, ended: true }
+    }
+}
+
+/// A read to be checked.
+struct Reading<'r> {
+    /// None: the server knows a cursor of this name, perhaps.
+    prepared: Option<&'r Arc<Prepared>>,
+    /// Executes it.
+    frame: &'r [u8],
+    /// Known before the server looked.
+    since: Option<UndoMark>,
+    /// By which it can be done once more.
+    again: Option<&'r Bind>,
+    /// It came by a simple Query.
+    simple: bool,
+    /// What it reads was chosen by another statement before.
+    cursor: bool,
+    /// It may have locked rows, and does not tell which.
+    locks: bool,
+}
+
+impl Reading<'_> {
+    fn question(&self) -> Question {
+        if self.locks { Question::Locking } else { Question::Reading }
+    }
+
+    /// Does it wait for nobody?
+    fn hurries(&self) -> bool {
+        self.prepared.is_some_and(|prepared| prepared.text.to_ascii_uppercase().contains("NOWAIT"))
+    }
+}
+
+/// What the server told around a read.
+struct Told {
+    /// The session wants to see only what is decided.
+    committed: bool,
+    wait: Option<String>,
+    /// Each statement sees what was committed before it.
+    afresh: bool,
+    written: bool,
+    holdable: bool,
+    tables: Vec<String>,
+    /// Those of them in which rows were locked.
+    locked: Vec<String>,
+    /// A table that cannot be asked about, and why.
+    unclear: Option<String>,
+}
+
+impl Told {
+    /// None: not what was asked for. Err: the setting makes no sense.
+    fn read(held: &Held) -> Option<Result<Self, String>> {
+        let [before, behind] = held.told.as_slice() else { return None };
+        let text = |row: &[Option<Vec<u8>>], at: usize| {
+            row.get(at)?.as_deref().map(|text| String::from_utf8_lossy(text).into_owned())
+        };
+        let before = before.first()?;
+        // The first of LOCKING only has the answer held back.
+        let setting = if before.len() > 3 { 3 } else { 0 };
+        let committed = match read_committed::read(SETTING, text(before, setting).as_deref()) {
+            Ok(committed) => committed,
+            Err(why) => return Some(Err(why)),
+        };
+        let first = behind.first()?;
+        let mut told = Self {
+            committed,
+            wait: text(before, 1),
+            afresh: matches!(text(before, 2)?.as_str(), "read committed" | "read uncommitted"),
+            written: first.first()?.is_some(),
+            holdable: first.get(1)?.is_some(),
+            tables: Vec::new(),
+            locked: Vec::new(),
+            unclear: None,
+        };
+        for row in behind {
+            let (Some(kind), Some(name)) = (text(row, 2), text(row, 3)) else { continue };
+            told.locked.extend(text(row, 4).map(|_| name.clone()));
+            match kind.as_str() {
+                "f" => told.unclear = Some(format!("foreign table {name}, whose rows are elsewhere,")),
+                "m" => told.unclear = Some(format!("materialized view {name}, filled whenever that was,")),
+                _ => told.tables.push(name),
+            }
+        }
+        Some(Ok(told))
+    }
+}
+
+/// The error for a read that `read_committed` cannot check.
+pub fn uncheckable(construct: &str) -> ClientError {
+    ClientError::uncheckable(SETTING, construct)
+}
+
+/// The older of two marks; of two runs of the coordinator neither is.
+fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
+    let (one, other) = (one?, other?);
+    (one.run == other.run).then_some(if one.count < other.count { one } else { other })
+}
+
+impl Session {
+    /// Takes note of what is known before a message that may begin a local transaction, and of our settings. True: the
+    /// message was seen to.
+    pub async fn attend_to_settings(&mut self, message: &Message) -> Result<bool, End> {
+        let (tag, body) = (message.tag, message.body());
+        if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
+            self.reads.watched |= names_setting(body);
+            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
+            match set(text).filter(|_| !self.failed()) {
+                Some(Err(why)) => {
+                    self.refuse(&ClientError::wrong_value(&why)).await?;
+                    if tag == b'Q' {
+                        self.on_sync().await?;
+                    }
+                    return Ok(true);
+                }
+                Some(Ok(wait)) => self.lock_wait = wait,
+                None => {}
+            }
+        }
+        self.reads.watched |= tag == b'B' && names_setting(body);
+        let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
+        let between = self.status == IDLE && !self.block && !self.unsynced && self.pipeline.is_empty();
+        if self.reads.watched && begins && between {
+            let resource = self.resource.clone();
+            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
+            let begins = matches!(tag, b'Q' | b'P') && begins_block(text);
+            resource.refresh_mark(begins).await;
+            self.reads.since = resource.marks.known();
+        }
+        Ok(false)
+    }
+
+    /// Is this a read to be checked, if the session wants that?
+    pub fn is_checked(&self, prepared: &Prepared) -> bool {
+        self.reads.watched
+            && !self.failed()
+            && gives_rows(prepared)
+            && !(self.binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
+    }
+
+    /// Outside global transactions: is a locking read guarded by the rows that it locks, and does it give no others, if that matters?
+    pub async fn only_locks(&mut self, prepared: &Prepared) -> Result<bool, End> {
+        let more = self.is_checked(prepared) && reads_more(prepared);
+        Ok(self.captures() && !(more && self.wants_committed().await?))
+    }
+
+    /// Does the session want to see only what is decided? Asked of the server where its words do not matter.
+    pub async fn wants_committed(&mut self) -> Result<bool, End> {
+        if !self.reads.watched || self.failed() || self.skipping {
+            return Ok(false);
+        }
+        self.send().await?;
+        if self.skipping {
+            return Ok(false);
+        }
+        self.ask_around(Question::Reading, Fate::Gate);
+        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let held = std::mem::take(&mut ran.held);
+        self.absorb(ran).await?;
+        Ok(!held.passed)
+    }
+
+    /// A question of ours, with its answer's fate.
+    pub fn ask_around(&mut self, question: Question, fate: Fate) {
+        for name in self.counters.stale() {
+            self.pipeline.close(b'S', &name);
+        }
+        let (parse, bind) = self.counters.ask(question);
+        self.statements.names_in_use = true;
+        if let Some((name, sql)) = parse {
+            self.pipeline.parse(&name, sql, &[], Fate::Drop);
+        }
+        self.pipeline.bind(&bind, Fate::Drop);
+        self.pipeline.execute(PORTAL, fate);
+        self.pipeline.close(b'P', PORTAL);
+    }
+
+    /// Execute of a read.
+    pub async fn checked_portal(
+        &mut self,
+        name: &[u8],
+        prepared: &Arc<Prepared>,
+        bind: &Bind,
+        frame: &[u8],
+    ) -> Result<(), End> {
+        let now = self.statements.statement(&bind.statement);
+        let same = now.is_some_and(|now| Arc::ptr_eq(&now, prepared));
+        let Some(portal) = self.statements.portal(name) else { return Ok(()) };
+        let (since, begun) = (portal.since, std::mem::replace(&mut portal.begun, true));
+        let again = (same && !begun).then_some(bind);
+        let (cursor, locks) = (is_fetch(prepared), self.locks_untold(prepared));
+        let prepared = Some(prepared);
+        self.checked(Reading { prepared, frame, since, again, simple: false, cursor, locks }).await
+    }
+
+    /// Execute of a portal that only the server knows: a cursor that was declared in SQL, for one.
+    pub async fn checked_cursor(&mut self, frame: &[u8]) -> Result<(), End> {
+        let locks = self.statements.cursor_locks && self.guarding();
+        let reading =
+            Reading { prepared: None, frame, since: None, again: None, simple: false, cursor: true, locks };
+        self.checked(reading).await
+    }
+
+    /// A cursor that is declared: simple Queries get its values as it says.
+    pub fn note_cursor(&mut self, prepared: &Prepared) {
+        if declares(&prepared.text)
+            && let Some((name, true)) = cursor_of(prepared)
+        {
+            self.statements.binary_cursors.insert(name);
+        }
+    }
+
+    /// A read that came by a simple Query.
+    pub async fn checked_simple(&mut self, prepared: &Arc<Prepared>, none: &Bind) -> Result<(), End> {
+        let since = self.resource.marks.known();
+        let binary = is_fetch(prepared)
+            && cursor_of(prepared).is_some_and(|(name, _)| self.statements.binary_cursors.contains(&name));
+        let none = &Bind { results: if binary { vec![1] } else { Vec::new() }, ..none.clone() };
+        self.pipeline.close(b'S', QUERY);
+        self.pipeline.parse(QUERY, prepared.sent(), &[], Fate::DropUnlessSaid);
+        self.pipeline.bind(none, Fate::DropUnlessError);
+        self.pipeline.describe("", if runs_first(prepared) { Fate::Withhold } else { Fate::DropNoData });
+        let mut frame = Vec::new();
+        build::execute(&mut frame, "", 0);
+        let (cursor, locks) = (is_fetch(prepared), self.locks_untold(prepared));
+        let (prepared, frame, again) = (Some(prepared), frame.as_slice(), Some(none));
+        self.checked(Reading { prepared, frame, since, again, simple: true, cursor, locks }).await
+    }
+
+    async fn checked(&mut self, reading: Reading<'_>) -> Result<(), End> {
+        if self.skipping {
+            return Ok(());
+        }
+        self.ask_around(reading.question(), Fate::Gate);
+        match reading.prepared {
+            Some(prepared) if self.captures() => Box::pin(self.statement(prepared, reading.frame)).await?,
+            Some(_) | None => self.pipeline.pass(reading.frame, Ask::Execute),
+        }
+        if self.skipping || !self.pipeline.hold_last() {
+            return Ok(());
+        }
+        let mut since = reading.since;
+        for round in 1.. {
+            let Some(held) = self.run_held().await? else { return Ok(()) };
+            let undone = match self.examine(&reading, &held, since).await? {
+                Ok(None) => {
+                    let at = self.answer.len();
+                    self.complete = held.complete.map(|complete| at + complete).or(self.complete);
+                    self.answer.extend(held.frames);
+                    return Ok(());
+                }
+                Ok(Some(undone)) => undone,
+                Err(failure) => return self.refuse(&failure).await,
+            };
+            let Some(bind) = reading.again.filter(|_| round < READS && undone.repeats) else {
+                return self.refuse(&ClientError::undone(SETTING, undone.repeats)).await;
+            };
+            since = Some(undone.mark);
+            if let (false, Some(portal)) = (reading.simple, self.statements.portal(&bind.portal)) {
+                portal.since = since;
+            }
+            self.once_more(&reading, bind);
+        }
+        Ok(())
+    }
+
+    /// The same read again, within the same local transaction.
+    fn once_more(&mut self, reading: &Reading<'_>, bind: &Bind) {
+        if !bind.portal.is_empty() {
+            self.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
+        }
+        self.pipeline.bind(bind, Fate::DropUnlessError);
+        if reading.simple && reading.prepared.is_some_and(|p| runs_first(p)) {
+            self.pipeline.describe("", Fate::Withhold);
+        }
+        self.ask_around(reading.question(), Fate::Gate);
+        self.pipeline.give(reading.frame, Ask::Execute, Fate::Hold);
+    }
+
+    /// None: there is nothing held back; an error came, or the session does not want it.
+    async fn run_held(&mut self) -> Result<Option<Held>, End> {
+        self.ask_around(Question::Touched, Fate::Behind);
+        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let held = std::mem::take(&mut ran.held);
+        self.absorb(ran).await?;
+        Ok((!self.skipping && !held.passed).then_some(held))
+    }
+
+    /// Ok(None): it is the client's. Ok(Some): it may not be there any more.
+    async fn examine(
+        &mut self,
+        reading: &Reading<'_>,
+        held: &Held,
+        since: Option<UndoMark>,
+    ) -> Result<Result<Option<Undone>, ClientError>, End> {
+        let told = match Told::read(held) {
+            None => return Ok(Err(ClientError::internal("a question of the proxy was not answered"))),
+            Some(Err(why)) => return Ok(Err(ClientError::wrong_value(&why))),
+            Some(Ok(told)) => told,
+        };
+        if let Err(why) = &self.fit {
+            return Ok(Err(uncheckable(why)));
+        }
+        match lock_wait::read("atone.lock_wait", told.wait.as_deref()) {
+            Ok(wait) => self.lock_wait = wait,
+            Err(what) => return Ok(Err(ClientError::misuse(what))),
+        }
+        if held.overflow {
+            return Ok(Err(ClientError::too_much_held(told.committed.then_some(SETTING))));
+        }
+        if !told.committed {
+            let wait = if reading.hurries() { Duration::ZERO } else { self.lock_wait() };
+            let checked = self.outlast(told.locked, wait).await;
+            return Ok(checked.map(|()| None).map_err(|error| self.not_free(&error)));
+        }
+        if let Some(what) = told.unclear {
+            return Ok(Err(uncheckable(&what)));
+        }
+        if reading.cursor && told.holdable {
+            return Ok(Err(uncheckable("a cursor beside one WITH HOLD, which outlives what it has read,")));
+        }
+        if told.tables.is_empty() && !reading.cursor {
+            return Ok(Ok(None));
+        }
+        let since = match (reading.cursor, told.afresh) {
+            (true, _) => self.reads.since.filter(|_| self.block),
+            (false, true) => since,
+            (false, false) => older(since, self.reads.since),
+        };
+        let (reach, wait) = (Reach::only(told.tables.into_iter().collect()), self.lock_wait());
+        let checked =
+            self.lock_check().read(ReadCheck { reach: &reach, since, holds_rows: told.written }, wait).await;
+        let fresh = told.afresh && !told.written && !reading.cursor;
+        let repeats = fresh && reading.prepared.is_some_and(|p| repeats(p));
+        Ok(match checked {
+            Ok(None) => Ok(None),
+            Ok(Some(mark)) => Ok(Some(Undone { mark, repeats })),
+            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+                Err(ClientError::read(SETTING, self.binding.xid(), &error))
+            }
+            Err(CheckError::ClientGone) => return Err(End::Done),
+        })
+    }
+}
+
+/// What was read may have been undone.
+struct Undone {
+    mark: UndoMark,
+    /// It may be read again within the same local transaction.
+    repeats: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_older_mark_counts_and_runs_are_not_compared() {
+        let mark = |run, count| Some(UndoMark { run, count });
+        assert_eq!(older(mark(1, 2), mark(1, 3)), mark(1, 2));
+        assert_eq!(older(mark(1, 2), mark(2, 1)), None);
+        assert_eq!(older(None, mark(1, 1)), None);
+    }
+}

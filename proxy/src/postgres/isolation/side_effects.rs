@@ -1,0 +1,74 @@
+//! Statements that write or lock rows without saying so (`Disguises`) are run as if they had said it. What they hide is looked up
+//! each time they are about to run: a view may be another than when they were prepared.
+
+use crate::{
+    postgres::{Session, prepared::Prepared, scan::first_word, statements::may_define},
+    wire::text::{fields, places},
+};
+use atone_undo_log::postgres::{Class, Counted, Hidden};
+use std::sync::Arc;
+
+impl Session {
+    /// Must a message be looked at that its words alone would let pass?
+    pub fn may_hide(&self, tag: u8, body: &[u8]) -> bool {
+        let field = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
+        let text = if tag == b'B' { self.statements.text(field).unwrap_or_default() } else { field };
+        self.hidden_in(text, self.defines) != Hidden::default() || !text.is_ascii() && self.wide().is_some()
+    }
+
+    /// The statements of a simple Query are about to run.
+    pub fn unmask_all(&mut self, statements: &[Arc<Prepared>]) {
+        let mut defines = self.defines;
+        for prepared in statements {
+            prepared.hides(self.hidden_in(prepared.text.as_bytes(), defines));
+            self.unmask_executed(prepared, defines);
+            defines |= may_define(prepared.text.as_bytes());
+        }
+    }
+
+    /// The statement of this name is being bound.
+    pub fn unmask_bound(&mut self, name: &[u8]) {
+        self.unmask(name, self.defines);
+        if let Some(prepared) = self.statements.statement(name) {
+            self.unmask_executed(&prepared, self.defines);
+        }
+    }
+
+    fn unmask_executed(&mut self, prepared: &Prepared, defines: bool) {
+        if let Class::Counted(Counted::Execute(name)) = prepared.class() {
+            self.unmask(name.as_bytes(), defines);
+            let text = prepared.text.as_bytes();
+            // Its arguments stand in one bracket, and may call anything by another.
+            let calls = self.guarding() && places(text, b"(").nth(1).is_some();
+            if calls || self.hidden_in(text, false).writes {
+                let of_name = self.statements.text(name.as_bytes()).map(|text| self.hidden_in(text, defines));
+                self.statements
+                    .hides(name.as_bytes(), Hidden { writes: true, ..of_name.unwrap_or_default() });
+            }
+        }
+    }
+
+    fn unmask(&mut self, name: &[u8], defines: bool) {
+        if let Some(text) = self.statements.text(name) {
+            self.statements.hides(name, self.hidden_in(text, defines));
+        }
+    }
+
+    /// What the local transaction `defines` itself nobody else can look up. Inside a global transaction all is counted anyway.
+    fn hidden_in(&self, text: &[u8], defines: bool) -> Hidden {
+        let Some(backend) = self.resource.backend.postgres() else { return Hidden::default() };
+        let inside = self.binding.is_bound();
+        let Hidden { writes, locks } = match first_word(text).eq_ignore_ascii_case(b"DO") {
+            true => backend.disguises().within_block(&String::from_utf8_lossy(text), inside),
+            false => backend.disguises().within(text, inside),
+        };
+        Hidden { writes: self.guarding() && (writes || defines), locks: locks && self.captures() }
+    }
+
+    /// What it has defined, and committed, counts from its next statement on.
+    pub async fn heed_definitions(&mut self) {
+        if std::mem::take(&mut self.has_defined) {
+            Box::pin(self.resource.backend.learn_disguises()).await;
+        }
+    }
+}

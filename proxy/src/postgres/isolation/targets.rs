@@ -1,0 +1,179 @@
+//! What the names are that a session writes to outside global transactions: only of plain tables can the rows be returned.
+
+use super::name_cache::{Again, Meanings, Way};
+use crate::{
+    isolation::lock_wait,
+    postgres::{End, Session, pipeline::Fate, statements::ENCODING},
+    txn::ClientError,
+    wire::postgres::{Bind, startup::Startup},
+};
+use atone_undo_log::postgres::Locking;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// What is known of a name in a session is asked for again after this.
+const FRESH: Duration = Duration::from_secs(5);
+/// Names known at once.
+const NAMES: usize = 1000;
+
+/// What a session knows of the names it writes to.
+#[derive(Default)]
+pub struct Targets {
+    /// Shared with the other sessions of the database.
+    pub shared: Arc<Meanings>,
+    known: BTreeMap<String, (Option<u32>, Instant)>,
+    /// The session says how long it waits for locks, or did so once.
+    pub says_wait: bool,
+    /// What they mean was changed, and may be so only until the local transaction ends.
+    pub moved: bool,
+    /// How that came to be.
+    pub way: Way,
+    /// The write that is run by what its table presumably is.
+    pub presumed: Option<Again>,
+    /// A savepoint of ours stands before it.
+    pub savepoint: bool,
+    /// Which was wrong.
+    pub wrong: bool,
+}
+
+impl Targets {
+    /// Those of a new session.
+    pub fn new(startup: &Startup, shared: Arc<Meanings>) -> Self {
+        Self { shared, way: Way::from(startup), ..Self::default() }
+    }
+
+    /// This statement may have changed what names mean, or what may be done with them.
+    pub fn forget(&mut self, text: &[u8]) {
+        self.known.clear();
+        self.moved = true;
+        self.way.say(text);
+    }
+
+    /// The local transaction is over: what was said for it alone is, too.
+    pub fn ended(&mut self) {
+        if std::mem::take(&mut self.moved) {
+            self.known.clear();
+            self.way.ended();
+        }
+    }
+
+    /// None is known.
+    pub fn clear(&mut self) {
+        self.known.clear();
+    }
+
+    /// Is it plain?
+    pub fn get(&self, name: &str) -> Option<bool> {
+        self.known.get(name).filter(|(_, at)| at.elapsed() < FRESH).map(|(plain, _)| plain.is_some())
+    }
+
+    /// The number of a plain table.
+    pub fn number(&self, name: &str) -> Option<u32> {
+        self.known.get(name)?.0
+    }
+
+    pub fn learn(&mut self, name: String, plain: Option<u32>) {
+        if self.known.len() >= NAMES {
+            self.known.clear();
+        }
+        self.known.insert(name, (plain, Instant::now()));
+    }
+}
+
+/// Is it a table whose rows may be returned to the client that wrote them, with nothing else happening?
+macro_rules! plain {
+    () => {
+        "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
+         AND NOT pg_catalog.row_security_active(c.oid) AND pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+         AND NOT EXISTS (SELECT FROM pg_catalog.pg_attribute a JOIN pg_catalog.pg_type t ON t.oid = a.atttypid \
+         WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
+    };
+}
+pub(super) use plain;
+
+const IS_PLAIN: &str = concat!(
+    "SELECT CASE WHEN ",
+    plain!(),
+    " THEN c.oid END::pg_catalog.text, pg_catalog.current_setting('atone.lock_wait', true) \
+     FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
+);
+
+impl Session {
+    /// Rows come in the session's encoding, and keys are told by their UTF-8; other databases have no name here.
+    pub fn may_be_plain(&self, name: &str) -> bool {
+        let encoding = self.parameters.get(ENCODING);
+        encoding.is_none_or(|e| e == "UTF8") && !self.statements.recoded && name.matches('.').count() < 2
+    }
+
+    /// Can this write be captured as it is? Otherwise only counts tell of it. Asked of the server once per name and a while.
+    pub async fn plain_target(&mut self, name: &str) -> Result<bool, End> {
+        if self.failed() || !self.may_be_plain(name) {
+            return Ok(false);
+        }
+        if let Some(plain) = self.targets.get(name) {
+            return Ok(plain);
+        }
+        if !self.pipeline.only_prepares() {
+            self.send().await?;
+        }
+        if self.skipping {
+            return Ok(false);
+        }
+        let own = self.own_name();
+        let bind = Bind {
+            portal: own.clone().into_bytes(),
+            statement: own.clone().into_bytes(),
+            formats: Vec::new(),
+            values: vec![Some(name.as_bytes().to_vec())],
+            results: Vec::new(),
+        };
+        self.pipeline.parse(&own, IS_PLAIN, &[25], Fate::Drop);
+        self.pipeline.bind(&bind, Fate::Drop);
+        self.pipeline.execute(&own, Fate::Keep);
+        self.pipeline.close(b'P', &own);
+        self.pipeline.close(b'S', &own);
+        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        if let Some((error, own)) = &ran.error {
+            if *own {
+                self.absorb(ran).await?;
+            } else {
+                self.answer.extend(&error.frame);
+                self.skipping = true;
+                self.hear(&mut ran);
+            }
+            return Ok(false);
+        }
+        self.hear(&mut ran);
+        let row = ran.kept.into_iter().flatten().next();
+        let text = |at: usize| std::str::from_utf8(row.as_ref()?.get(at)?.as_deref()?).ok();
+        let number = text(0).and_then(|number| number.parse().ok());
+        let waits = text(1).is_some_and(|wait| !wait.is_empty());
+        match lock_wait::read("atone.lock_wait", text(1)) {
+            Ok(wait) => self.lock_wait = wait,
+            Err(what) => {
+                self.refuse(&ClientError::misuse(what)).await?;
+                return Ok(false);
+            }
+        }
+        self.targets.says_wait |= waits;
+        if row.is_some() {
+            // Otherwise there is nothing of this name yet.
+            self.told_meaning(name, number, waits);
+        }
+        self.targets.learn(name.to_owned(), number);
+        Ok(number.is_some())
+    }
+
+    /// The same of all tables of which a read locks rows.
+    pub async fn plain_targets(&mut self, text: &str, locking: &Locking) -> Result<bool, End> {
+        for (name, _) in &locking.tables {
+            if !self.plain_target(&text[name.clone()]).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,295 @@
+//! What a text outside global transactions may do, from its first words and a cheap look at the rest: those that surely only
+//! read are relayed without another look.
+
+use crate::wire::text::{fields, mentions, places};
+use atone_undo_log::{
+    postgres::{Class, Counted, classify_either_way, tokens},
+    token::{Kind, Token},
+};
+
+/// First words of texts that write no rows, alone.
+const READS: [&[u8]; 24] = [
+    b"SELECT",
+    b"SHOW",
+    b"VALUES",
+    b"TABLE",
+    b"BEGIN",
+    b"START",
+    b"COMMIT",
+    b"END",
+    b"ROLLBACK",
+    b"ABORT",
+    b"SAVEPOINT",
+    b"RELEASE",
+    b"SET",
+    b"RESET",
+    b"FETCH",
+    b"MOVE",
+    b"CLOSE",
+    b"DEALLOCATE",
+    b"LISTEN",
+    b"UNLISTEN",
+    b"NOTIFY",
+    b"DISCARD",
+    b"VACUUM",
+    b"CHECKPOINT",
+];
+
+/// First words of texts of which the counts tell what they wrote, where our reading does not.
+const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
+
+/// The first word behind blanks and comments; empty when something else comes first.
+pub fn first_word(text: &[u8]) -> &[u8] {
+    let text = behind_comments(text);
+    &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
+}
+
+/// Without the blanks, semicolons and comments, which nest, at its beginning; empty when one is not closed.
+fn behind_comments(text: &[u8]) -> &[u8] {
+    let mut rest = text.trim_ascii_start();
+    loop {
+        if let Some(behind) = rest.strip_prefix(b";") {
+            rest = behind.trim_ascii_start();
+        } else if rest.starts_with(b"--") {
+            let end = rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
+            rest = rest[end..].trim_ascii_start();
+        } else if rest.starts_with(b"/*") {
+            let (mut at, mut depth) = (0, 0_usize);
+            while at == 0 || depth > 0 {
+                let Some(two) = rest.get(at..at + 2) else { return b"" };
+                match two {
+                    b"/*" => (at, depth) = (at + 2, depth + 1),
+                    b"*/" => (at, depth) = (at + 2, depth - 1),
+                    _ => at += 1,
+                }
+            }
+            rest = rest[at..].trim_ascii_start();
+        } else {
+            return rest;
+        }
+    }
+}
+
+/// May a text that is only relayed write rows? Yes, where its first word does not say no.
+pub fn may_write(text: &[u8]) -> bool {
+    let word = first_word(text);
+    if !READS.iter().any(|read| word.eq_ignore_ascii_case(read)) {
+        return !text.trim_ascii().is_empty();
+    }
+    let end = text.iter().rposition(|b| !b.is_ascii_whitespace() && *b != b';').map_or(0, |at| at + 1);
+    text[..end].contains(&b';') || may_lock(text) || may_call(text)
+}
+
+/// Calls of functions that are not surely the server's own: the counts tell whether they write.
+fn may_call(text: &[u8]) -> bool {
+    let calls = |class| matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
+    text.contains(&b'(') && calls(classify_either_way(text))
+}
+
+/// Does a text begin or end a block? Within a pipeline nothing else says so before its Sync.
+pub fn moves_block(text: &[u8]) -> bool {
+    let words = [&b"BEGIN"[..], b"START", b"COMMIT", b"END", b"ROLLBACK", b"ABORT"];
+    words.iter().any(|word| first_word(text).eq_ignore_ascii_case(word))
+}
+
+/// FOR, and what may follow it where rows are locked.
+pub fn may_lock(text: &[u8]) -> bool {
+    let follows = |rest: &[u8]| {
+        let rest = rest.trim_ascii_start();
+        let words = [&b"UPDATE"[..], b"SHARE", b"NO", b"KEY", b"/*", b"--"];
+        words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+    };
+    places(text, b"FOR").any(|at| follows(&text[at + 3..]))
+}
+
+/// A text that our reading does not understand: do the counts tell what it wrote?
+pub fn counts(text: &str) -> bool {
+    let mut rest = behind_comments(text.as_bytes());
+    while let Some(inside) = rest.strip_prefix(b"(") {
+        rest = behind_comments(inside);
+    }
+    let word = String::from_utf8_lossy(first_word(rest)).to_ascii_uppercase();
+    WRITES.split(' ').any(|verb| verb == word) || word == "CREATE" && fills_table(rest)
+}
+
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write; or a partition whose bounds call a function.
+fn fills_table(sql: &[u8]) -> bool {
+    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).unwrap_or_default();
+    let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
+    let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
+    let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
+    let bounds =
+        all.iter().skip_while(|token| !is(token, "VALUES")).take_while(|token| !is(token, "PARTITION"));
+    let calls = |(name, next): (&Token, &Token)| {
+        name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
+    };
+    made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
+}
+
+/// SAVEPOINT, where its name is not understood.
+pub fn sets_savepoint(text: &str) -> bool {
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"SAVEPOINT")
+}
+
+/// May it change how text is encoded?
+pub fn recodes(text: &str) -> bool {
+    let sets = first_word(text.as_bytes()).eq_ignore_ascii_case(b"SET");
+    let text = text.to_ascii_uppercase();
+    text.contains("CLIENT_ENCODING") || sets && text.contains("NAMES")
+}
+
+/// Does it declare a cursor?
+pub fn declares(text: &str) -> bool {
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"DECLARE")
+}
+
+/// PREPARE TRANSACTION, the only PREPARE that is not understood. A transaction that is prepared keeps its row locks.
+pub fn prepares_transaction(text: &str) -> bool {
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"PREPARE")
+}
+
+/// Is it a SET or RESET of something that surely changes no name?
+fn keeps_names(text: &[u8]) -> bool {
+    let says = |word: &str| mentions(text, word.as_bytes());
+    let is = |word: &str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
+    let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
+    let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
+    let said = behind_comments(text)
+        .split(|b| b.is_ascii_whitespace() || *b == b'=')
+        .filter(|word| !word.is_empty());
+    let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
+    let own = said.skip(1).find(|word| !range(word)).is_some_and(is_own);
+    one && (is("SET") || is("RESET")) && (own || !names.iter().any(|name| says(name)))
+}
+
+/// Is a setting one that applications make up, as `app.user`? PostgreSQL itself does nothing by it.
+fn is_own(name: &[u8]) -> bool {
+    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
+    name.contains(&b'.') && name.iter().all(plain) && !crate::wire::text::mentions_atone(name)
+}
+
+/// Does a call of `set_config` set anything but such?
+fn configures(body: &[u8]) -> bool {
+    const CALL: &[u8] = b"set_config";
+    places(body, CALL).any(|at| {
+        let name =
+            body[at + CALL.len()..].trim_ascii_start().strip_prefix(b"(").map(<[u8]>::trim_ascii_start);
+        let name = name.and_then(|name| name.strip_prefix(b"'")).unwrap_or_default();
+        !name.split(|b| *b == b'\'').next().is_some_and(is_own)
+    })
+}
+
+/// May a text (behind the name of a Parse, or alone) that is only relayed change what names mean?
+pub fn changes_names(body: &[u8]) -> bool {
+    let words = [
+        &b"SET"[..],
+        b"RESET",
+        b"DISCARD",
+        b"CREATE",
+        b"ALTER",
+        b"DROP",
+        b"GRANT",
+        b"REVOKE",
+        b"ROLLBACK",
+        b"CALL",
+        b"DO",
+    ];
+    let by_word = |text: &[u8]| {
+        words.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) && !keeps_names(text)
+    };
+    fields(body).take(3).any(by_word) || configures(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_hide_no_word() {
+        for text in [
+            "-- name: x :exec\nUPDATE t",
+            "--\r\n/* a /* b */ -- */ update t",
+            "  /**/UPDATE t",
+            "; ;UPDATE t",
+        ] {
+            assert!(first_word(text.as_bytes()).eq_ignore_ascii_case(b"UPDATE") && counts(text), "{text}");
+        }
+        for text in ["-- UPDATE", "/* x", "/*/ UPDATE", "(UPDATE", "", "-"] {
+            assert_eq!(first_word(text.as_bytes()), b"", "{text}");
+        }
+        assert!(counts("( -- x\n(SELECT pg_notify('a', 'b')))"));
+    }
+
+    #[test]
+    fn a_partition_is_counted_only_if_its_bounds_call_something() {
+        for (bounds, calls) in [
+            ("FROM (1) TO (2) PARTITION BY LIST (lower(a))", false),
+            ("WITH (MODULUS 2, REMAINDER 0)", false),
+            ("IN (1, s.f())", true),
+        ] {
+            assert_eq!(
+                counts(&format!("CREATE TABLE p PARTITION OF t FOR VALUES {bounds}")),
+                calls,
+                "{bounds}"
+            );
+        }
+    }
+
+    #[test]
+    fn most_settings_change_no_name() {
+        for text in [
+            "SET application_name = 'a'",
+            "reset work_mem;",
+            "SET LOCAL lock_timeout = 5",
+            "SELECT 1",
+            "SET LOCAL app.role = 'path'",
+            "SELECT set_config('request.jwt.claims', $1, true)",
+        ] {
+            assert!(!changes_names(text.as_bytes()), "{text}");
+        }
+        for text in [
+            "SET search_path = b",
+            "SET ROLE x",
+            "SET SESSION AUTHORIZATION x",
+            "SET SCHEMA 'b'",
+            "RESET ALL",
+            "DISCARD ALL",
+            "ROLLBACK",
+            "ROLLBACK TO a",
+            "SET a = 1; DROP TABLE t",
+            "SET U&\"search\\005fpath\" = b",
+            "DROP TABLE t",
+            "SET atone.lock_wait = 0",
+            "/* app.orders */ SET search_path TO b",
+            "-- app.x\nSET ROLE b",
+            "SET LOCAL app.role = 'a'; SET ROLE b",
+            "SELECT set_config('app.a', 'b', true), set_config ( 'search_path', 'b', false)",
+            "SELECT set_config($1, $2, true)",
+        ] {
+            assert!(changes_names(text.as_bytes()), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_what_surely_reads_is_not_looked_at() {
+        assert!(
+            may_write(b"SELECT * FROM t\nfor\n update") && !may_write(b"SELECT substring(a FOR 3), 'for'")
+        );
+        assert!(may_write(b"SELECT f(1), pg_notify('c', 'x')") && may_write(b"SELECT f(1) INTO TEMP x"));
+        assert!(may_write(b"SELECT f(1)") && !may_write(b"SELECT count(*) FROM t WHERE v IN (1)"));
+        for text in ["SELECT 1", " /* x */ select 1 ;  ", "BEGIN", "", "  ", "commit;", "SHOW a"] {
+            assert!(!may_write(text.as_bytes()), "{text}");
+        }
+        for text in [
+            "UPDATE t SET v = 1",
+            "SELECT 1; DELETE FROM t",
+            "WITH a AS (DELETE FROM t) SELECT 1",
+            "(SELECT 1)",
+            "EXPLAIN ANALYZE DELETE FROM t",
+            "COPY t FROM STDIN",
+            "CALL f()",
+        ] {
+            assert!(may_write(text.as_bytes()), "{text}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! A session's binding to a global transaction.
+
+use super::ClientError;
+use crate::{
+    isolation::{deadlock, hot_rows::Turn},
+    phase_two::Subscription,
+    resource::Resource,
+};
+use atone_protocol::{TxStatus, Xid};
+use std::{hash::Hash, sync::Arc, time::Duration};
+
+/// How often an idle local transaction asks the coordinator whether its global transaction is still active.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Which global transaction a session is in, if any.
+pub struct Binding {
+    resource: Arc<Resource>,
+    /// The database's id of the session's connection.
+    connection: u64,
+    bound: Option<Bound>,
+}
+
+struct Bound {
+    xid: Xid,
+    /// This session began the transaction and has committed no branch of it, so nobody can be waiting for it.
+    fresh: bool,
+    /// Its place among the writers of a hot row.
+    turn: Option<Turn>,
+    /// The first write of that turn has not finished.
+    first_write_pending: bool,
+    rollback: Subscription,
+    _registration: deadlock::Membership,
+}
+
+impl Binding {
+    pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
+        Self { resource, connection, bound: None }
+    }
+
+    pub fn resource(&self) -> &Arc<Resource> {
+        &self.resource
+    }
+
+    pub fn xid(&self) -> Option<Xid> {
+        self.bound.as_ref().map(|bound| bound.xid)
+    }
+
+    pub fn is_bound(&self) -> bool {
+        self.bound.is_some()
+    }
+
+    /// Binds the session. `began`: it created the transaction itself.
+    pub(super) fn bind(&mut self, xid: Xid, began: bool) {
+        let _registration = self.resource.running.enter(self.connection, xid);
+        let rollback = self.resource.rollback_signals.subscribe(xid);
+        self.bound = Some(Bound {
+            xid,
+            fresh: began,
+            turn: None,
+            first_write_pending: false,
+            rollback,
+            _registration,
+        });
+    }
+
+    /// Unbinds the session. The global transaction continues.
+    pub fn unbind(&mut self) -> Option<Xid> {
+        self.bound.take().map(|bound| bound.xid)
+    }
+
+    /// Waits until the global transaction is rolling back or gone. An idle local transaction must then release its row locks.
+    ///
+    /// Phase two signals this when it undoes a branch on this proxy. Otherwise only the coordinator knows.
+    pub async fn rolled_back(&self) {
+        let Some(bound) = &self.bound else { return std::future::pending().await };
+        let poll = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let open = [TxStatus::Active, TxStatus::Committed];
+                let status = self.resource.coordinator.status(bound.xid).await;
+                if status.is_ok_and(|status| status.is_none_or(|(status, _)| !open.contains(&status))) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = bound.rollback.signalled() => {}
+            () = poll => {}
+        }
+    }
+
+    /// Acknowledges [`Self::rolled_back`], and returns the error for the client's next statement.
+    pub fn acknowledge_rollback(&mut self) -> Option<ClientError> {
+        let bound = self.bound.as_mut()?;
+        bound.rollback.acknowledge();
+        Some(ClientError::rolling_back(bound.xid))
+    }
+
+    /// Queues the first write of a global transaction behind other writers of the same `rows`. Returns false if the client is `gone`.
+    ///
+    /// Only a transaction that holds no lock may queue. The turn lasts until the session is unbound.
+    pub async fn take_turn(&mut self, rows: impl Hash, gone: impl Future<Output = ()>) -> bool {
+        let Resource { crowds, running, .. } = &*self.resource;
+        let key = crowds.crowd(rows);
+        let first =
+            |bound: &&mut Bound| bound.fresh && bound.turn.is_none() && bound.rollback.is_only_subscriber();
+        running.rests(self.connection, true);
+        let connected = match self.bound.as_mut().filter(first) {
+            None => true,
+            Some(bound) => tokio::select! {
+                biased;
+                turn = crowds.turn(key) => {
+                    (bound.turn, bound.first_write_pending) = (Some(turn), true);
+                    true
+                }
+                () = gone => false,
+            },
+        };
+        running.rests(self.connection, false);
+        connected
+    }
+
+    /// Ends the first write of a turn. If it wrote nothing, the turn is given up.
+    pub fn finish_write(&mut self, has_written: bool) {
+        if let Some(bound) = &mut self.bound
+            && std::mem::take(&mut bound.first_write_pending)
+            && !has_written
+        {
+            bound.turn = None;
+        }
+    }
+
+    /// Records that a branch is about to register. Other transactions may wait for this one from now on.
+    pub fn start_phase_one(&mut self) {
+        if let Some(bound) = &mut self.bound {
+            bound.fresh = false;
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Control operations: begin, join, leave, commit and rollback, for both protocols.
+
+use super::{Binding, ClientError};
+use crate::{ids, resource::Resource};
+use atone_protocol::{CallError, Refusal, TxStatus, Xid};
+use atone_undo_log::control::Function;
+use std::time::Duration;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long `atone_rollback` waits for the undo before it returns `rolling_back`.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
+
+/// Why a session with uncommitted writes cannot leave or commit its global transaction.
+pub const WRITTEN: &str = "the local transaction has uncommitted writes; COMMIT or ROLLBACK it first";
+/// Why a session cannot begin or join in the middle of a local transaction.
+pub const ALREADY_OPEN: &str =
+    "cannot begin or join: a local transaction is open; COMMIT or ROLLBACK it first";
+
+/// Why a control operation failed.
+pub enum ControlError<End> {
+    /// The client gets this error, and the session continues.
+    Refused(ClientError),
+    /// The session ends.
+    End(End),
+}
+
+impl<End> From<ClientError> for ControlError<End> {
+    fn from(error: ClientError) -> Self {
+        Self::Refused(error)
+    }
+}
+
+/// What control operations need from a protocol's session.
+pub trait ControlSession {
+    /// Why a session ends.
+    type End;
+
+    fn binding(&mut self) -> &mut Binding;
+
+    /// Whether the open local transaction has captured writes.
+    fn has_written(&self) -> bool;
+
+    /// Checks that the session may enter a global transaction now.
+    fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
+
+    /// Rolls back the open local transaction.
+    fn discard_writes(&mut self) -> impl Future<Output = Result<(), Self::End>> + Send;
+}
+
+/// Executes a control statement. Returns the value of its result column.
+pub async fn execute<S: ControlSession>(
+    session: &mut S,
+    function: Function,
+    arguments: &[Option<String>],
+) -> Result<Option<String>, ControlError<S::End>> {
+    let argument = |at: usize| arguments.get(at).and_then(Option::as_deref);
+    let xid = match function {
+        Function::Xid => session.binding().xid(),
+        Function::Begin => Some(begin(session, argument(0), argument(1)).await?),
+        Function::SetXid if argument(0).is_none_or(str::is_empty) => leave(session)?,
+        Function::Join | Function::SetXid => Some(join(session, argument(0)).await?),
+        Function::Leave => leave(session)?,
+        Function::Commit | Function::Rollback => {
+            let status = decide(session, argument(0), function == Function::Commit).await?;
+            return Ok(Some(status.to_string()));
+        }
+    };
+    Ok(xid.map(|xid| xid.to_string()))
+}
+
+/// Checks that the session's `server` is the primary, and reports it to the coordinator before the session's first request.
+pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), ClientError> {
+    if !resource.backend.is_primary(server).await.map_err(|error| ClientError::backend(&error))? {
+        return Err(ClientError::elsewhere());
+    }
+    resource.coordinator.sees(resource.backend.name(), server);
+    Ok(())
+}
+
+async fn begin<S: ControlSession>(
+    session: &mut S,
+    name: Option<&str>,
+    timeout: Option<&str>,
+) -> Result<Xid, ControlError<S::End>> {
+    if let Some(bound) = session.binding().xid() {
+        let message =
+            format!("this session is already in global transaction {bound}; SELECT atone_leave() first");
+        return Err(ClientError::misuse(message).into());
+    }
+    session.prepare_to_enter().await?;
+    let (binding, timeout, xid) = (session.binding(), parse_timeout(timeout)?, ids::xid());
+    let begun = binding.resource().coordinator.begin(xid, name.unwrap_or_default(), timeout).await;
+    begun.map_err(|error| ClientError::call(xid, &error))?;
+    binding.bind(xid, true);
+    Ok(xid)
+}
+
+/// A finished or unknown xid is refused here for a quick error. Register would refuse it again.
+async fn join<S: ControlSession>(session: &mut S, xid: Option<&str>) -> Result<Xid, ControlError<S::End>> {
+    if let Some(bound) = session.binding().xid() {
+        let wanted = parse_xid(xid)?;
+        if wanted == bound {
+            return Ok(bound);
+        }
+        let message = format!(
+            "this session is in global transaction {bound} and cannot join {wanted}; SELECT atone_leave() first"
+        );
+        return Err(ClientError::misuse(message).into());
+    }
+    session.prepare_to_enter().await?;
+    let (binding, xid) = (session.binding(), parse_xid(xid)?);
+    let error = match binding.resource().coordinator.status(xid).await {
+        Ok(Some((TxStatus::Active, _))) => {
+            binding.bind(xid, false);
+            return Ok(xid);
+        }
+        Ok(Some((status, reason))) => CallError::Refused(Refusal::Finished { status, reason }),
+        Ok(None) => CallError::Refused(Refusal::Unknown),
+        Err(error) => error,
+    };
+    Err(ClientError::call(xid, &error).into())
+}
+
+fn leave(session: &mut impl ControlSession) -> Result<Option<Xid>, ClientError> {
+    if session.has_written() {
+        return Err(ClientError::misuse(WRITTEN));
+    }
+    Ok(session.binding().unbind())
+}
+
+async fn decide<S: ControlSession>(
+    session: &mut S,
+    xid: Option<&str>,
+    commit: bool,
+) -> Result<TxStatus, ControlError<S::End>> {
+    let bound = session.binding().xid();
+    let xid = match xid {
+        Some(_) => parse_xid(xid)?,
+        None => bound.ok_or_else(|| {
+            ClientError::misuse("this session is not in a global transaction; pass the xid")
+        })?,
+    };
+    let own = bound == Some(xid);
+    if own && session.has_written() {
+        if commit {
+            return Err(ClientError::misuse(WRITTEN).into());
+        }
+        // The open local transaction goes first: its row locks would block phase two.
+        session.discard_writes().await.map_err(ControlError::End)?;
+    }
+    let binding = session.binding();
+    let coordinator = &binding.resource().coordinator;
+    let outcome = match commit {
+        true => coordinator.commit(xid).await,
+        false => coordinator.rollback(xid, "asked by the application", ROLLBACK_WAIT).await,
+    };
+    // The session stays bound only if the outcome is unknown, so that it can repeat the request.
+    if own && !matches!(outcome, Err(CallError::Unavailable(_))) {
+        binding.unbind();
+    }
+    Ok(outcome.map_err(|error| ClientError::call(xid, &error))?)
+}
+
+fn parse_xid(text: Option<&str>) -> Result<Xid, ClientError> {
+    text.unwrap_or_default().parse::<Xid>().map_err(|error| ClientError::misuse(error.to_string()))
+}
+
+fn parse_timeout(milliseconds: Option<&str>) -> Result<Duration, ClientError> {
+    let Some(text) = milliseconds else { return Ok(DEFAULT_TIMEOUT) };
+    let timeout = text.parse().map(Duration::from_millis).ok();
+    let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= MAX_TIMEOUT);
+    timeout.ok_or_else(|| ClientError::misuse("the timeout must be 1 to 600000 milliseconds"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::txn::ErrorKind;
+
+    #[test]
+    fn a_timeout_has_a_default_and_bounds() {
+        assert_eq!(parse_timeout(None), Ok(DEFAULT_TIMEOUT));
+        assert_eq!(parse_timeout(Some("1")), Ok(Duration::from_millis(1)));
+        assert_eq!(parse_timeout(Some("600000")), Ok(MAX_TIMEOUT));
+        for text in ["0", "600001", "-1", "1.5", ""] {
+            assert_eq!(parse_timeout(Some(text)).unwrap_err().kind(), ErrorKind::InvalidState, "{text}");
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! Errors that the proxy itself returns to clients, independent of the protocol.
+//!
+//! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
+
+use super::SettleError;
+use crate::{
+    backend::BackendError,
+    isolation::{lock_check::CheckError, read_committed::HOLD_LIMIT},
+};
+use atone_protocol::{CallError, Refusal, TxStatus, Xid};
+use atone_undo_log::Unsupported;
+
+/// What went wrong. The kind decides the error code, and so whether a driver retries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The statement or table cannot be protected.
+    Unsupported,
+    /// The local transaction changes too many rows or bytes.
+    TransactionTooLarge,
+    /// A result is too large to buffer until its lock check.
+    ResultTooLarge,
+    /// The statement names the schema `atone`.
+    AccessDenied,
+    /// Authentication cannot be relayed safely.
+    Authentication,
+    /// The operation does not fit the session's state.
+    InvalidState,
+    /// An `atone` setting has an invalid value.
+    InvalidValue,
+    /// A global lock was not released in time.
+    LockTimeout,
+    /// The session is a deadlock victim.
+    Deadlock,
+    /// The local transaction was rolled back, and a retry may succeed.
+    Retry,
+    /// A table's definition changed during the local transaction.
+    TableChanged,
+    /// The global transaction is unknown, finished or rolling back.
+    Finished,
+    /// The coordinator or the database cannot be reached.
+    Unavailable,
+    /// It is not known yet whether the branch committed.
+    InDoubt,
+    /// The session's server is no longer the primary.
+    NotPrimary,
+    /// The proxy is shutting down.
+    Shutdown,
+    /// The client violated the wire protocol.
+    Protocol,
+    /// One of the proxy's own queries failed with this MySQL error number.
+    Server(u16),
+    /// An unexpected state in the proxy, or a request that the coordinator rejects as invalid.
+    Internal,
+}
+
+/// An error for the client.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("atone: {message}")]
+pub struct ClientError {
+    kind: ErrorKind,
+    message: String,
+}
+
+const RETRY: &str = "the local transaction was rolled back; retry it";
+
+impl ClientError {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Appends a sentence that says why the proxy could not avoid the error.
+    pub fn because(self, reason: &str) -> Self {
+        Self { message: format!("{}. {reason}", self.message), ..self }
+    }
+
+    /// Marks an error that rolled back the whole local transaction.
+    ///
+    /// MySQL clients assume that a lock wait timeout undoes only the statement, and would carry on.
+    pub fn of_all(self) -> Self {
+        if self.kind == ErrorKind::LockTimeout { Self { kind: ErrorKind::Retry, ..self } } else { self }
+    }
+
+    pub fn unsupported(construct: &Unsupported) -> Self {
+        let message =
+            format!("{construct} is not supported in a global transaction; the statement was not executed");
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// A table whose rows cannot be captured or restored.
+    pub fn table(table: &str, reason: &str) -> Self {
+        Self::new(
+            ErrorKind::Unsupported,
+            format!("table {table} cannot be written in a global transaction: {reason}"),
+        )
+    }
+
+    /// Rows changed by a side effect cannot be captured.
+    pub fn unseen(table: &str, reason: &str) -> Self {
+        let message = format!(
+            "rows of {table} were changed by a trigger, cascade, rule or function, or by a statement that does not \
+             return them, and cannot be undone: {reason}. The local transaction was rolled back"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// Inserted rows were not found under the keys that the statement gave.
+    pub fn not_found_again(table: &str, inserted: usize, found: usize) -> Self {
+        let message = format!(
+            "{inserted} rows were inserted into {table}, but only {found} were found by the keys in the statement. \
+             Give keys exactly as the column stores them. The local transaction was rolled back"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub fn too_large(limit: &str) -> Self {
+        Self::new(ErrorKind::TransactionTooLarge, format!("{limit}. Split the local transaction"))
+    }
+
+    pub fn misuse(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::InvalidState, message)
+    }
+
+    pub fn wrong_value(message: &str) -> Self {
+        Self::new(ErrorKind::InvalidValue, message)
+    }
+
+    pub fn internal(problem: &str) -> Self {
+        Self::new(ErrorKind::Internal, format!("{problem}; the local transaction was rolled back"))
+    }
+
+    /// The service account could not query the database.
+    pub fn backend(error: &BackendError) -> Self {
+        match error {
+            BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
+            BackendError::Database { .. }
+            | BackendError::Timeout(_)
+            | BackendError::Elsewhere(_)
+            | BackendError::Unfit { .. } => Self::new(ErrorKind::Unavailable, error.to_string()),
+        }
+    }
+
+    pub fn elsewhere() -> Self {
+        let message = "this connection's server is no longer the primary; nothing was committed on it. Reconnect and retry";
+        Self::new(ErrorKind::NotPrimary, message)
+    }
+
+    /// The proxy interrupted a statement that waited in this cycle.
+    pub fn deadlock(cycle: &[String]) -> Self {
+        let waits: Vec<&str> = cycle.iter().chain(cycle.first()).map(String::as_str).collect();
+        let message = format!(
+            "deadlock: {}; the statement was waiting for a row lock and was interrupted; {RETRY}",
+            waits.join(" waits for ")
+        );
+        Self::new(ErrorKind::Deadlock, message)
+    }
+
+    /// The proxy ended the local transaction because its global transaction is rolling back.
+    pub fn rolling_back(xid: Xid) -> Self {
+        let reason = "this local transaction was rolled back with it".into();
+        Self::refused(Some(xid), &Refusal::Finished { status: TxStatus::RollingBack, reason })
+    }
+
+    /// A request to the coordinator about `xid` failed.
+    pub fn call(xid: Xid, error: &CallError) -> Self {
+        match error {
+            CallError::Unavailable(cause) => {
+                let message =
+                    format!("global transaction {xid}: {cause}. The outcome is unknown; repeat the request");
+                Self::new(ErrorKind::Unavailable, message)
+            }
+            CallError::Refused(refusal) => Self::refused(Some(xid), refusal),
+        }
+    }
+
+    /// A lock check failed, in the global transaction `xid` or outside any.
+    pub fn lock_check(xid: Option<Xid>, error: &CheckError) -> Self {
+        match (error, xid) {
+            (CheckError::ClientGone, _) => {
+                Self::new(ErrorKind::Retry, "the client disconnected during a lock wait")
+            }
+            (CheckError::Call(error), Some(xid)) => Self::call(xid, error),
+            (CheckError::Call(error), None) => Self::guarded(error),
+            (CheckError::Unskippable(error), _) => Self::lock_check(xid, &CheckError::Call(error.clone()))
+                .because("SKIP LOCKED cannot skip it, because the rows cannot be identified individually"),
+        }
+    }
+
+    /// The lock check of a local write failed.
+    pub fn guarded(error: &CallError) -> Self {
+        match error {
+            CallError::Unavailable(cause) => {
+                let message = format!(
+                    "cannot check the written rows for global locks: {cause}. The local transaction was rolled back"
+                );
+                Self::new(ErrorKind::Unavailable, message)
+            }
+            CallError::Refused(refusal) => Self::refused(None, refusal),
+        }
+    }
+
+    /// The check of a `read_committed` read failed. `setting` is the dialect's name of the isolation setting.
+    pub fn read(setting: &str, xid: Option<Xid>, error: &CallError) -> Self {
+        match error {
+            CallError::Unavailable(cause) => Self::new(
+                ErrorKind::Unavailable,
+                format!("cannot check whether the rows read are committed: {cause}"),
+            ),
+            CallError::Refused(refusal) => {
+                let advice = format!(
+                    "the rows read may still be undone ({setting} = 'read_committed'); retry the local transaction"
+                );
+                Self::conflict(refusal, &advice).unwrap_or_else(|| Self::refused(xid, refusal))
+            }
+        }
+    }
+
+    /// A `read_committed` read saw undecided data. `repeated`: it was read again as often as allowed.
+    pub fn undone(setting: &str, repeated: bool) -> Self {
+        let reason =
+            if repeated { "on every attempt" } else { "and this local transaction cannot read them again" };
+        let message = format!(
+            "a global transaction rolled back the rows read, or committed only part of them before the read, {reason} \
+             ({setting} = 'read_committed'); retry the local transaction"
+        );
+        Self::new(ErrorKind::Retry, message)
+    }
+
+    /// A result is too large to buffer. `setting` is given if turning `read_committed` off would help.
+    pub fn too_much_held(setting: Option<&str>) -> Self {
+        let alternative =
+            setting.map(|name| format!(", or, if it locks no rows, with SET {name} = 'read_uncommitted'"));
+        let message = format!(
+            "the result exceeds {} MiB, the most that is buffered until the lock check. Read it in parts{}",
+            HOLD_LIMIT >> 20,
+            alternative.unwrap_or_default()
+        );
+        Self::new(ErrorKind::ResultTooLarge, message)
+    }
+
+    /// A read that `read_committed` cannot check.
+    pub fn uncheckable(setting: &str, construct: &str) -> Self {
+        let message = format!(
+            "{construct} cannot be checked under {setting} = 'read_committed'; no rows were returned. \
+             Use SET {setting} = 'read_uncommitted'"
+        );
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// The commit of a branch of `xid` failed, or that of a checked local transaction.
+    pub fn commit_failed(xid: Option<Xid>, error: &SettleError) -> Self {
+        let of = xid.map(|xid| format!(" of global transaction {xid}")).unwrap_or_default();
+        match error {
+            SettleError::Call(error) => {
+                xid.map_or_else(|| Self::guarded(error), |xid| Self::call(xid, error))
+            }
+            SettleError::Database(error) => Self::database(error.code, &error.message()),
+            SettleError::NotFound(table, inserted, found) => Self::not_found_again(table, *inserted, *found),
+            SettleError::Changed(table) => {
+                Self::new(ErrorKind::TableChanged, format!("table {table} was altered concurrently; {RETRY}"))
+            }
+            SettleError::Unsupported(table, reason) | SettleError::Unsearchable(table, reason) => {
+                Self::unseen(table, reason)
+            }
+            SettleError::Backend(error) => Self::backend(error),
+            SettleError::TooLarge => {
+                Self::too_large("the local transaction exceeds the undo size limit and was rolled back")
+            }
+            SettleError::Lost | SettleError::LostUncommitted => {
+                let message =
+                    format!("lost the connection to the database; the local transaction{of} was rolled back");
+                Self::new(ErrorKind::Retry, message)
+            }
+            SettleError::InDoubt => {
+                let advice = xid
+                    .map(|xid| format!(". Check with SELECT atone_commit('{xid}') or atone tx show {xid}"));
+                let message = format!(
+                    "lost the connection to the database while committing a branch{of}; the outcome is in doubt{}",
+                    advice.unwrap_or_default()
+                );
+                Self::new(ErrorKind::InDoubt, message)
+            }
+            SettleError::Elsewhere => Self::elsewhere(),
+            SettleError::Malformed(problem) => Self::internal(problem),
+        }
+    }
+
+    /// One of the proxy's own queries failed, and the local transaction was rolled back.
+    pub fn database(code: u16, message: &str) -> Self {
+        Self::new(ErrorKind::Server(code), format!("the local transaction was rolled back: {message}"))
+    }
+
+    fn refused(xid: Option<Xid>, refusal: &Refusal) -> Self {
+        Self::conflict(refusal, RETRY).unwrap_or_else(|| {
+            let kind = if matches!(refusal, Refusal::Invalid(_)) {
+                ErrorKind::Internal
+            } else {
+                ErrorKind::Finished
+            };
+            let subject =
+                xid.map_or_else(|| "lock check".to_owned(), |xid| format!("global transaction {xid}"));
+            Self::new(kind, format!("{subject}: {refusal}"))
+        })
+    }
+
+    /// The error for a lock conflict; `None` for any other refusal.
+    fn conflict(refusal: &Refusal, advice: &str) -> Option<Self> {
+        let Refusal::Conflict { deadlock, holder_status, .. } = refusal else { return None };
+        Some(if !deadlock.is_empty() {
+            Self::new(ErrorKind::Deadlock, format!("{refusal}; {advice}"))
+        } else if matches!(holder_status, TxStatus::RollingBack | TxStatus::Blocked) {
+            Self::new(ErrorKind::Retry, format!("{refusal}; {advice}"))
+        } else {
+            Self::new(ErrorKind::LockTimeout, format!("lock wait timeout: {refusal}; {advice}"))
+        })
+    }
+}

@@ -1,0 +1,16 @@
+//! A session's part in a global transaction, for both dialects: the binding, control operations, the write set of a branch,
+//! phase one, and the errors that clients see.
+
+mod binding;
+mod branch;
+pub mod control;
+mod error;
+mod locks;
+mod outcome;
+mod phase_one;
+mod undo_record;
+
+pub use binding::Binding;
+pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, size};
+pub use error::{ClientError, ErrorKind};
+pub use phase_one::{Committing, Local, ServerError, SettleError, Settlement, Settler, UndoRows};

@@ -1,0 +1,159 @@
+//! Cheap looks at a statement's text, for sessions outside a global transaction: nothing here parses.
+
+use crate::wire::text::{mentions, places};
+
+/// Does the text name our schema? Inside a string only together with our table, or where strings are prepared as
+/// statements: `SELECT 'atone'` is nobody's business.
+pub fn names_schema(text: &[u8]) -> bool {
+    use atone_undo_log::{
+        mysql::sql::{SqlMode, tokens},
+        token::Kind,
+    };
+    let prepares = [&b"PREPARE"[..], b"EXECUTE"].iter().any(|w| first_word(text).eq_ignore_ascii_case(w));
+    if prepares || mentions(text, b"undo_log") {
+        return true;
+    }
+    let Ok(tokens) = tokens(text, SqlMode::default()) else { return true };
+    tokens.iter().any(|t| {
+        let word = t.text(text);
+        let bare = word.strip_prefix(b"`").and_then(|w| w.strip_suffix(b"`")).unwrap_or(word);
+        let quoted = word.strip_prefix(b"\"").and_then(|w| w.strip_suffix(b"\"")).unwrap_or(bare);
+        matches!(t.kind, Kind::Word | Kind::Quoted | Kind::String) && quoted.eq_ignore_ascii_case(b"atone")
+    })
+}
+
+/// What a statement may do to the session besides reading and writing rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// Nothing.
+    None,
+    /// Settings such as character sets may change.
+    Settings,
+    /// The default schema or sql_mode may change, and with them what a prepared text means.
+    Reading,
+    /// Settings may change, and temporary tables may come to be.
+    TemporaryTables,
+    /// All of it.
+    Everything,
+}
+
+/// The effect of a text of one or more statements, by its first word.
+pub fn effect(text: &[u8]) -> Effect {
+    const QUIET: [&[u8]; 16] = [
+        b"SELECT",
+        b"WITH",
+        b"VALUES",
+        b"TABLE",
+        b"INSERT",
+        b"UPDATE",
+        b"DELETE",
+        b"REPLACE",
+        b"COMMIT",
+        b"ROLLBACK",
+        b"BEGIN",
+        b"START",
+        b"SHOW",
+        b"EXPLAIN",
+        b"SAVEPOINT",
+        b"RELEASE",
+    ];
+    let inner = text.trim_ascii_end();
+    let inner = inner.strip_suffix(b";").unwrap_or(inner);
+    // Compound statements hold semicolons too, whatever the client may send.
+    if holds_semicolon(inner) {
+        return Effect::Everything;
+    }
+    let mut unwrapped = text.trim_ascii_start();
+    while let Some(inside) = unwrapped.strip_prefix(b"(") {
+        unwrapped = inside.trim_ascii_start();
+    }
+    let word = first_word(unwrapped);
+    if QUIET.iter().any(|q| word.eq_ignore_ascii_case(q)) {
+        return Effect::None;
+    }
+    let is = |other: &[u8]| word.eq_ignore_ascii_case(other);
+    if is(b"SET") && (sets_one(text, "autocommit") || sets_one(text, "transaction")) {
+        return Effect::None;
+    }
+    if is(b"SET") && !mentions(text, b"sql_mode") {
+        return Effect::Settings;
+    }
+    if is(b"SET") || is(b"USE") {
+        return Effect::Reading;
+    }
+    // DROP may take the default schema away; EXECUTE and comments with a version may do anything.
+    if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
+}
+
+/// Is there a semicolon that is not surely within quotes?
+fn holds_semicolon(text: &[u8]) -> bool {
+    if !text.contains(&b';') {
+        return false;
+    }
+    let mut quoted = false;
+    let outside = |b: &u8| {
+        quoted ^= *b == b'\'';
+        *b == b';' && !quoted
+    };
+    text.iter().any(|b| b"\\\"`#-/".contains(b)) || text.iter().any(outside)
+}
+
+/// SET of this alone, for the session or what comes next.
+fn sets_one(text: &[u8], what: &str) -> bool {
+    let plain = |b: &u8| b.is_ascii_alphanumeric() || b.is_ascii_whitespace() || b"_=;".contains(b);
+    let isolation = mentions(text, b"ISOLATION");
+    if isolation || !text.iter().all(plain) {
+        return false;
+    }
+    let mut words =
+        text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'_')).filter(|word| !word.is_empty()).skip(1);
+    let first = words.next().filter(|word| !word.eq_ignore_ascii_case(b"SESSION")).or_else(|| words.next());
+    first.is_some_and(|word| word.eq_ignore_ascii_case(what.as_bytes()))
+}
+
+/// What stands behind the blanks and plain comments at a text's beginning; nothing where these do not end, or run with a version.
+pub fn behind_comments(text: &[u8]) -> &[u8] {
+    let mut rest = text.trim_ascii_start();
+    loop {
+        let line = rest.starts_with(b"#")
+            || rest.starts_with(b"--") && rest.get(2).is_some_and(u8::is_ascii_whitespace);
+        let end = if let Some(inside) = rest.strip_prefix(b"/*") {
+            let plain = !matches!(inside.first(), Some(b'!' | b'M'));
+            inside.windows(2).position(|w| w == b"*/").filter(|_| plain).map(|end| end + 4)
+        } else if line {
+            rest.iter().position(|b| *b == b'\n')
+        } else {
+            return rest;
+        };
+        let Some(end) = end else { return b"" };
+        rest = rest[end..].trim_ascii_start();
+    }
+}
+
+/// The first word there; empty when something else comes first.
+pub fn first_word(text: &[u8]) -> &[u8] {
+    let text = behind_comments(text);
+    &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
+}
+
+/// Does this statement, when it has succeeded, leave FOUND_ROWS() as it was? To MySQL an UPDATE finds rows.
+pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
+    const ENDS: [&[u8]; 8] =
+        [b"BEGIN", b"START", b"COMMIT", b"ROLLBACK", b"SAVEPOINT", b"RELEASE", b"SET", b"USE"];
+    const WRITES: [&[u8]; 4] = [b"INSERT", b"REPLACE", b"DELETE", b"UPDATE"];
+    let word = first_word(text);
+    let is = |other: &&[u8]| word.eq_ignore_ascii_case(other);
+    if text.strip_suffix(b";").unwrap_or(text).contains(&b';') {
+        return false;
+    }
+    let reads = || mentions(text, b"SELECT");
+    let writes = WRITES.iter().any(is) && (mariadb || !is(&&b"UPDATE"[..]));
+    ENDS.iter().any(is) || writes && !reads() || is(&&b"SHOW"[..]) && tells_diagnostics(text)
+}
+
+/// SHOW WARNINGS, SHOW ERRORS, or how many there are.
+fn tells_diagnostics(text: &[u8]) -> bool {
+    let at = places(text, b"SHOW").next().unwrap_or_default();
+    let second = first_word(&text[at + 4..]);
+    [&b"WARNINGS"[..], b"ERRORS", b"COUNT"].iter().any(|word| second.eq_ignore_ascii_case(word))
+}
