@@ -4,7 +4,11 @@ use crate::{
     backend::Backend,
     metrics::{database, sessions::Metrics},
 };
-use atone_protocol::{Client, measure, socket};
+use atone_protocol::{
+    Client,
+    metrics::{self, Scrape, labels},
+    socket,
+};
 use axum::{
     Json, Router,
     extract::State,
@@ -42,7 +46,7 @@ pub async fn serve(listener: TcpListener, page: Page) {
     let router = Router::new()
         .route("/v1/health", get(health))
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(scrape))
         .with_state(page);
     let listener = listener.tap_io(|guest| socket::set(guest));
     if let Err(error) = axum::serve(listener, router).await {
@@ -99,29 +103,27 @@ async fn health(State(page): State<Page>) -> impl IntoResponse {
     (code, Json(health))
 }
 
-async fn metrics(State(page): State<Page>) -> impl IntoResponse {
-    let mut text = measure::Page::default();
-    page.metrics.render(&mut text);
+async fn scrape(State(page): State<Page>) -> impl IntoResponse {
+    let mut scrape = Scrape::default();
+    page.metrics.render(&mut scrape);
     let shown = page.shown.borrow().clone();
     let connected = shown.coordinators.iter().all(Client::connected);
-    text.one(
+    scrape.gauge(
         "atone_proxy_coordinator_connected",
-        "gauge",
-        "Whether a coordinator is connected.",
+        "Whether a coordinator is connected",
         u64::from(connected),
     );
-    let mut repeated = BTreeMap::new();
+    let mut retries = BTreeMap::new();
     for (reason, count) in shown.coordinators.iter().flat_map(Client::repeated) {
-        *repeated.entry(measure::labels(&[("reason", reason)])).or_insert(0) += count;
+        *retries.entry(labels(&[("reason", reason)])).or_insert(0) += count;
     }
-    text.family(
+    scrape.counters(
         "atone_proxy_coordinator_retries_total",
-        "counter",
-        "Requests to the coordinators that had to be asked again, by reason.",
-        &repeated.into_iter().collect::<Vec<_>>(),
+        "Retried requests to the coordinators, by reason",
+        retries,
     );
     let all: Vec<_> =
         shown.backends.iter().map(|(backend, _)| (backend.name(), backend.measured())).collect();
-    database::render(&mut text, &all);
-    ([(CONTENT_TYPE, measure::Page::CONTENT_TYPE)], text.text())
+    database::render(&mut scrape, &all);
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode())
 }

@@ -2,12 +2,12 @@
 
 use atone_protocol::{
     TaskKind,
-    measure::{Page, Times, labels},
+    metrics::{Counter, Latency, Scrape, labels},
 };
 use std::{
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -102,14 +102,14 @@ impl Undo {
 #[derive(Debug, Default)]
 pub struct Measured {
     /// Until the coordinator has registered a branch, with its wait for locks.
-    pub register: Times,
+    pub register: Latency,
     /// Until the undo record and the local transaction are committed.
-    pub commit: Times,
+    pub commit: Latency,
     /// The whole local commit.
-    pub whole: Times,
-    ended: [AtomicU64; ENDED.len()],
-    tasks: [Times; KINDS.len()],
-    again: [AtomicU64; AGAIN.len()],
+    pub whole: Latency,
+    ended: [Counter; ENDED.len()],
+    tasks: [Latency; KINDS.len()],
+    again: [Counter; AGAIN.len()],
     undo: Mutex<Option<Undo>>,
     /// The last look at it failed.
     unreached: AtomicBool,
@@ -123,17 +123,17 @@ impl Measured {
 
     /// A local commit has ended.
     pub fn ended(&self, how: Ended, begun: Instant) {
-        self.ended[how as usize].fetch_add(1, Relaxed);
+        self.ended[how as usize].inc();
         if how == Ended::Committed {
-            self.whole.note(begun.elapsed());
+            self.whole.observe(begun.elapsed());
         }
     }
 
     /// A task of phase two was carried out, or will be again.
     pub fn task(&self, task: TaskKind, begun: Instant, result: Result<(), Again>) {
         match result {
-            Ok(()) => self.tasks[kind(task)].note(begun.elapsed()),
-            Err(why) => drop(self.again[why as usize].fetch_add(1, Relaxed)),
+            Ok(()) => self.tasks[kind(task)].observe(begun.elapsed()),
+            Err(why) => drop(self.again[why as usize].inc()),
         }
     }
 
@@ -141,77 +141,63 @@ impl Measured {
     pub fn undo(&self, undo: Option<Undo>) {
         *self.undo.lock().unwrap_or_else(PoisonError::into_inner) = undo;
     }
+
+    fn undo_table(&self) -> Option<Undo> {
+        *self.undo.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-/// Writes what was measured of these databases.
-pub fn render(page: &mut Page, all: &[(&str, &Measured)]) {
-    let of = |database: &str, name: &str, value: &str| labels(&[("database", database), (name, value)]);
-    let each =
-        |name: &'static str, words: fn(usize) -> &'static str, counts: fn(&Measured) -> &[AtomicU64]| {
-            let lines = all.iter().flat_map(move |(database, measured)| {
-                let counts = counts(measured).iter().enumerate();
-                counts.map(move |(at, count)| (of(database, name, words(at)), count.load(Relaxed)))
-            });
-            lines.collect::<Vec<_>>()
-        };
-    page.family(
+/// Adds the metrics of these databases to a scrape.
+pub fn render(scrape: &mut Scrape, all: &[(&str, &Measured)]) {
+    let of = |database: &str, name, value: &str| labels(&[("database", database), (name, value)]);
+    scrape.counters(
         "atone_proxy_branches_total",
-        "counter",
-        "Local commits inside global transactions, by how they ended.",
-        &each("outcome", |at| ENDED[at].1, |measured| &measured.ended),
+        "Local commits in global transactions, by outcome",
+        all.iter().flat_map(|(database, metrics)| {
+            ENDED
+                .iter()
+                .zip(&metrics.ended)
+                .map(move |((_, outcome), count)| (of(database, "outcome", outcome), count.get()))
+        }),
     );
-    let parts = all.iter().flat_map(|(database, measured)| {
-        let parts =
-            [("register", &measured.register), ("commit", &measured.commit), ("whole", &measured.whole)];
-        parts.map(|(part, times)| (of(database, "part", part), times))
-    });
-    page.times(
-        "atone_proxy_branch_seconds",
-        "How long a local commit inside a global transaction took: until the branch was registered, with its wait for \
-         locks, until undo record and changes were committed, and all of it.",
-        &parts.collect::<Vec<_>>(),
-    );
-    let tasks = all.iter().flat_map(|(database, measured)| {
-        KINDS.iter().zip(&measured.tasks).map(|(kind, times)| (of(database, "kind", kind), times))
-    });
-    page.times(
+    scrape.histograms("atone_proxy_branch_seconds", "Duration of a branch's local commit: register (with the lock wait), commit (with the undo record), and whole",
+all.iter().flat_map(|(database, metrics)| { let parts = [("register", &metrics.register), ("commit", &metrics.commit), ("whole", &metrics.whole)];
+parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
+    scrape.histograms(
         "atone_proxy_task_seconds",
-        "How long tasks of phase two took that were carried out.",
-        &tasks.collect::<Vec<_>>(),
+        "Duration of completed phase-two tasks",
+        all.iter().flat_map(|(database, metrics)| {
+            KINDS.iter().zip(&metrics.tasks).map(move |(kind, latency)| (of(database, "kind", kind), latency))
+        }),
     );
-    page.family(
+    scrape.counters(
         "atone_proxy_task_retries_total",
-        "counter",
-        "Tasks of phase two that have to be tried again, by reason.",
-        &each("reason", |at| AGAIN[at].1, |measured| &measured.again),
+        "Phase-two tasks that must be retried, by reason",
+        all.iter().flat_map(|(database, metrics)| {
+            AGAIN
+                .iter()
+                .zip(&metrics.again)
+                .map(move |((_, reason), count)| (of(database, "reason", reason), count.get()))
+        }),
     );
-    let reached = |(database, measured): &(&str, &Measured)| {
-        (labels(&[("database", database)]), u64::from(!measured.unreached.load(Relaxed)))
+    let per_database = |value: fn(&Measured) -> Option<u64>| {
+        all.iter()
+            .filter_map(move |(database, metrics)| Some((labels(&[("database", database)]), value(metrics)?)))
     };
-    page.family(
+    scrape.gauges(
         "atone_proxy_database_reached",
-        "gauge",
-        "Whether the proxy's own account reaches the database.",
-        &all.iter().map(reached).collect::<Vec<_>>(),
+        "Whether the service account reaches the database",
+        per_database(|metrics| Some(u64::from(!metrics.unreached.load(Relaxed)))),
     );
-    let undo = |of: fn(Undo) -> u64| {
-        let known = all.iter().filter_map(|(database, measured)| {
-            let undo = *measured.undo.lock().unwrap_or_else(PoisonError::into_inner);
-            Some((labels(&[("database", database)]), of(undo?)))
-        });
-        known.collect::<Vec<_>>()
-    };
-    page.family(
+    scrape.gauges(
         "atone_proxy_undo_rows",
-        "gauge",
-        "Rows in the undo table; at most 10000 are counted.",
-        &undo(|undo| undo.rows),
+        "Rows in the undo table, counted up to 10000",
+        per_database(|metrics| Some(metrics.undo_table()?.rows)),
     );
-    page.family(
+    scrape.gauges(
         "atone_proxy_undo_age_seconds",
-        "gauge",
-        "How old the oldest row of the undo table is; 0 when it is empty.",
-        &undo(|undo| undo.age.as_secs()),
+        "Age of the oldest row in the undo table; 0 if it is empty",
+        per_database(|metrics| Some(metrics.undo_table()?.age.as_secs())),
     );
 }
 

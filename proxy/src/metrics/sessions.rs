@@ -1,6 +1,6 @@
 //! Sessions, which are counted for `/metrics` and waited for at the end. What is measured of each database is in `measured`.
 
-use atone_protocol::measure::Page;
+use atone_protocol::metrics::Scrape;
 use std::{
     sync::{
         Arc,
@@ -48,11 +48,14 @@ impl Metrics {
         tokio::time::timeout(limit, none_open).await.is_ok()
     }
 
-    /// Writes them.
-    pub fn render(&self, page: &mut Page) {
-        page.one("atone_proxy_sessions_open", "gauge", "Sessions open now.", self.open.load(Relaxed));
-        let total = self.total.load(Relaxed);
-        page.one("atone_proxy_sessions_total", "counter", "Sessions signed in since the start.", total);
+    /// Adds the session counts to a scrape.
+    pub fn render(&self, scrape: &mut Scrape) {
+        scrape.gauge("atone_proxy_sessions_open", "Open client sessions", self.open());
+        scrape.counter(
+            "atone_proxy_sessions_total",
+            "Client sessions authenticated since the start",
+            self.total.load(Relaxed),
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{
         control::{self, ALREADY_OPEN, ControlError, ControlSession},
     },
     wire::mysql::{
-        capability::{AUTOCOMMIT, DEPRECATE_EOF, IN_TRANS},
+        capability::DEPRECATE_EOF,
         command,
         packet::{self, Reader},
         params::Param,
@@ -111,7 +111,7 @@ impl Session {
     pub async fn roll_back_locally(&mut self) -> Result<(), End> {
         self.branch = None;
         if let Answer::Ok(ok, _) = self.backside.roll_back().await? {
-            self.status = ok.status;
+            self.state.status = ok.status;
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Session {
             true => OkPacket::read(payload).map(|ok| ok.status),
             false => payload.get(3..5).map(|s| u16::from_le_bytes([s[0], s[1]])),
         };
-        self.status = status.unwrap_or(self.status);
+        self.state.status = status.unwrap_or(self.state.status);
     }
 }
 
@@ -163,20 +163,21 @@ impl ControlSession for Session {
 
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
         // An ERR packet has no status flags, and without autocommit the failed statement may have opened a transaction.
-        if self.doubt.take().is_some() || self.status & AUTOCOMMIT == 0 {
+        if self.state.doubt.take().is_some() || !self.state.autocommit() {
             self.ask_status(0).await.map_err(ControlError::End)?;
         }
-        if self.status & IN_TRANS != 0 {
+        if self.state.in_transaction() {
             return Err(ClientError::misuse(ALREADY_OPEN).into());
         }
-        if self.tables_locked {
+        if self.state.tables_locked {
             let message = "cannot begin or join under LOCK TABLES, which the proxy's BEGIN would release; UNLOCK TABLES first";
             return Err(ClientError::misuse(message).into());
         }
-        self.real_tables.clear();
+        self.settings.real_tables.clear();
         self.touched.clear();
         let account = self.settings().await.map_err(ControlError::End)?.account.clone();
-        control::confirm_primary(&self.resource, self.server.as_deref().unwrap_or_default()).await?;
+        control::confirm_primary(&self.resource, self.backside.identity.as_deref().unwrap_or_default())
+            .await?;
         Ok(self.frontend.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 

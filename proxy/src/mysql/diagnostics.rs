@@ -2,17 +2,9 @@
 //! alone was followed by our COMMIT or ROLLBACK, which clears both in the database; here they live one statement longer. So
 //! does FOUND_ROWS(), which our own questions change.
 
-use super::{Answer, Backside, Command, End, Session, server::text_row};
-use crate::wire::mysql::{
-    capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
-    command,
-    packet::{self, HEADER, Reader},
-    reply::{Expect, OkPacket, Progress, Tracker},
-};
-use atone_undo_log::{
-    mysql::sql::{SqlMode, tokens},
-    token::Token,
-};
+use super::{Answer, Backside, Command, End, Session, result_set::{count_in, each_frame, first_rows, rows_in, with_values}};
+use crate::wire::mysql::{capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY}, command, reply::{Expect, OkPacket, Progress, Tracker}};
+use atone_undo_log::{mysql::sql::{SqlMode, tokens}, token::Token};
 use std::io;
 
 /// Flags of an execution that asks for a cursor.
@@ -37,6 +29,38 @@ pub struct Echo {
     pub found: Option<i64>,
     /// The answers to [`DIAGNOSTICS`], as they came; None when there was nothing to tell.
     told: Option<[Vec<u8>; 4]>,
+}
+
+/// The session's diagnostics area, where the proxy's own statements have overwritten the server's.
+#[derive(Default)]
+pub struct DiagnosticsArea {
+    /// What the client's last statement left. `None`: the server still has it.
+    pub saved: Option<Echo>,
+    /// What remains if the proxy refuses the current command.
+    on_refusal: Option<Echo>,
+}
+
+impl DiagnosticsArea {
+    /// Starts a command, and takes what the previous one left.
+    pub fn begin_command(&mut self) -> Option<Echo> {
+        self.on_refusal = None;
+        self.saved.take()
+    }
+
+    /// Keeps the previous diagnostics in case the current command never reaches the server.
+    pub fn keep_for_refusal(&mut self, previous: Echo) {
+        self.on_refusal = Some(previous);
+    }
+
+    /// The proxy refused the current command, which leaves the previous diagnostics in place.
+    pub fn command_refused(&mut self) {
+        self.saved = self.on_refusal.take();
+    }
+
+    /// Saves the value of FOUND_ROWS() that the client must see next.
+    pub fn save_found_rows(&mut self, found: i64) {
+        self.saved.get_or_insert_default().found = Some(found);
+    }
 }
 
 /// The answers to [`DIAGNOSTICS`].
@@ -279,7 +303,7 @@ impl Session {
                 let cut = most.and_then(|most| first_rows(&told[which], most, deprecate_eof));
                 self.client.write(cut.as_ref().unwrap_or(&told[which])).await?;
                 // They may be asked again and again.
-                self.echo = Some(Echo { rows: Some(NO_ROWS), ..echo });
+                self.diagnostics.saved = Some(Echo { rows: Some(NO_ROWS), ..echo });
             }
             Some(Asked::Values(values, counts)) => {
                 self.backside.restore_multi_statements(&command.payload).await?;
@@ -288,7 +312,7 @@ impl Session {
                 let told = with_values(&answer, &values, prepared, deprecate_eof).unwrap_or(answer);
                 self.client.write(&told).await?;
                 if counts && self.frontend.mysql.is_mariadb() {
-                    self.echo = Some(Echo { rows: Some(NO_ROWS), found: None, ..echo });
+                    self.diagnostics.saved = Some(Echo { rows: Some(NO_ROWS), found: None, ..echo });
                 }
             }
         }
@@ -309,8 +333,8 @@ impl Session {
         if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
             payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
         }
-        self.status = ok.status;
-        self.echo = Some(echo);
+        self.state.status = ok.status;
+        self.diagnostics.saved = Some(echo);
         self.tell(&payload).await
     }
 }
@@ -338,89 +362,22 @@ pub async fn whole_answer(backside: &mut Backside, expect: Expect) -> io::Result
     }
 }
 
-/// Walks over the payloads of frames, which are all small.
-fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()>) -> Option<()> {
-    let mut at = 0;
-    while at < bytes.len() {
-        let start = at + HEADER;
-        let (length, _) = packet::header(&bytes[at..])?;
-        look(bytes.get_mut(start..start + length)?)?;
-        at = start + length;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn diagnostics_survive_a_refused_command_but_not_an_executed_one() {
+        let mut area = DiagnosticsArea::default();
+        area.save_found_rows(3);
+        let previous = area.begin_command().unwrap();
+        area.keep_for_refusal(previous);
+        area.command_refused();
+        let previous = area.begin_command().unwrap();
+        assert_eq!(previous.found, Some(3));
+        area.keep_for_refusal(previous);
+        assert!(area.begin_command().is_none());
+        area.command_refused();
+        assert!(area.saved.is_none());
     }
-    Some(())
-}
-
-/// Takes an answer apart: how many columns it has, and its frames, each with its number.
-fn frames_of(answer: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
-    let mut rest = answer;
-    let mut frames = Vec::new();
-    while let Some((length, _)) = packet::header(rest) {
-        let (frame, more) = rest.split_at_checked(HEADER + length)?;
-        frames.push(frame);
-        rest = more;
-    }
-    let columns = Reader(frames.first()?.get(HEADER..)?).lenenc()?;
-    Some((usize::try_from(columns).ok()?, frames))
-}
-
-/// An answer of one row in which these columns have these numbers.
-fn with_values(answer: &[u8], values: &[(usize, i64)], binary: bool, deprecate_eof: bool) -> Option<Vec<u8>> {
-    let (columns, frames) = frames_of(answer)?;
-    let mut told = Vec::with_capacity(answer.len() + 16);
-    for (number, frame) in frames.into_iter().enumerate() {
-        if number == columns + 1 + usize::from(!deprecate_eof) {
-            let row = match binary {
-                true => numbers_row(&frame[HEADER..], columns, values)?,
-                false => {
-                    let mut row = text_row(&frame[HEADER..], columns)?;
-                    for (at, value) in values {
-                        *row.get_mut(*at)? = Some(value.to_string().into_bytes());
-                    }
-                    packet::text_row(&row)
-                }
-            };
-            told.extend(packet::frames(&row, frame[HEADER - 1]).0);
-        } else {
-            told.extend(frame);
-        }
-    }
-    Some(told)
-}
-
-/// A binary row of numbers of eight bytes, some of them replaced.
-fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
-    let start = 1 + (columns + 9) / 8;
-    let mut row = row.to_vec();
-    if row.len() != start + 8 * columns {
-        return None;
-    }
-    for (at, value) in values {
-        row.get_mut(start + 8 * at..)?.first_chunk_mut::<8>()?.copy_from_slice(&value.to_le_bytes());
-    }
-    Some(row)
-}
-
-/// How many rows an answer has.
-fn rows_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
-    let (columns, frames) = frames_of(answer)?;
-    i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
-}
-
-/// The number in an answer of one row and column.
-fn count_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
-    let (columns, frames) = frames_of(answer)?;
-    let frame = frames.get(columns + 1 + usize::from(!deprecate_eof))?;
-    let row = text_row(&frame[HEADER..], columns)?;
-    std::str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok()
-}
-
-/// An answer without the rows behind the first so many.
-fn first_rows(answer: &[u8], most: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
-    let (columns, mut frames) = frames_of(answer)?;
-    let end = frames.pop()?;
-    frames.truncate(columns + 1 + usize::from(!deprecate_eof) + most);
-    let number = frames.last()?[HEADER - 1].wrapping_add(1);
-    let mut told = frames.concat();
-    told.extend(packet::frames(&end[HEADER..], number).0);
-    Some(told)
 }

@@ -14,14 +14,6 @@ use crate::{
 const LONG_DATA: usize = 7;
 
 impl Session {
-    /// LOCK TABLES and UNLOCK TABLES, where nobody else looks at them.
-    pub fn note_lock(&mut self, text: &[u8]) {
-        let word = scan::first_word(text);
-        if word.eq_ignore_ascii_case(b"LOCK") || word.eq_ignore_ascii_case(b"UNLOCK") {
-            self.tables_locked = word.eq_ignore_ascii_case(b"LOCK");
-        }
-    }
-
     /// Passes a command on and its reply back.
     pub async fn relay(&mut self, command: Command) -> Result<Relayed, End> {
         self.backside.restore_multi_statements(&command.payload).await?;
@@ -59,10 +51,10 @@ impl Session {
     /// What a reply said.
     pub async fn heard(&mut self, relayed: &Relayed) -> Result<(), End> {
         // That nothing is open is told by MySQL after a deadlock to everybody.
-        self.tracked |= relayed.outcome.transaction.is_some_and(|state| state != tracking::NONE);
+        self.state.tracked |= relayed.outcome.transaction.is_some_and(|state| state != tracking::NONE);
         if let Some(status) = relayed.outcome.status {
-            self.status = status;
-            self.doubt = None;
+            self.state.status = status;
+            self.state.doubt = None;
         }
         match relayed.outcome.error {
             Some(code) => self.check_local_transaction(code).await,
@@ -75,9 +67,9 @@ impl Session {
     /// status; the answer to a ping does, and leaves the diagnostics alone.
     pub async fn check_local_transaction(&mut self, code: u16) -> Result<(), End> {
         let yielded = self.backside.yielded.take();
-        let open = self.status & capability::IN_TRANS != 0;
+        let open = self.state.in_transaction();
         // Without autocommit the first statement has opened one, which an error does not tell.
-        if let Some(failure) = yielded.filter(|_| open || self.status & capability::AUTOCOMMIT == 0) {
+        if let Some(failure) = yielded.filter(|_| open || !self.state.autocommit()) {
             return self.end_yielded(failure).await;
         }
         if !open {
@@ -85,7 +77,7 @@ impl Session {
         }
         if !self.binding.is_bound() {
             // Asked for when it matters.
-            self.doubt = self.resource.guards.then_some(code);
+            self.state.doubt = self.resource.guards.then_some(code);
             return Ok(());
         }
         self.ask_status(code).await
@@ -103,10 +95,10 @@ impl Session {
             self.branch = None;
             self.touched.clear();
             if self.binding.is_bound() {
-                self.dead = Some(ClientError::dead(&format!("the database did it with error {code}")));
+                self.state.dead = Some(ClientError::dead(&format!("the database did it with error {code}")));
             }
         }
-        self.status = ok.status;
+        self.state.status = ok.status;
         Ok(())
     }
 
@@ -121,8 +113,8 @@ impl Session {
             // Of one that is prepared only the server knows the number.
             self.statements.note(payload);
             // What it does to the session is not looked for: the worst is assumed.
-            self.note_effect(scan::Effect::Everything, None);
-            self.prepared_in_text.clear();
+            self.settings.note_effect(scan::Effect::Everything, None);
+            self.statements.by_name.clear();
             self.statements.forget_types();
             self.backside.found = None;
         }

@@ -59,12 +59,12 @@ impl Session {
     async fn execute(&mut self, command: Command) -> Result<(), End> {
         if let Some(control) = self.statements.control(&command.payload) {
             let harmless = matches!(control.function, Function::Rollback | Function::Leave | Function::Xid);
-            return match &self.dead {
+            return match &self.state.dead {
                 Some(why) if !harmless => self.fail(&why.clone()).await,
                 _ => {
                     // Asking is not ending.
                     if control.function != Function::Xid {
-                        self.dead = None;
+                        self.state.dead = None;
                     }
                     self.execute_control(control, command).await
                 }
@@ -88,7 +88,7 @@ impl Session {
             return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         let class = classify(&text, settings.mode);
-        if let Some(why) = self.dead.clone() {
+        if let Some(why) = self.state.dead.clone() {
             return self.statement_when_dead(class, command, &why).await;
         }
         if text::mentions_atone(&text) {
@@ -135,11 +135,11 @@ impl Session {
                 self.fail(&ClientError::unsupported(&what)).await
             }
             Class::Set => {
-                self.note_effect(scan::effect(&text), Some(&text));
+                self.settings.note_effect(scan::effect(&text), Some(&text));
                 self.read(&text, &settings, command).await
             }
             Class::Use => {
-                self.note_effect(scan::Effect::Reading, Some(&text));
+                self.settings.note_effect(scan::Effect::Reading, Some(&text));
                 self.relay(command).await.map(drop)
             }
             Class::Control(control) => self.control(Ok(control), &[], Reply::Text(&command)).await,
@@ -153,9 +153,7 @@ impl Session {
                 self.write(text, command, execution, settings).await
             }
             // It commits only when it turns autocommit on.
-            Class::Autocommit(true) if self.status & capability::AUTOCOMMIT != 0 => {
-                self.relay(command).await.map(drop)
-            }
+            Class::Autocommit(true) if self.state.autocommit() => self.relay(command).await.map(drop),
             Class::Begin | Class::Commit(_) | Class::Autocommit(true) => {
                 let text = trimmed(text, command.clone(), settings.mode).0;
                 self.end_local(&text, command).await
@@ -200,7 +198,7 @@ impl Session {
 
     /// What cannot be read is no statement to the server either, perhaps: then it says so itself.
     pub async fn refuse(&mut self, text: &Bytes, command: &Command, what: &Unsupported) -> Result<(), End> {
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        let mode = self.settings.mode();
         let several = may_be_several(text);
         if command.code() == command::QUERY
             && (several && !self.backside.multi_statements || !several && analyze::may_be_wrong(text, mode))
@@ -233,11 +231,11 @@ impl Session {
     ) -> Result<(), End> {
         match class {
             Class::Rollback(_) | Class::Begin => {
-                self.dead = None;
+                self.state.dead = None;
                 self.relay(command).await.map(drop)
             }
             Class::Commit(_) => {
-                self.dead = None;
+                self.state.dead = None;
                 self.fail(why).await
             }
             Class::Control(control)
@@ -245,7 +243,7 @@ impl Session {
             {
                 // Asking is not ending.
                 if control.function != Function::Xid {
-                    self.dead = None;
+                    self.state.dead = None;
                 }
                 self.control(Ok(control), &[], Reply::Text(&command)).await
             }
@@ -276,7 +274,7 @@ impl Session {
         match self.settle(branch, commit).await? {
             Ok(Some(payload)) => {
                 if let Some(ok) = crate::wire::mysql::reply::OkPacket::read(&payload) {
-                    self.status = ok.status;
+                    self.state.status = ok.status;
                 }
                 self.tell(&payload).await
             }
@@ -286,7 +284,7 @@ impl Session {
                 Err(End::Done)
             }
             Err((failure, lost)) => {
-                self.status &= !(capability::IN_TRANS | capability::IN_TRANS_READONLY);
+                self.state.status &= !(capability::IN_TRANS | capability::IN_TRANS_READONLY);
                 self.fail(&failure).await?;
                 if lost { Err(End::Done) } else { Ok(()) }
             }
@@ -305,8 +303,8 @@ impl Session {
         self.backside.close_gate().await?;
         let settings = self.settings().await?;
         let max_allowed_packet = settings.max_allowed_packet;
-        let primary = self.server.clone().unwrap_or_default();
-        let resource = self.resource.clone();
+        let primary = self.backside.identity.clone().unwrap_or_default();
+        let (resource, lock_wait, session) = (self.resource.clone(), self.lock_wait(), self.backside.id);
         let mut local = LocalTransaction {
             backside: &mut self.backside,
             client: &mut self.client,
@@ -319,8 +317,8 @@ impl Session {
             coordinator: &resource.coordinator,
             primary: &primary,
             xid,
-            lock_wait: self.lock_wait.unwrap_or(resource.lock_wait),
-            session: self.number,
+            lock_wait,
+            session,
         };
         let settled = Box::pin(settler.settle(branch)).await;
         Ok(match settled {

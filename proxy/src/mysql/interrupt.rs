@@ -23,7 +23,7 @@ impl Session {
         self.backside.close_gate().await?;
         let gate = Arc::new(Gate::new(self.interrupt()));
         let resource = self.resource.clone();
-        let running = resource.running.begin(self.number, xid, gate.clone());
+        let running = resource.running.begin(self.backside.id, xid, gate.clone());
         self.backside.gate = Some(gate);
         self.dispatch_bound(command).await?;
         self.backside.close_gate().await?;
@@ -33,8 +33,8 @@ impl Session {
 
     pub fn interrupt(&self) -> Interrupt {
         // It is known since the session has entered.
-        let server = self.server.clone().unwrap_or_default();
-        let (mysql, number) = (self.frontend.mysql.clone(), self.number);
+        let server = self.backside.identity.clone().unwrap_or_default();
+        let (mysql, number) = (self.frontend.mysql.clone(), self.backside.id);
         Box::new(move || {
             let (mysql, server) = (mysql.clone(), server.clone());
             Box::pin(async move { mysql.interrupt(number, &server).await })
@@ -45,7 +45,7 @@ impl Session {
     /// deadlock of its own.
     pub async fn end_yielded(&mut self, failure: ClientError) -> Result<(), End> {
         self.roll_back_locally().await?;
-        self.dead = Some(failure);
+        self.state.dead = Some(failure);
         Ok(())
     }
 }

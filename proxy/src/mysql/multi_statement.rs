@@ -79,7 +79,7 @@ impl Session {
         let empty = parts.empty && self.backside.multi_statements;
         let head = command.payload.slice(..command.payload.len() - text.len());
         let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-        let mut number = self.answer;
+        let mut number = self.state.reply_sequence;
         for (at, part) in parts.ranges.iter().enumerate() {
             let last = at + 1 == parts.ranges.len() && !empty;
             let alone = self.part(&head, text.slice(part.clone())).await?;
@@ -103,7 +103,7 @@ impl Session {
         }
         if empty {
             let kept = AUTOCOMMIT | IN_TRANS | IN_TRANS_READONLY;
-            self.client.send(&packet::ok(0, 0, self.status & kept), number).await?;
+            self.client.send(&packet::ok(0, 0, self.state.status & kept), number).await?;
         }
         Ok(())
     }

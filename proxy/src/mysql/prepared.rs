@@ -1,13 +1,13 @@
 //! The session's prepared statements: their texts, and what was sent ahead of their executions.
 
-use super::{Command, End, Session};
+use super::{Command, End, Session, session_settings::Epochs};
 use crate::wire::mysql::{
     capability, command, packet,
     params::{self, Param, ParamType},
 };
 use atone_undo_log::control::Control;
 use bytes::Bytes;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// Bytes of long data kept per session; a statement that was sent more is not executed inside a global transaction.
 const LONG_DATA_LIMIT: usize = 64 << 20;
@@ -23,6 +23,8 @@ pub struct Statements {
     last: Option<u32>,
     /// One was prepared whose text was too large to be held.
     pub overlooked: bool,
+    /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
+    pub by_name: BTreeMap<String, (u64, Bytes)>,
 }
 
 struct Prepared {
@@ -34,19 +36,12 @@ struct Prepared {
     unseen: bool,
     long: Vec<Option<Vec<u8>>>,
     too_long: bool,
-    reading: (u64, u64),
+    reading: Epochs,
 }
 
 impl Statements {
     /// `reading` counts the changes of schema and sql_mode, and those of the character set: the text means what it meant when it was prepared.
-    pub fn prepared(
-        &mut self,
-        id: u32,
-        params: u16,
-        text: Bytes,
-        control: Option<Control>,
-        reading: (u64, u64),
-    ) {
+    pub fn prepared(&mut self, id: u32, params: u16, text: Bytes, control: Option<Control>, reading: Epochs) {
         // A slice would keep the whole read buffer alive for as long as the statement.
         let text = Bytes::copy_from_slice(&text);
         let long = vec![None; usize::from(params)];
@@ -156,7 +151,7 @@ impl Statements {
     }
 
     /// The counts of these changes when it was prepared.
-    pub fn reading(&self, payload: &[u8]) -> Option<(u64, u64)> {
+    pub fn reading(&self, payload: &[u8]) -> Option<Epochs> {
         self.known.get(&params::statement_id(payload)?).map(|p| p.reading)
     }
 
@@ -221,5 +216,29 @@ impl Session {
             self.backside.run_raw(&packet::frames(&reset, 0).0).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(code: u8, id: u32, rest: &[u8]) -> Vec<u8> {
+        [&[code][..], &id.to_le_bytes(), rest].concat()
+    }
+
+    #[test]
+    fn long_data_lasts_for_one_execution_and_close_frees_it() {
+        let mut statements = Statements::default();
+        statements.prepared(7, 1, Bytes::from_static(b"SELECT ?"), None, Epochs::default());
+        let (execute, data) =
+            (command(command::STMT_EXECUTE, 7, b""), command(command::STMT_SEND_LONG_DATA, 7, b"\0\0abc"));
+        statements.note(&data);
+        assert!(statements.sent_ahead(&execute));
+        statements.forget_long_data(&execute);
+        assert!(!statements.sent_ahead(&execute));
+        statements.note(&data);
+        statements.note(&command(command::STMT_CLOSE, 7, b""));
+        assert_eq!((statements.long_data, statements.text(&execute)), (0, None));
     }
 }

@@ -4,7 +4,6 @@ use super::{
     Answer, Command, End, Session,
     auth::{Exchange, Exchanged, legs},
     prepared::Statements,
-    settings_cache::Since,
 };
 use crate::{
     txn::ClientError,
@@ -18,7 +17,7 @@ impl Session {
         let relayed = self.relay(command).await?;
         if relayed.outcome.error.is_none() {
             self.forget();
-            self.note_effect(scan::Effect::Everything, Some(&said));
+            self.settings.note_effect(scan::Effect::Everything, Some(&said));
         }
         Ok(())
     }
@@ -30,11 +29,11 @@ impl Session {
             return self.fail(&ClientError::private()).await;
         }
         let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
-        let method = Method::new(plugin, self.method.nonce());
+        let method = Method::new(plugin, self.backside.auth_method.nonce());
         if !method.first_may_pass(legs(&self.client, &self.backside.packets)) {
             return self.fail(&ClientError::bare_wire()).await;
         }
-        self.method = method;
+        self.backside.auth_method = method;
         self.backside.give_back_multi_statements().await?;
         self.backside.send(&command.frames).await?;
         let exchange = Exchange {
@@ -43,16 +42,16 @@ impl Session {
             database: &mut self.backside.packets,
             to_database: 1,
             key: &self.frontend.password_key,
-            method: &mut self.method,
+            method: &mut self.backside.auth_method,
         };
         match exchange.run().await? {
-            Exchanged::Accepted(status) => self.status = status,
-            Exchanged::Refused => self.status = self.status_when_refused().await?,
+            Exchanged::Accepted(status) => self.state.status = status,
+            Exchanged::Refused => self.state.status = self.status_when_refused().await?,
             Exchanged::Failed => return Err(End::Done),
         }
         self.forget();
-        (self.settings, self.since) = (None, Since::default());
-        self.note_effect(scan::Effect::Everything, None);
+        self.settings.forget();
+        self.settings.note_effect(scan::Effect::Everything, None);
         Ok(())
     }
 
@@ -68,10 +67,11 @@ impl Session {
 
     fn forget(&mut self) {
         self.binding.unbind();
-        (self.branch, self.dead) = (None, None);
-        (self.statements, self.tables_locked, self.echo) = (Statements::default(), false, None);
+        (self.branch, self.state.dead) = (None, None);
+        (self.statements, self.state.tables_locked, self.diagnostics.saved) =
+            (Statements::default(), false, None);
         self.touched.clear();
-        self.prepared_in_text.clear();
+
         self.backside.server_multi = None;
     }
 }

@@ -7,6 +7,7 @@ use crate::{
     net::Packets,
     txn::{ClientError, ServerError},
     wire::mysql::{
+        auth::Method,
         capability::{DEPRECATE_EOF, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
         command,
         packet::{self, Reader},
@@ -18,6 +19,8 @@ use std::{io, sync::Arc, time::Duration};
 
 /// An answer packet that is larger than this breaks the connection.
 const PACKET_LIMIT: usize = 1 << 30;
+/// Bytes of rows that one image may hold.
+const IMAGE_BYTES: usize = 256 << 20;
 /// So much fits into the socket's buffers: the server does not read while it writes.
 const PIPELINE_LIMIT: usize = 16 << 10;
 
@@ -60,6 +63,12 @@ pub struct Backside {
     pub packets: Packets,
     /// What client and server agreed on.
     pub capabilities: u32,
+    /// The server's id of this connection.
+    pub id: u64,
+    /// The server's identity. It is queried together with the first settings.
+    pub identity: Option<Arc<str>>,
+    /// How the client authenticated.
+    pub auth_method: Method,
     /// Several statements in one query are allowed, as the client asked for.
     pub multi_statements: bool,
     /// The same as the server has it, which we turn on and leave so until it would make a difference; None: not known.
@@ -72,8 +81,7 @@ pub struct Backside {
     pub tracked: Tracked,
     /// Rows that one answer may hold.
     pub row_limit: usize,
-    /// Bytes that one answer may hold.
-    pub byte_limit: usize,
+
     /// A prepared statement was sent to be executed; for whoever sets it to false before.
     pub executed: bool,
     /// The number of the last packet of an answer to us.
@@ -86,12 +94,15 @@ pub struct Backside {
 
 impl Backside {
     /// A connection that has been signed in.
-    pub fn new(packets: Packets, capabilities: u32, row_limit: usize, byte_limit: usize) -> Self {
+    pub fn new(packets: Packets, capabilities: u32, id: u64, auth_method: Method, row_limit: usize) -> Self {
         let multi_statements = capabilities & MULTI_STATEMENTS != 0;
         let server_multi = Some(multi_statements);
         Self {
             packets,
             capabilities,
+            id,
+            identity: None,
+            auth_method,
             multi_statements,
             server_multi,
             turns_on: false,
@@ -100,7 +111,6 @@ impl Backside {
             sequence: 0,
             tracked: Tracked::default(),
             row_limit,
-            byte_limit,
             gate: None,
             yielded: None,
         }
@@ -357,7 +367,7 @@ impl Backside {
                 _ => {}
             }
             bytes += payload.len();
-            too_many |= rows.len() >= self.row_limit || bytes > self.byte_limit;
+            too_many |= rows.len() >= self.row_limit || bytes > IMAGE_BYTES;
             if too_many {
                 rows = Vec::new();
                 continue;

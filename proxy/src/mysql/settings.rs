@@ -2,15 +2,10 @@
 //! changed.
 
 use super::{
-    End, Reading, Session,
     isolation::read_kind::WAIT,
     server::{Answer, Backside, STOPPED},
-    settings_cache::{Since, joined},
 };
-use crate::{
-    isolation::lock_wait,
-    wire::{mysql::scan, text::mentions},
-};
+use crate::isolation::lock_wait;
 use atone_undo_log::{
     Unsupported,
     mysql::sql::{SqlMode, in_utf8},
@@ -55,8 +50,6 @@ pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
     CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY)";
 
-/// Changes of schema and sql_mode that are remembered.
-const READINGS: usize = 64;
 /// So often they are asked again.
 const ATTEMPTS: usize = 50;
 
@@ -155,90 +148,6 @@ impl Settings {
     }
 }
 
-/// What a session knows of them.
-impl Session {
-    /// `said` is what may have it, if that is known.
-    pub fn note_effect(&mut self, effect: scan::Effect, said: Option<&[u8]>) {
-        let says = |word: &[u8]| said.is_none_or(|s| mentions(s, word));
-        if effect != scan::Effect::None {
-            // A schema may be called so, too.
-            let sets = said.is_none_or(|said| scan::first_word(said).eq_ignore_ascii_case(b"SET"));
-            let may_set = sets || effect == scan::Effect::Everything;
-            self.coding += u64::from(may_set && (says(b"names") || says(b"char")));
-            self.saying = joined(self.saying.take(), said);
-        }
-        self.unsettled = match (self.unsettled, effect) {
-            (one, scan::Effect::None) | (scan::Effect::None, one) => one,
-            (one, other) if one == other => one,
-            _ => scan::Effect::Everything,
-        };
-        if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
-            self.real_tables.clear();
-        }
-    }
-
-    /// What a statement may have changed of the settings is true for those behind it.
-    pub fn take_effect(&mut self) {
-        let effect = std::mem::replace(&mut self.unsettled, scan::Effect::None);
-        if effect != scan::Effect::None {
-            if let Some(known) = self.settings.take() {
-                self.since = Since::known(known);
-            }
-            let said = self.saying.replace(Vec::new());
-            self.since.say(said.as_deref());
-        }
-        if matches!(effect, scan::Effect::Reading | scan::Effect::Everything) {
-            self.reading += 1;
-        }
-    }
-
-    /// The settings, asked again if they may have changed.
-    pub async fn settings(&mut self) -> Result<Arc<Settings>, End> {
-        if let Some(known) = &self.settings {
-            return Ok(known.clone());
-        }
-        let settings = match self.server {
-            Some(_) => Settings::read(&mut self.backside).await?,
-            None => {
-                let identity = self.resource.backend.identity();
-                let (settings, server) = Settings::read_first(&mut self.backside, identity).await?;
-                self.server = Some(server);
-                settings
-            }
-        };
-        Ok(self.settled(settings))
-    }
-
-    pub fn settled(&mut self, settings: Settings) -> Arc<Settings> {
-        self.lock_wait = settings.lock_wait;
-        let settings = Arc::new(settings);
-        self.settings = Some(settings.clone());
-        self.since.end(&settings, &self.frontend.outcomes);
-        self.readings.insert(self.reading, (settings.schema.clone(), settings.sql_mode.clone()));
-        if self.readings.len() > READINGS {
-            self.readings.pop_first();
-        }
-        settings
-    }
-
-    /// How long it queues for global locks.
-    pub fn lock_wait(&self) -> Duration {
-        self.lock_wait.unwrap_or(self.resource.lock_wait)
-    }
-
-    /// Does a prepared statement mean what it would mean if it were prepared now, under these settings?
-    pub fn reads_as_prepared(&self, payload: &[u8], now: &Settings) -> bool {
-        let text = self.statements.text(payload);
-        let (then, coding) = self.statements.reading(payload).unzip();
-        // Bytes beyond ASCII may be other characters now, and hide quotes.
-        if coding != Some(self.coding) && text.is_none_or(|text| !text.is_ascii()) {
-            return false;
-        }
-        let same = |(schema, mode): &Reading| (schema, mode) == (&now.schema, &now.sql_mode);
-        then.is_some_and(|then| then == self.reading || self.readings.get(&then).is_some_and(same))
-    }
-}
-
 /// A client's KILL QUERY may hit these questions, which have nothing to do with what it means.
 async fn ask(backside: &mut Backside, queries: &[&str]) -> io::Result<Vec<Answer>> {
     let stopped = |answer: &Answer| matches!(answer, Answer::Error(error) if STOPPED.contains(&error.code));
@@ -264,4 +173,12 @@ fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &st
     }
     let limited = select_limit.parse::<u64>().is_ok_and(|limit| limit < u64::from(u32::MAX));
     limited.then(|| Unsupported::new("a session with sql_select_limit"))
+}
+
+/// Typical settings with this `sql_mode`.
+#[cfg(test)]
+pub fn sample(sql_mode: &str) -> Settings {
+    let values = [sql_mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
+    let row = values.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
+    Settings::understand(Answer::Rows(vec![row])).unwrap()
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::wire::mysql::command;
 use atone_undo_log::mysql::sql::hex;
-use dashmap::DashMap;
+use quick_cache::sync::Cache;
 use std::sync::Arc;
 
 /// More than this is not remembered.
@@ -23,8 +23,13 @@ const TOLD: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@ch
     IFNULL(@@character_set_results, ''), @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)";
 
 /// What sessions found, by what was so before and what was said since.
-#[derive(Default)]
-pub struct Outcomes(DashMap<(Vec<u8>, Vec<u8>), Arc<Settings>>);
+pub struct Outcomes(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
+
+impl Default for Outcomes {
+    fn default() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+}
 
 /// What is known since the settings are not.
 #[derive(Default)]
@@ -55,8 +60,8 @@ impl Since {
         Some((self.before.as_ref().map(|before| before.told()).unwrap_or_default(), self.said.clone()?))
     }
 
-    fn presumed(&self, outcomes: &Outcomes) -> Option<Arc<Settings>> {
-        let found = self.key().and_then(|key| outcomes.0.get(&key).map(|found| found.clone()));
+    pub fn presumed(&self, outcomes: &Outcomes) -> Option<Arc<Settings>> {
+        let found = self.key().and_then(|key| outcomes.0.get(&key));
         found.or_else(|| self.before.clone())
     }
 
@@ -64,9 +69,6 @@ impl Since {
     pub fn end(&mut self, now: &Arc<Settings>, outcomes: &Outcomes) {
         let right = self.presumed(outcomes).is_some_and(|presumed| presumed.told() == now.told());
         if let Some(key) = self.key().filter(|_| !right) {
-            if outcomes.0.len() >= CAPACITY {
-                outcomes.0.clear();
-            }
             outcomes.0.insert(key, now.clone());
         }
         *self = Self::default();
@@ -84,16 +86,16 @@ pub fn joined(said: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
 impl Session {
     /// The settings as they presumably are. None: they are known, or must be asked for first.
     pub fn presumed(&self) -> Option<Arc<Settings>> {
-        if self.settings.is_some() || self.tracked || self.tables_locked {
+        if self.state.tracked || self.state.tables_locked {
             return None;
         }
-        self.since.presumed(&self.frontend.outcomes).filter(|presumed| presumed.unreadable.is_none())
+        self.settings.presumed(&self.frontend.outcomes)
     }
 
     /// Asks for them, and on which server this is if that is not known. With `presumed` it fails unless they are so.
     pub fn question(&self, presumed: Option<&Settings>) -> String {
         let mut question = QUERY.to_owned();
-        if self.server.is_none() {
+        if self.backside.identity.is_none() {
             question += &format!(", ({})", self.resource.backend.identity());
         }
         if let Some(presumed) = presumed {
@@ -104,12 +106,12 @@ impl Session {
 
     /// The answer to [`Self::question`]. Of an error nothing is learnt.
     pub fn hear_settings(&mut self, answer: Answer) {
-        if let (None, Answer::Rows(rows)) = (&self.server, &answer) {
+        if let (None, Answer::Rows(rows)) = (&self.backside.identity, &answer) {
             let server = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
-            self.server = server.map(|server| String::from_utf8_lossy(&server).as_ref().into());
+            self.backside.identity = server.map(|server| String::from_utf8_lossy(&server).as_ref().into());
         }
         if let Ok(settings) = Settings::understand(answer) {
-            self.settled(settings);
+            self.settings.confirm(settings, &self.frontend.outcomes);
         }
     }
 
@@ -158,19 +160,14 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, Outcomes, Settings, Since};
+    use super::{Outcomes, Since};
+    use crate::mysql::settings::sample;
     use std::sync::Arc;
-
-    fn settings(mode: &str) -> Arc<Settings> {
-        let told = [mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
-        let told =
-            told.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
-        Arc::new(Settings::understand(Answer::Rows(vec![told])).unwrap())
-    }
 
     #[test]
     fn the_same_words_are_presumed_to_do_the_same() {
-        let (outcomes, plain, ansi) = (Outcomes::default(), settings(""), settings("ANSI_QUOTES"));
+        let (outcomes, plain, ansi) =
+            (Outcomes::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
         let behind = |since: Since, said: Option<&str>| {
             let mut since = since;
             since.say(said.map(str::as_bytes));

@@ -60,10 +60,10 @@ impl Session {
             // A function that a read called may have written: nobody leaves or decides with that.
             self.check_counters().await?;
         }
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
-        if control.function == Function::SetXid && !self.block && self.has_written() {
+        if control.function == Function::SetXid && !self.state.block && self.has_written() {
             // It is set in the database by a statement of its own, whose Sync would commit what was written.
             return self.refuse(&ClientError::misuse(WRITTEN)).await;
         }
@@ -75,20 +75,20 @@ impl Session {
                 let ran = self.ask_alone(&prepared.text).await?;
                 match ran.error {
                     Some((error, _)) => {
-                        self.answer.extend(&error.frame);
-                        self.skipping = true;
+                        self.reply.bytes.extend(&error.frame);
+                        self.state.skipping = true;
                     }
                     None => {
                         let word = prepared.text.trim_start().get(..5).unwrap_or_default();
                         let tag = if word.eq_ignore_ascii_case("reset") { "RESET" } else { "SET" };
-                        build::complete(&mut self.answer, tag);
+                        build::complete(&mut self.reply.bytes, tag);
                     }
                 }
                 Ok(())
             }
             Ok(answer) => {
-                build::data_row(&mut self.answer, &[answer.as_deref().map(str::as_bytes)]);
-                build::complete(&mut self.answer, "SELECT 1");
+                build::data_row(&mut self.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
+                build::complete(&mut self.reply.bytes, "SELECT 1");
                 Ok(())
             }
         }
@@ -108,27 +108,27 @@ impl Session {
             return self.execute_control(prepared, &none).await;
         }
         self.send().await?;
-        let at = self.answer.len();
-        build::one_column(&mut self.answer, control.column_name());
-        let described = self.answer.len();
+        let at = self.reply.bytes.len();
+        build::one_column(&mut self.reply.bytes, control.column_name());
+        let described = self.reply.bytes.len();
         self.execute_control(prepared, &none).await?;
-        if self.skipping {
-            self.answer.drain(at..described);
+        if self.state.skipping {
+            self.reply.bytes.drain(at..described);
         }
         Ok(())
     }
 
     /// What must hold before a session may enter a global transaction.
     fn may_enter(&self) -> Result<(), ClientError> {
-        if let Err(why) = &self.fit {
+        if let Err(why) = &self.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")));
         }
-        if self.unsynced {
+        if self.state.unsynced {
             let what =
                 "statements before it in the same pipeline are part of a local transaction; send Sync first";
             return Err(ClientError::misuse(what));
         }
-        if self.block || self.status != IDLE {
+        if self.state.block || self.state.status != IDLE {
             return Err(ClientError::misuse(ALREADY_OPEN));
         }
         Ok(())
@@ -143,23 +143,23 @@ impl ControlSession for Session {
     }
 
     fn has_written(&self) -> bool {
-        self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
+        self.writes.has_changes()
     }
 
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
         self.may_enter()?;
         // A connection never changes its server, so this is queried once.
-        if self.server.is_empty() {
+        if self.server.identity.is_empty() {
             let ran = self.ask_alone(self.resource.backend.identity()).await.map_err(ControlError::End)?;
             let identity = ran.kept.into_iter().flatten().flatten().flatten().next();
-            self.server = String::from_utf8_lossy(&identity.unwrap_or_default()).as_ref().into();
+            self.server.identity = String::from_utf8_lossy(&identity.unwrap_or_default()).as_ref().into();
         }
-        Ok(control::confirm_primary(&self.resource, &self.server).await?)
+        Ok(control::confirm_primary(&self.resource, &self.server.identity).await?)
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {
         self.abandon().await?;
-        self.block = false;
+        self.state.block = false;
         Ok(())
     }
 }

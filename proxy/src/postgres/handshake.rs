@@ -118,7 +118,7 @@ impl Door<'_> {
                 }
                 b'Z' => {
                     let status = message.body().first().copied().unwrap_or(b'I');
-                    let given = match super::fit(self.database, &startup).is_ok() {
+                    let given = match super::settings::fit(self.database, &startup).is_ok() {
                         true => initial_settings::ask(&mut database, &mut client).await?,
                         false => Given::default(),
                     };

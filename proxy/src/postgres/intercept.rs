@@ -5,9 +5,9 @@
 //! client's COMMIT stands.
 
 use super::{
-    End, IDLE, OPEN, Session,
+    End, Session,
     isolation::name_cache::Again,
-    pipeline::{Ask, Fate},
+    pipeline::{Ask, Fate, Ran},
     prepared::Prepared,
     scan,
     statements::{ENCODING, keeps},
@@ -51,13 +51,13 @@ impl Session {
                 self.heed_definitions().await;
             }
             // What is relayed runs portals as the server knows them.
-            let portals = self.block
+            let portals = self.state.block
                 && self.captures()
                 && (self.statements.has_open_portal() || self.statements.cursor_locks);
             let between = self.pipeline.is_empty()
-                && !self.guard_is_up()
-                && !self.skipping
-                && self.due.is_none()
+                && !self.writes.guard_is_up()
+                && !self.state.skipping
+                && self.state.due.is_none()
                 && self.fences.standing.is_empty()
                 && !portals;
             if ends && between && !self.binding.is_bound() {
@@ -68,11 +68,11 @@ impl Session {
 
     /// The client's next message; None when something else happened, which has been seen to.
     async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
-        if !self.answer.is_empty() && self.client.arrived().is_empty() {
+        if !self.reply.bytes.is_empty() && self.client.arrived().is_empty() {
             self.hand_over().await?;
         }
-        let open = self.block || self.branch.is_some();
-        let quiet = !open && self.pipeline.is_empty() && !self.skipping;
+        let open = self.state.block || self.writes.branch.is_some();
+        let quiet = !open && self.pipeline.is_empty() && !self.state.skipping;
         let limit = if self.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
         tokio::select! {
             biased;
@@ -81,22 +81,22 @@ impl Session {
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(End::Done),
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
                     let told = ClientError::protocol(&error.to_string());
-                    self.answer.extend(told.fatal_response());
+                    self.reply.bytes.extend(told.fatal_response());
                     Err(End::Done)
                 }
                 Err(error) => Err(error.into()),
             },
-            more = self.database.fill() => {
+            more = self.server.packets.fill() => {
                 if !more? {
-                    let said = self.database.arrived().len();
-                    self.database.pass_on(said, &mut self.client).await?;
+                    let said = self.server.packets.arrived().len();
+                    self.server.packets.pass_on(said, &mut self.client).await?;
                     return Err(End::Done);
                 }
                 self.unasked().await?;
                 Ok(None)
             }
             () = stop.cancelled(), if quiet => Err(End::Stopping),
-            () = self.binding.rolled_back(), if open && self.ended.is_none() => {
+            () = self.binding.rolled_back(), if open && self.state.ended.is_none() => {
                 self.end_behind_back().await?;
                 Ok(None)
             }
@@ -105,12 +105,12 @@ impl Session {
 
     /// What the server says unasked: notices, notifications, settings; or that it is closing.
     async fn unasked(&mut self) -> Result<(), End> {
-        while let Some(head) = crate::wire::postgres::header(self.database.arrived()) {
+        while let Some(head) = crate::wire::postgres::header(self.server.packets.arrived()) {
             let (tag, length) = head.map_err(super::invalid)?;
-            if self.database.arrived().len() < length {
+            if self.server.packets.arrived().len() < length {
                 break;
             }
-            let frame = self.database.take(length);
+            let frame = self.server.packets.take(length);
             if tag == b'S' {
                 let reported = parameter(&frame[HEADER..]);
                 self.reported(reported);
@@ -122,10 +122,9 @@ impl Session {
 
     /// Gives the client what waits for it.
     pub async fn hand_over(&mut self) -> Result<(), End> {
-        self.complete = None;
-        if !self.answer.is_empty() {
-            let answer = std::mem::take(&mut self.answer);
-            self.client.write(&answer).await?;
+        let bytes = self.reply.take();
+        if !bytes.is_empty() {
+            self.client.write(&bytes).await?;
         }
         Ok(())
     }
@@ -134,20 +133,20 @@ impl Session {
         if self.pipeline.size() > GATHER_LIMIT || self.targets.presumed.is_some() && message.tag != b'S' {
             self.disappointed().await?;
         }
-        if self.skipping && !matches!(message.tag, b'S' | b'X') {
+        if self.state.skipping && !matches!(message.tag, b'S' | b'X') {
             return Ok(());
         }
         if self.is_due(&message) {
             return self.on_due(message.tag).await;
         }
         if std::mem::take(&mut self.statements.lost) {
-            self.counters.forget_statement();
+            self.writes.counters.forget_statement();
             self.statements.forget_own();
         }
         if self.attend_to_fences(&message).await? || self.attend_to_settings(&message).await? {
             return Ok(());
         }
-        self.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
+        self.state.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
         if message.tag == b'Q' {
             // The server drops it.
             self.statements.close(b'P', b"");
@@ -201,7 +200,7 @@ impl Session {
             b'S' => self.on_sync().await,
             b'Q' => self.on_query(&message).await,
             b'X' => {
-                self.database.write(&message.frame).await?;
+                self.server.packets.write(&message.frame).await?;
                 Err(End::Done)
             }
             // Rows of a COPY that failed: the server ignores them too.
@@ -212,7 +211,9 @@ impl Session {
                     .await?;
                 self.on_sync().await
             }
-            b'F' if !self.captures() || self.guarding() && (self.block || !self.guard_is_up()) => {
+            b'F' if !self.captures()
+                || self.guarding() && (self.state.block || !self.writes.guard_is_up()) =>
+            {
                 self.relay(&message).await
             }
             tag => {
@@ -224,7 +225,7 @@ impl Session {
     }
 
     pub async fn malformed(&mut self) -> Result<(), End> {
-        self.answer.extend(ClientError::protocol("a malformed message").fatal_response());
+        self.reply.bytes.extend(ClientError::protocol("a malformed message").fatal_response());
         Err(End::Done)
     }
 
@@ -232,7 +233,7 @@ impl Session {
         let Some(parse) = Parse::read(message.body()) else { return self.malformed().await };
         let name = String::from_utf8_lossy(&parse.name).into_owned();
         let strings = self.reading_of_strings();
-        if self.unsynced {
+        if self.state.unsynced {
             self.statements.behind.push(name.clone());
         }
         let prepared = self.statements.prepare(parse, strings);
@@ -255,12 +256,12 @@ impl Session {
     pub async fn on_execute(&mut self, portal: &[u8], most: i32, message: &Message) -> Result<(), End> {
         let bound = self.binding.is_bound();
         self.note_first();
-        self.last = self.client.arrived().first() == Some(&b'S');
-        self.executed |= !self.block;
+        self.state.last = self.client.arrived().first() == Some(&b'S');
+        self.state.executed |= !self.state.block;
         let found =
             self.statements.portal(portal).map(|p| (p.prepared.clone(), p.bind.clone(), p.done.is_some()));
         let Some((prepared, bind, done)) = found else {
-            self.unsynced = true;
+            self.state.unsynced = true;
             if bound && self.statements.forgetful {
                 // The server knows it or does not; what it does cannot be told here.
                 let what = Unsupported::new("a portal whose statement the proxy has not seen");
@@ -269,10 +270,10 @@ impl Session {
             if self.captures() {
                 // A cursor that was declared in SQL, a read or a plain write that was prepared there, or nothing.
                 self.begin_counting();
-                self.counters.rely();
+                self.writes.counters.rely();
             }
             let locks = self.statements.cursor_locks && self.guarding();
-            if (self.reads.watched || locks) && !self.failed() {
+            if (self.reads.watched || locks) && !self.state.failed() {
                 return self.checked_cursor(&message.frame).await;
             }
             self.pipeline.pass(&message.frame, Ask::Execute);
@@ -281,7 +282,7 @@ impl Session {
         if matches!(prepared.class(), Class::Control(_)) {
             return self.execute_control(&prepared, &bind).await;
         }
-        self.unsynced = true;
+        self.state.unsynced = true;
         if let Class::Locking(Some(locking)) = prepared.class()
             && (bound
                 || done
@@ -312,11 +313,11 @@ impl Session {
 
     /// A statement inside a global transaction that is neither a write nor ours. `frame` executes it.
     pub async fn statement(&mut self, prepared: &Arc<Prepared>, frame: &[u8]) -> Result<(), End> {
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         let ends = matches!(prepared.class(), Class::Rollback { .. } | Class::Commit { .. });
-        if let (Some(why), false) = (self.ended.clone(), ends) {
+        if let (Some(why), false) = (self.state.ended.clone(), ends) {
             return self.refuse(&why).await;
         }
         if matches!(prepared.class(), Class::Read | Class::Counted(_))
@@ -325,7 +326,7 @@ impl Session {
             self.targets.forget(prepared.text.as_bytes());
         }
         // The server reports it at the next Sync.
-        let encoding = self.parameters.get(ENCODING).map_or("", String::as_str);
+        let encoding = self.settings.parameters.get(ENCODING).map_or("", String::as_str);
         self.statements.recoded |=
             scan::recodes(&prepared.text) && !keeps(prepared.text.as_bytes(), ENCODING, encoding);
         self.note_cursor(prepared);
@@ -355,7 +356,7 @@ impl Session {
                 self.pipeline.pass(frame, Ask::Execute);
                 if prepared.text.to_ascii_uppercase().contains("DEALLOCATE") {
                     self.send().await?;
-                    self.counters.forget_statement();
+                    self.writes.counters.forget_statement();
                     self.statements.forget_own();
                 }
             }
@@ -363,14 +364,14 @@ impl Session {
                 self.targets.forget(prepared.text.as_bytes());
                 // The server forgets the counts at the beginning with its other settings.
                 self.check_counters().await?;
-                if self.skipping {
+                if self.state.skipping {
                     return Ok(());
                 }
                 self.pipeline.pass(frame, Ask::Execute);
                 self.send().await?;
-                self.counters.forget_within();
+                self.writes.counters.forget_within();
                 // What the session was given back for ends its binding; the global transaction goes on.
-                if !self.skipping && !self.block && self.branch.is_none() {
+                if !self.state.skipping && !self.state.block && self.writes.branch.is_none() {
                     self.binding.unbind();
                 }
             }
@@ -378,9 +379,9 @@ impl Session {
                 self.targets.forget(prepared.text.as_bytes());
                 self.pipeline.pass(frame, Ask::Execute);
                 self.send().await?;
-                if !self.skipping {
+                if !self.state.skipping {
                     // A reset of the session ends its binding; the global transaction goes on.
-                    self.counters.forget_statement();
+                    self.writes.counters.forget_statement();
                     self.statements.clear();
                     self.binding.unbind();
                 }
@@ -388,51 +389,51 @@ impl Session {
             Class::Begin => {
                 if self.skip_locked.is_first {
                     // Nothing was run outside the block that it begins.
-                    self.executed = false;
+                    self.state.executed = false;
                 }
-                if std::mem::take(&mut self.text_block) {
+                if std::mem::take(&mut self.state.text_block) {
                     self.pipeline.give(frame, Ask::Execute, Fate::Silently);
                 } else {
                     self.pipeline.pass(frame, Ask::Execute);
                 }
-                self.block = true;
+                self.state.block = true;
             }
             Class::Commit { chain } => return self.commit(frame, *chain).await,
             Class::Rollback { chain } => {
                 if !self.pipeline.only_prepares() {
                     self.send().await?;
                 }
-                if self.skipping {
+                if self.state.skipping {
                     return Ok(());
                 }
-                (self.branch, self.ended) = (None, None);
-                self.counters.forget();
+                (self.writes.branch, self.state.ended) = (None, None);
+                self.writes.counters.forget();
                 self.targets.ended();
                 self.pipeline.pass(frame, Ask::Execute);
-                self.ended_well(*chain);
+                self.state.ended_well(*chain);
                 self.send_last().await?;
             }
             Class::Savepoint(name) => {
                 self.mark(frame).await?;
-                if let (Some(branch), false) = (&mut self.branch, self.skipping) {
+                if let (Some(branch), false) = (&mut self.writes.branch, self.state.skipping) {
                     branch.savepoint_nested(name.clone());
                 }
             }
             Class::RollbackTo(name) => {
                 self.pipeline.pass(frame, Ask::Execute);
                 self.send_last().await?;
-                if !self.skipping {
-                    self.ended_well(true);
+                if !self.state.skipping {
+                    self.state.ended_well(true);
                     self.targets.forget(b"ROLLBACK");
-                    self.counters.forget_within();
-                    if let Some(branch) = &mut self.branch {
+                    self.writes.counters.forget_within();
+                    if let Some(branch) = &mut self.writes.branch {
                         branch.rollback_to_nested(name);
                     }
                 }
             }
             Class::Release(name) => {
                 self.mark(frame).await?;
-                if let (Some(branch), false) = (&mut self.branch, self.skipping) {
+                if let (Some(branch), false) = (&mut self.writes.branch, self.state.skipping) {
                     branch.release_nested(name);
                 }
             }
@@ -442,7 +443,7 @@ impl Session {
             Class::Counted(how) => return self.counted(how, frame).await,
             Class::Unsupported(_)
                 if self.guarding()
-                    && (self.guard_is_up() || self.block)
+                    && (self.writes.guard_is_up() || self.state.block)
                     && scan::prepares_transaction(&prepared.text) =>
             {
                 return self.commit(frame, false).await;
@@ -456,23 +457,16 @@ impl Session {
         Ok(())
     }
 
-    /// A local transaction has ended, or gone back to a savepoint: one that had failed has not any more, though no
-    /// ReadyForQuery has said so yet. Is one open now?
-    pub fn ended_well(&mut self, open: bool) {
-        self.block = open;
-        self.status = if open { OPEN } else { IDLE };
-    }
-
     /// Tells the client no, and makes its local transaction fail as any error would.
     pub async fn refuse(&mut self, failure: &ClientError) -> Result<(), End> {
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             // An error came first.
             return Ok(());
         }
         let xid = self.binding.xid().map(tracing::field::display);
         tracing::debug!(xid, resource = %self.resource.backend.name(), %failure, "refused");
-        self.answer.extend(failure.response());
+        self.reply.error(failure);
         self.fail_locally().await
     }
 
@@ -480,10 +474,15 @@ impl Session {
     pub async fn fail_locally(&mut self) -> Result<(), End> {
         self.pipeline.poison();
         let ran = self.run_unheard().await?;
-        (self.skipping, self.poisoned) = (true, true);
-        self.writes.clear();
+        (self.state.skipping, self.state.poisoned) = (true, true);
+        self.writes.running.clear();
         debug_assert!(ran.error.is_some());
         Ok(())
+    }
+
+    /// Sends the queued messages and reads their replies.
+    pub async fn run_pipeline(&mut self) -> std::io::Result<Ran> {
+        self.pipeline.run(&mut self.server.packets, &mut self.client, &mut self.reply.bytes).await
     }
 
     /// Sends what was gathered and sees to the answers. Errors end in `skipping`.
@@ -491,7 +490,7 @@ impl Session {
         if self.pipeline.is_empty() {
             return Ok(());
         }
-        let ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let ran = self.run_pipeline().await?;
         self.absorb(ran).await
     }
 }

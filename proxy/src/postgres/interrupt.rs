@@ -16,9 +16,9 @@ const CANCELLED: &str = "57014";
 impl Session {
     /// What the client sends inside a global transaction: as long as it runs it may be interrupted.
     pub async fn on_message_inside(&mut self, xid: Xid, message: Message) -> Result<(), End> {
-        let gate = Arc::new(Gate::new(self.cancellable.interrupt()));
+        let gate = Arc::new(Gate::new(self.server.cancellable.interrupt()));
         let resource = self.resource.clone();
-        let running = resource.running.begin(self.number, xid, gate.clone());
+        let running = resource.running.begin(self.server.id, xid, gate.clone());
         self.pipeline.gate = Some(gate);
         self.on_message(message).await?;
         self.close_gate().await;

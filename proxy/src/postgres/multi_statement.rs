@@ -21,25 +21,25 @@ const NOTHING: &str = "SELECT WHERE false";
 impl Session {
     /// Before a statement of a text of several, `rest` being it and all behind it. False: it was seen to.
     pub async fn next_of_text(&mut self, rest: &[Arc<Prepared>]) -> Result<bool, End> {
-        let Some(next) = rest.first().filter(|_| !self.block) else { return Ok(true) };
+        let Some(next) = rest.first().filter(|_| !self.state.block) else { return Ok(true) };
         match next.class() {
             Class::Begin => {
-                if self.text_block {
+                if self.state.text_block {
                     // Our block becomes the client's, if it has not failed.
                     self.send().await?;
                 }
-                Ok(!self.skipping)
+                Ok(!self.state.skipping)
             }
             Class::Rollback { chain: false } => {
                 self.send().await?;
-                if self.text_block && !self.skipping {
-                    self.branch = None;
-                    self.counters.forget();
+                if self.state.text_block && !self.state.skipping {
+                    self.writes.branch = None;
+                    self.writes.counters.forget();
                     self.end_block("ROLLBACK", Fate::Drop);
                     self.send().await?;
-                    self.text_block = false;
+                    self.state.text_block = false;
                 }
-                Ok(!self.skipping)
+                Ok(!self.state.skipping)
             }
             Class::Savepoint(_)
             | Class::RollbackTo(_)
@@ -56,14 +56,14 @@ impl Session {
             Class::Unsupported(_) if ends_block(next) && self.guarding() => {
                 self.open_prepared().await?;
                 self.send().await?;
-                if !self.skipping {
-                    self.answer.append(&mut self.no_block);
+                if !self.state.skipping {
+                    self.reply.bytes.append(&mut self.state.no_block);
                     // As if our block were the client's.
-                    (self.text_block, self.block) = (false, true);
+                    (self.state.text_block, self.state.block) = (false, true);
                     self.simple(next).await?;
                     self.send().await?;
-                    if self.skipping {
-                        (self.text_block, self.block) = (true, false);
+                    if self.state.skipping {
+                        (self.state.text_block, self.state.block) = (true, false);
                     }
                 }
                 Ok(false)
@@ -71,21 +71,21 @@ impl Session {
             // Inside a global transaction it is refused, and what stands before it is undone.
             Class::Unsupported(_) if ends_block(next) => Ok(true),
             _ if ends_block(next) => {
-                if self.text_block {
+                if self.state.text_block {
                     self.commit_block().await?;
                 }
-                Ok(!self.skipping)
+                Ok(!self.state.skipping)
             }
             _ => {
                 let (stretch, end) = rest.split_at(rest.iter().position(ends_block).unwrap_or(rest.len()));
                 let prepared = matches!(end.first().map(|end| end.class()), Some(Class::Unsupported(_)));
                 if prepared && self.guarding() {
                     self.open_prepared().await?;
-                } else if !self.text_block && stretch.iter().any(needs_block) {
+                } else if !self.state.text_block && stretch.iter().any(needs_block) {
                     self.end_block("BEGIN", Fate::Drop);
-                    self.text_block = true;
+                    self.state.text_block = true;
                 }
-                Ok(!self.skipping)
+                Ok(!self.state.skipping)
             }
         }
     }
@@ -93,45 +93,45 @@ impl Session {
     /// Statements that PREPARE TRANSACTION ends, without a BEGIN of the client's: the server prepares them, with a notice that
     /// there is no block.
     async fn open_prepared(&mut self) -> Result<(), End> {
-        if self.text_block {
+        if self.state.text_block {
             return Ok(());
         }
         self.send().await?;
         // Behind others in a pipeline it would commit what these have done.
-        let alone = !self.executed && self.branch.is_none();
-        if !self.skipping && alone {
-            let at = self.answer.len();
+        let alone = !self.state.executed && self.writes.branch.is_none();
+        if !self.state.skipping && alone {
+            let at = self.reply.bytes.len();
             self.say_no_block(false).await?;
-            self.no_block = self.answer.split_off(at);
+            self.state.no_block = self.reply.bytes.split_off(at);
         }
         self.end_block("BEGIN", Fate::Drop);
-        self.text_block = true;
+        self.state.text_block = true;
         Ok(())
     }
 
     /// A statement that begins or ends a block of ours is gathered.
     fn end_block(&mut self, sql: &str, fate: Fate) {
-        let name = self.own_name();
+        let name = self.server.own_name();
         alone(&mut self.pipeline, &name, sql, fate);
     }
 
     /// The COMMIT of a block of ours is gathered, before the Sync: an error is that of the text's end.
     pub fn gather_end_of_block(&mut self) {
-        if self.text_block && !self.skipping {
+        if self.state.text_block && !self.state.skipping {
             self.end_block("COMMIT", Fate::Commits);
         }
     }
 
     /// A block of ours is committed before the client's own word for it, of which the server says that there is no block.
     async fn commit_block(&mut self) -> Result<(), End> {
-        let name = self.own_name();
+        let name = self.server.own_name();
         self.pipeline.parse(&name, "COMMIT", &[], Fate::Drop);
         self.pipeline.bind(&bind_of(&name), Fate::Drop);
         let mut frame = Vec::new();
         build::execute(&mut frame, &name, 0);
         self.commit(&frame, false).await?;
-        if !self.skipping {
-            self.text_block = false;
+        if !self.state.skipping {
+            self.state.text_block = false;
             self.pipeline.close(b'S', &name);
         }
         Ok(())
@@ -141,10 +141,10 @@ impl Session {
     /// one of several statements, since the server names the place in its source.
     async fn commit_without_block(&mut self) -> Result<(), End> {
         // As the COMMIT of a block of ours is, this one is not heard by the client.
-        self.text_block = true;
+        self.state.text_block = true;
         self.commit_block().await?;
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         self.say_no_block(true).await
@@ -155,16 +155,16 @@ impl Session {
         self.say(&format!("{NOTHING};COMMIT\0")).await?;
         let mut first = true;
         loop {
-            let Message { tag, frame } = self.database.message(LIMIT).await?;
+            let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
             match tag {
                 b'Z' => return Ok(()),
                 b'T' if first => {}
                 b'C' if std::mem::take(&mut first) || !tagged => {}
                 b'S' => self.heard(&frame),
-                b'N' | b'A' | b'C' => self.answer.extend(&frame),
+                b'N' | b'A' | b'C' => self.reply.bytes.extend(&frame),
                 b'E' => {
-                    self.answer.extend(&frame);
-                    self.skipping = true;
+                    self.reply.bytes.extend(&frame);
+                    self.state.skipping = true;
                 }
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "no end of a block").into()),
             }
@@ -175,28 +175,28 @@ impl Session {
     /// source. What came before in the text is undone by it.
     async fn out_of_block(&mut self, text: &str) -> Result<(), End> {
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         self.abandon().await?;
         self.say(&format!("{text}\n;EXECUTE \"atone refused the statement before\"\0")).await?;
         loop {
-            let Message { tag, frame } = self.database.message(LIMIT).await?;
+            let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
             match tag {
                 b'Z' => break,
                 b'S' => self.heard(&frame),
-                b'E' | b'N' | b'A' => self.answer.extend(&frame),
+                b'E' | b'N' | b'A' => self.reply.bytes.extend(&frame),
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "no refusal").into()),
             }
         }
-        self.skipping = true;
+        self.state.skipping = true;
         Ok(())
     }
 
     /// A setting that the server reports.
     fn heard(&mut self, frame: &[u8]) {
         self.reported(parameter(&frame[HEADER..]));
-        self.answer.extend(frame);
+        self.reply.bytes.extend(frame);
     }
 
     /// A simple Query.
@@ -204,7 +204,7 @@ impl Session {
         let mut frame = vec![b'Q'];
         frame.extend((query.len() as u32 + 4).to_be_bytes());
         frame.extend(query.as_bytes());
-        Ok(self.database.write(&frame).await?)
+        Ok(self.server.packets.write(&frame).await?)
     }
 }
 

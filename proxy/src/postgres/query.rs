@@ -21,7 +21,7 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    postgres::{Class, Counted, Wide, split},
+    postgres::{Class, Counted, split},
 };
 use std::{ops::Range, sync::Arc};
 
@@ -48,12 +48,12 @@ impl Session {
     pub async fn on_query(&mut self, message: &Message) -> Result<(), End> {
         // One that stands behind an error in a pipeline is skipped.
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         let body = message.body();
         let raw = body.strip_suffix(&[0]).unwrap_or(body);
-        let masked = self.wide().map(|wide| wide.masked(raw));
+        let masked = self.settings.wide().map(|wide| wide.masked(raw));
         let text = masked.as_deref().unwrap_or(raw);
         let outside = !self.binding.is_bound();
         if !self.guarding() && std::str::from_utf8(raw).is_err() {
@@ -134,17 +134,17 @@ impl Session {
             Class::Unsupported(_) => prepares_transaction(&p.text),
             _ => false,
         };
-        if self.failed() && self.ended.is_none() && !statements.iter().any(ends) {
+        if self.state.failed() && self.state.ended.is_none() && !statements.iter().any(ends) {
             // The server refuses it in its own words.
             return self.relay(message).await;
         }
-        self.querying = true;
+        self.state.querying = true;
         // A simple Query ends the unnamed statement.
         self.statements.close(b'S', b"");
         if !statements.iter().all(ours) {
             self.pipeline.close(b'S', "");
         }
-        self.last = statements.len() == 1;
+        self.state.last = statements.len() == 1;
         for (at, statement) in statements.iter().enumerate() {
             if at == 0 {
                 self.note_first();
@@ -154,11 +154,11 @@ impl Session {
             if statements.len() == 1 || self.next_of_text(&statements[at..]).await? {
                 self.simple(statement).await?;
             }
-            if self.skipping {
+            if self.state.skipping {
                 break;
             }
         }
-        if let ([one], true, false) = (statements.as_slice(), self.goes_on(), self.block)
+        if let ([one], true, false) = (statements.as_slice(), self.goes_on(), self.state.block)
             && !ours(one)
             && !ends_block(one)
         {
@@ -167,15 +167,10 @@ impl Session {
         self.on_sync().await
     }
 
-    /// The client's encoding, if a text in it cannot be read byte by byte.
-    pub fn wide(&self) -> Option<Wide> {
-        Wide::named(self.parameters.get(ENCODING)?)
-    }
-
     /// How the server reads the strings of the next text: by the setting that it has told when it was last ready.
     pub fn reading_of_strings(&self) -> Strings {
-        let ready = !(self.unsynced || self.executed || self.queried) && self.pipeline.is_empty();
-        match self.parameters.get(STRINGS).filter(|_| ready).map(String::as_str) {
+        let ready = !(self.state.awaits_sync()) && self.pipeline.is_empty();
+        match self.settings.parameters.get(STRINGS).filter(|_| ready).map(String::as_str) {
             _ if !self.statements.unsure => Strings::Standard,
             Some("on") => Strings::Standard,
             Some("off") => Strings::Escaped,
@@ -185,7 +180,7 @@ impl Session {
 
     /// The server has read all statements of a text before it runs the first. Are they the same if each is read in its turn?
     fn read_alike(&self, text: &[u8], parts: Vec<Range<usize>>) -> Result<Vec<Range<usize>>, SplitError> {
-        let now = |setting: &str| self.parameters.get(setting).map_or("", String::as_str);
+        let now = |setting: &str| self.settings.parameters.get(setting).map_or("", String::as_str);
         let same = parts.len() < 2
             || (!text.contains(&b'\\') || keeps(text, STRINGS, now(STRINGS)))
                 && (text.is_ascii() || keeps(text, ENCODING, now(ENCODING)));
@@ -194,17 +189,17 @@ impl Session {
 
     /// Does a simple Query not end the pipeline that it stands in? From PostgreSQL 18 on, behind an Execute.
     pub fn goes_on(&self) -> bool {
-        self.executed && self.major() >= 18
+        self.state.executed && self.settings.major() >= 18
     }
 
     /// A Query was run in such a pipeline, which is still open, as the client is told.
     async fn stay_in_pipeline(&mut self) -> Result<(), End> {
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return self.on_sync().await;
         }
-        (self.status, self.querying, self.queried) = (OPEN, false, true);
-        build::ready(&mut self.answer, OPEN);
+        (self.state.status, self.state.querying, self.state.queried) = (OPEN, false, true);
+        build::ready(&mut self.reply.bytes, OPEN);
         self.hand_over().await
     }
 
@@ -239,7 +234,7 @@ impl Session {
         {
             return self.write(prepared, &none, Asked::Query).await;
         }
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         self.count_planning(Some(prepared));
@@ -264,26 +259,26 @@ impl Session {
     pub async fn relay(&mut self, message: &Message) -> Result<(), End> {
         self.send().await?;
         self.hand_over().await?;
-        let pipelined = (self.guard_is_up() || self.goes_on()) && !self.block;
+        let pipelined = (self.writes.guard_is_up() || self.goes_on()) && !self.state.block;
         if message.tag == b'Q' {
             self.statements.note(message.tag, message.body());
-            self.defines |= super::statements::may_define(message.body());
+            self.targets.defines |= super::statements::may_define(message.body());
             if super::scan::changes_names(message.body()) {
                 self.targets.forget(message.body());
             }
         }
-        self.database.write(&message.frame).await?;
-        self.pending.sent(message.tag);
-        while !self.pending.is_empty() || self.passing.1 > 0 || self.free.1 > 0 {
-            if self.pending.copying() {
+        self.server.packets.write(&message.frame).await?;
+        self.relay.pending.sent(message.tag);
+        while self.relay.awaits_server() {
+            if self.relay.pending.copying() {
                 self.look_at_client()?;
             }
-            let event = duplex(&mut self.client, &mut self.database, self.free).await?;
+            let event = duplex(&mut self.client, &mut self.server.packets, self.relay.free).await?;
             self.on_event(event)?;
         }
-        self.block = self.status != super::IDLE && !pipelined;
-        self.executed &= self.status != super::IDLE;
-        self.queried = message.tag == b'Q' && pipelined && self.goes_on();
+        self.state.block = self.state.status != super::IDLE && !pipelined;
+        self.state.executed &= self.state.status != super::IDLE;
+        self.state.queried = message.tag == b'Q' && pipelined && self.goes_on();
         Ok(())
     }
 }

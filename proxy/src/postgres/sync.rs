@@ -41,7 +41,7 @@ fn parsed(mut said: &[u8]) -> usize {
 impl Session {
     /// Is there an error that this message meets?
     pub fn is_due(&mut self, message: &Message) -> bool {
-        let Some(due) = &self.due else { return false };
+        let Some(due) = &self.state.due else { return false };
         match message.tag {
             b'P' | b'D' | b'E' | b'Q' | b'F' => true,
             b'S' => due.at_sync,
@@ -49,7 +49,7 @@ impl Session {
                 // What is missing is told first, and ends the local transaction as well.
                 let known = |bind: Bind| self.statements.statement(&bind.statement).is_some();
                 let met = self.statements.forgetful || Bind::read(message.body()).is_some_and(known);
-                self.due = self.due.take().filter(|_| met);
+                self.state.due = self.state.due.take().filter(|_| met);
                 met
             }
             b'B' => true,
@@ -60,9 +60,9 @@ impl Session {
     /// The client meets it.
     pub async fn on_due(&mut self, tag: u8) -> Result<(), End> {
         self.send().await?;
-        if let Some(due) = self.due.take().filter(|_| !self.skipping) {
-            self.answer.extend(due.frame);
-            self.skipping = true;
+        if let Some(due) = self.state.due.take().filter(|_| !self.state.skipping) {
+            self.reply.bytes.extend(due.frame);
+            self.state.skipping = true;
         }
         match tag {
             b'Q' | b'F' | b'S' => self.on_sync().await,
@@ -72,26 +72,26 @@ impl Session {
 
     /// Sync, from the client or at the end of its Query: the implicit local transaction ends.
     pub async fn on_sync(&mut self) -> Result<(), End> {
-        if let Some(ready) = self.synced.take().filter(|_| !self.poisoned) {
+        if let Some(ready) = self.state.synced.take().filter(|_| !self.state.poisoned) {
             // It went with what ended the local transaction.
             self.after_sync(Some(ready));
-            build::ready(&mut self.answer, self.status);
-            self.querying = false;
+            build::ready(&mut self.reply.bytes, self.state.status);
+            self.state.querying = false;
             return self.hand_over().await;
         }
-        if self.block && !self.text_block && !self.skipping && !self.pipelined() {
+        if self.state.block && !self.state.text_block && !self.state.skipping && !self.state.pipelined() {
             // It ends nothing, and goes with what was gathered.
             self.gather_release();
             return self.sync().await;
         }
-        if !self.skipping && !self.block && self.unaccounted() {
+        if !self.state.skipping && !self.state.block && self.unaccounted() {
             self.check_counters().await?;
         }
-        if !self.skipping && !self.block {
+        if !self.state.skipping && !self.state.block {
             self.count_what_is_deferred().await;
         }
-        if !self.skipping && !self.block && self.expects_counts() {
-            if self.only_read() && !self.guarding() {
+        if !self.state.skipping && !self.state.block && self.expects_counts() {
+            if !self.writes.guard_is_up() && !self.guarding() {
                 // Proven and ended in one go.
                 self.ask_counters(Question::Proof);
                 return self.sync().await;
@@ -105,8 +105,8 @@ impl Session {
         if self.disappointed().await? {
             return Box::pin(self.on_sync()).await;
         }
-        let written = self.branch.as_ref().is_some_and(|b| !b.is_empty());
-        if !self.skipping && !self.block && written {
+        let written = self.writes.has_changes();
+        if !self.state.skipping && !self.state.block && written {
             return self.settle_at_sync().await;
         }
         self.sync().await
@@ -114,37 +114,37 @@ impl Session {
 
     /// The Sync of an implicit local transaction that has written.
     pub async fn settle_at_sync(&mut self) -> Result<(), End> {
-        self.binding.finish_write(self.branch.is_some());
-        let Some(branch) = self.branch.take() else { return self.sync().await };
+        self.binding.finish_write(self.writes.branch.is_some());
+        let Some(branch) = self.writes.branch.take() else { return self.sync().await };
         // The result of the last statement is the client's only when the commit is done.
-        let mut held = std::mem::take(&mut self.answer);
-        let complete = self.complete.take();
+        let mut held = std::mem::take(&mut self.reply.bytes);
+        let complete = self.reply.complete.take();
         match self.settle(branch, None).await? {
             Ok(said) => {
-                self.answer = held;
-                self.answer.extend(&said);
+                self.reply.bytes = held;
+                self.reply.bytes.extend(&said);
                 self.after_sync(Some(IDLE));
             }
-            Err(_) if self.due.is_some() => {
-                held.append(&mut self.answer);
-                self.answer = held;
+            Err(_) if self.state.due.is_some() => {
+                held.append(&mut self.reply.bytes);
+                self.reply.bytes = held;
                 self.after_sync(Some(IDLE));
             }
             Err(Unsettled { told, lost, by_database }) => {
                 let mut unheard = 0;
                 if by_database && !self.binding.is_bound() {
                     // What the database says itself stands where it always does.
-                    held.truncate(complete.filter(|_| self.querying).unwrap_or(held.len()));
+                    held.truncate(complete.filter(|_| self.state.querying).unwrap_or(held.len()));
                 } else {
                     // That a statement is prepared stays true, and clients remember it; what it did is void.
-                    let kept = if self.querying { 0 } else { before_results(&held) };
+                    let kept = if self.state.querying { 0 } else { before_results(&held) };
                     unheard = parsed(&held[kept..]);
                     held.truncate(kept);
                 }
-                let heard_last = parsed(&self.answer) + parsed(&told);
-                held.append(&mut self.answer);
-                self.answer = held;
-                self.answer.extend(told);
+                let heard_last = parsed(&self.reply.bytes) + parsed(&told);
+                held.append(&mut self.reply.bytes);
+                self.reply.bytes = held;
+                self.reply.bytes.extend(told);
                 if lost {
                     return Err(End::Done);
                 }
@@ -159,68 +159,60 @@ impl Session {
                 self.after_sync(Some(IDLE));
             }
         }
-        build::ready(&mut self.answer, self.status);
-        self.querying = false;
-        let answer = std::mem::take(&mut self.answer);
+        build::ready(&mut self.reply.bytes, self.state.status);
+        self.state.querying = false;
+        let answer = std::mem::take(&mut self.reply.bytes);
         Ok(self.client.write(&answer).await?)
-    }
-
-    /// Outside a block something was executed that no Sync has followed yet.
-    pub fn pipelined(&self) -> bool {
-        self.executed || self.queried
     }
 
     /// Sends the Sync, and tells the client that we are ready.
     pub async fn sync(&mut self) -> Result<(), End> {
         self.gather_end_of_block();
-        if self.queried && !self.skipping {
+        if self.state.queried && !self.state.skipping {
             self.pipeline.query_nothing();
         }
         self.pipeline.sync(Fate::Drop);
-        self.poisoned = false;
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        self.state.poisoned = false;
+        let mut ran = self.run_pipeline().await?;
         let mut ready = ran.ready.take();
-        match self.skipping {
+        match self.state.skipping {
             true => self.hear(&mut ran),
             false => self.absorb(ran).await?,
         }
-        if self.block && self.was_wrong(true).await? {
+        if self.state.block && self.was_wrong(true).await? {
             return Box::pin(self.on_sync()).await;
         }
-        if std::mem::take(&mut self.poisoned) {
+        if std::mem::take(&mut self.state.poisoned) {
             self.pipeline.sync(Fate::Drop);
             let ran = self.run_unheard().await?;
             ready = ran.ready;
         }
-        if self.text_block && ready.is_some_and(|status| status != IDLE) {
+        if self.state.text_block && ready.is_some_and(|status| status != IDLE) {
             // A text that failed leaves nothing open.
             ready = self.ask_alone("ROLLBACK").await?.ready;
         }
         self.after_sync(ready);
-        build::ready(&mut self.answer, self.status);
-        self.querying = false;
+        build::ready(&mut self.reply.bytes, self.state.status);
+        self.state.querying = false;
         self.hand_over().await
     }
 
     /// Sends what was gathered, with the Sync that follows, if nothing else does.
     pub async fn send_last(&mut self) -> Result<(), End> {
-        if !self.last || self.text_block || self.pipelined() {
+        if !self.state.last || self.state.text_block || self.state.pipelined() {
             return self.send().await;
         }
         self.pipeline.sync(Fate::Drop);
-        let ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let ran = self.run_pipeline().await?;
         let ready = ran.ready;
         self.absorb(ran).await?;
-        self.synced = ready;
+        self.state.synced = ready;
         Ok(())
     }
 
     pub fn after_sync(&mut self, ready: Option<u8>) {
-        self.status = ready.unwrap_or(self.status);
-        self.block = self.status != IDLE;
+        self.state.synchronized(ready);
         self.defined();
-        (self.skipping, self.unsynced, self.refused, self.text_block) = (false, false, false, false);
-        (self.executed, self.queried) = (false, false);
         self.statements.behind.clear();
         self.statements.unanswered.clear();
         self.statements.recoded = false;
@@ -228,11 +220,11 @@ impl Session {
         if self.targets.presumed.take().is_some() {
             self.targets.clear();
         }
-        self.writes.clear();
-        if !self.block {
+        self.writes.running.clear();
+        if !self.state.block {
             self.targets.ended();
-            self.branch = None;
-            self.counters.forget();
+            self.writes.branch = None;
+            self.writes.counters.forget();
             self.statements.end_of_transaction();
         }
     }
@@ -241,22 +233,22 @@ impl Session {
     pub async fn end_behind_back(&mut self) -> Result<(), End> {
         let Some(error) = self.binding.acknowledge_rollback() else { return Ok(()) };
         // The client has been told that it is ready, and may say anything.
-        let queried = self.queried;
+        let queried = self.state.queried;
         self.abandon().await?;
-        if !self.block && queried {
-            self.due = Some(Due { frame: error.response(), at_sync: true });
-        } else if !self.block {
+        if !self.state.block && queried {
+            self.state.due = Some(Due { frame: error.response(), at_sync: true });
+        } else if !self.state.block {
             // The Sync that the client will send must not look like a success.
-            self.answer.extend(error.response());
-            self.skipping = true;
+            self.reply.error(&error);
+            self.state.skipping = true;
         } else {
             // The client ends it itself: what it says until then fails, as after any error.
             self.ask_alone("BEGIN").await?;
             self.pipeline.poison();
             self.pipeline.sync(Fate::Drop);
             let ran = self.run_unheard().await?;
-            self.status = ran.ready.unwrap_or(FAILED);
-            self.ended = Some(error);
+            self.state.status = ran.ready.unwrap_or(FAILED);
+            self.state.ended = Some(error);
         }
         Ok(())
     }
@@ -264,12 +256,13 @@ impl Session {
     /// Rolls the local transaction back; an implicit one too, which a Sync alone would commit.
     pub async fn abandon(&mut self) -> Result<(), End> {
         self.send().await?;
-        (self.branch, self.text_block, self.executed, self.queried) = (None, false, false, false);
-        self.writes.clear();
-        self.counters.forget();
+        (self.writes.branch, self.state.text_block, self.state.executed, self.state.queried) =
+            (None, false, false, false);
+        self.writes.running.clear();
+        self.writes.counters.forget();
         self.pipeline.poison();
         self.pipeline.sync(Fate::Drop);
-        self.poisoned = false;
+        self.state.poisoned = false;
         let ran = self.run_unheard().await?;
         if ran.ready.is_some_and(|status| status != IDLE) {
             self.ask_alone("ROLLBACK").await?;
@@ -295,7 +288,7 @@ impl Session {
     /// The same of what was gathered elsewhere.
     pub async fn unheard(&mut self, pipeline: &mut Pipeline) -> io::Result<Ran> {
         let mut said = Vec::new();
-        let mut ran = pipeline.run(&mut self.database, &mut self.client, &mut said).await?;
+        let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, &mut said).await?;
         self.hear(&mut ran);
         self.pass_unasked(&said);
         Ok(ran)
@@ -306,7 +299,7 @@ impl Session {
         while let Some(Ok((tag, length))) = header(said) {
             let Some((frame, rest)) = said.split_at_checked(length) else { break };
             if matches!(tag, b'S' | b'A') {
-                self.answer.extend(frame);
+                self.reply.bytes.extend(frame);
             }
             said = rest;
         }
@@ -315,7 +308,7 @@ impl Session {
     /// A statement of ours, alone.
     pub async fn ask_alone(&mut self, sql: &str) -> Result<Ran, End> {
         use Fate::{Drop, Keep};
-        let name = self.own_name();
+        let name = self.server.own_name();
         let bind = Bind {
             portal: name.clone().into_bytes(),
             statement: name.clone().into_bytes(),
@@ -329,7 +322,7 @@ impl Session {
         self.pipeline.close(b'S', &name);
         self.pipeline.sync(Drop);
         let ran = self.run_unheard().await?;
-        self.status = ran.ready.unwrap_or(self.status);
+        self.state.status = ran.ready.unwrap_or(self.state.status);
         Ok(ran)
     }
 }

@@ -213,7 +213,7 @@ impl<L: Local> Settler<'_, L> {
         let mut register = pin!(async {
             let begun = Instant::now();
             let answer = coordinator.register(request).await;
-            measured.register.note(begun.elapsed());
+            measured.register.observe(begun.elapsed());
             answer
         });
         let same = self.backend.changed(&tables);
@@ -273,7 +273,7 @@ impl<L: Local> Settler<'_, L> {
         failpoint::reach("proxy.before_local_commit").await;
         let begun = Instant::now();
         let committing = self.local.commit(&UndoRows { xid: self.xid, branch: id, parts }).await;
-        self.backend.measured().commit.note(begun.elapsed());
+        self.backend.measured().commit.observe(begun.elapsed());
         failpoint::reach("proxy.after_local_commit").await;
         match committing {
             Ok(Committing::Done(answer)) => {

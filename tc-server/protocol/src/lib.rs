@@ -10,7 +10,7 @@ mod ids;
 mod lock_key;
 pub mod log;
 mod looked;
-pub mod measure;
+
 pub mod messages;
 pub mod metrics;
 pub mod planted;

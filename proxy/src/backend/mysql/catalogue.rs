@@ -7,8 +7,8 @@ use atone_undo_log::{
     postgres::IndexValues,
     table::{Column, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key},
 };
-use dashmap::DashMap;
 use mysql_async::{Conn, prelude::Queryable};
+use quick_cache::sync::Cache;
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -25,7 +25,7 @@ type Known<T> = (Instant, T);
 /// The cache.
 pub struct Catalogue {
     mariadb: bool,
-    tables: DashMap<(String, String), Known<Arc<Entry>>>,
+    tables: Cache<(String, String), Known<Arc<Entry>>>,
     /// Which names may write although they stand in a read.
     pub(super) writers: Remembered<Writers>,
     /// What statements may reach.
@@ -36,7 +36,7 @@ impl Catalogue {
     /// Nothing is known yet of this kind of server.
     pub(super) fn new(mariadb: bool) -> Self {
         let (writers, footprint) = (Remembered::new(FRESH), Remembered::new(FRESH));
-        Self { mariadb, tables: DashMap::new(), writers, footprint }
+        Self { mariadb, tables: Cache::new(CAPACITY), writers, footprint }
     }
 
     /// Is the table as the entry knows it? Asked while our local transaction holds the table's metadata lock, so that the answer stays
@@ -55,7 +55,7 @@ impl Catalogue {
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let known = self.tables.get(&(schema.to_owned(), table.to_owned()))?;
-        (known.0.elapsed() < FRESH).then(|| known.1.clone())
+        (known.0.elapsed() < FRESH).then_some(known.1)
     }
 
     /// Forgets everything: the schema was changed.
@@ -79,9 +79,7 @@ impl Catalogue {
     ) -> Result<Option<Arc<Entry>>, mysql_async::Error> {
         let asked = Instant::now();
         let entry = read(conn, self.mariadb, schema, table).await?.map(Arc::new);
-        if self.tables.len() >= CAPACITY {
-            self.tables.clear();
-        }
+
         // One that is not there is asked for each time: it may be made at any moment, and be written to at once.
         if let Some(entry) = &entry {
             self.tables.insert((schema.to_owned(), table.to_owned()), (asked, entry.clone()));

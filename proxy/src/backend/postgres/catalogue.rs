@@ -3,7 +3,7 @@
 use super::footprint::Thing;
 use crate::backend::{Entry, remembered::Remembered};
 use atone_undo_log::postgres::IndexValues;
-use dashmap::DashMap;
+use quick_cache::sync::Cache;
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
@@ -17,8 +17,8 @@ const CAPACITY: usize = 10_000;
 
 /// The cache.
 pub(super) struct Catalogue {
-    tables: DashMap<u32, (Instant, Option<Arc<Entry>>)>,
-    expressions: DashMap<u32, IndexValues>,
+    tables: Cache<u32, (Instant, Option<Arc<Entry>>)>,
+    expressions: Cache<u32, IndexValues>,
     /// Are there triggers that may be deferred?
     deferrable: Mutex<Option<(Instant, bool)>>,
     pub procedures: Remembered<Vec<Thing>>,
@@ -26,31 +26,26 @@ pub(super) struct Catalogue {
 
 impl Catalogue {
     pub fn new() -> Self {
-        let (tables, expressions, deferrable) = Default::default();
+        let (tables, expressions, deferrable) =
+            (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
         Self { tables, expressions, deferrable, procedures: Remembered::new(FRESH) }
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         let known = self.tables.get(&oid)?;
-        (known.0.elapsed() < FRESH).then(|| known.1.clone())
+        (known.0.elapsed() < FRESH).then_some(known.1)
     }
 
     /// The expressions of a table's indexes as they were last told, whenever that was.
     pub fn expressions(&self, oid: u32) -> IndexValues {
-        self.expressions.get(&oid).map(|known| known.clone()).unwrap_or_default()
+        self.expressions.get(&oid).unwrap_or_default()
     }
 
     pub fn remember_expressions(&self, oid: u32, told: &IndexValues) {
-        if self.expressions.len() >= CAPACITY {
-            self.expressions.clear();
-        }
         self.expressions.insert(oid, told.clone());
     }
 
     pub fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>) {
-        if self.tables.len() >= CAPACITY {
-            self.tables.clear();
-        }
         self.tables.insert(oid, (asked, entry));
     }
 

@@ -3,10 +3,8 @@
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use atone_undo_log::postgres::{FOLD, Folds};
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-};
+use quick_cache::sync::Cache;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio_postgres::types::Type;
 
 /// Values remembered at once, and how long each may be.
@@ -14,16 +12,21 @@ const CAPACITY: usize = 10_000;
 const LONGEST: usize = 256;
 
 /// What the server has told.
-#[derive(Clone, Default)]
-pub(super) struct Told(Arc<Mutex<Folds>>);
+#[derive(Clone)]
+pub(super) struct Told(Arc<Cache<Vec<u8>, Vec<u8>>>);
+
+impl Default for Told {
+    fn default() -> Self {
+        Self(Arc::new(Cache::new(CAPACITY)))
+    }
+}
 
 impl Told {
     /// Takes what is known of these values; those that are not are left.
     fn take(&self, values: &mut BTreeSet<&[u8]>, folds: &mut Folds) {
-        let told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        values.retain(|value| match told.get(value) {
+        values.retain(|value| match self.0.get(*value) {
             Some(folded) => {
-                folds.learn(value.to_vec(), folded.to_vec());
+                folds.learn(value.to_vec(), folded);
                 false
             }
             None => true,
@@ -31,12 +34,8 @@ impl Told {
     }
 
     fn remember(&self, value: &[u8], folded: &[u8]) {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.len() >= CAPACITY {
-            *told = Folds::default();
-        }
         if value.len().max(folded.len()) <= LONGEST {
-            told.learn(value.to_vec(), folded.to_vec());
+            self.0.insert(value.to_vec(), folded.to_vec());
         }
     }
 }

@@ -12,10 +12,8 @@ use atone_undo_log::{
     postgres::{Folds, IndexNames, IndexValues, Layout, index_value, is_index_value},
     table::Table,
 };
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use quick_cache::sync::Cache;
+use std::{collections::BTreeMap, sync::Arc};
 use tokio_postgres::types::Type;
 
 /// Rows asked about at once.
@@ -35,48 +33,38 @@ type Inputs = Vec<(u32, Option<Vec<u8>>)>;
 type Value<'r> = (u32, Option<&'r [u8]>);
 
 /// What was answered, by the table's number.
-#[derive(Clone, Default)]
-pub(super) struct Answers(Arc<Mutex<HashMap<u32, Answered>>>);
+#[derive(Clone)]
+pub(super) struct Answers(Arc<Cache<u32, Arc<Answered>>>);
+
+impl Default for Answers {
+    fn default() -> Self {
+        Self(Arc::new(Cache::new(TABLES)))
+    }
+}
 
 /// Of one table.
-#[derive(Clone)]
 struct Answered {
     asked: IndexValues,
-    answers: HashMap<Inputs, Vec<u8>>,
+    answers: Cache<Inputs, Vec<u8>>,
 }
 
 impl Answers {
-    fn tables(&self) -> MutexGuard<'_, HashMap<u32, Answered>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// This is asked of the table's rows from now on.
     fn start(&self, oid: u32, asked: &IndexValues) {
-        let mut tables = self.tables();
-        if tables.get(&oid).is_some_and(|known| known.asked == *asked) {
-            return;
+        if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
+            self.0.insert(oid, Arc::new(Answered { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
         }
-        if tables.len() >= TABLES {
-            tables.clear();
-        }
-        tables.insert(oid, Answered { asked: asked.clone(), answers: HashMap::new() });
     }
 
     fn get(&self, oid: u32, inputs: &Inputs) -> Option<Vec<u8>> {
-        self.tables().get(&oid)?.answers.get(inputs).cloned()
+        self.0.get(&oid)?.answers.get(inputs)
     }
 
     fn remember(&self, oid: u32, asked: &IndexValues, inputs: Inputs, answer: &[u8]) {
         let length: usize = inputs.iter().map(|(_, value)| value.as_ref().map_or(0, Vec::len)).sum();
-        let mut tables = self.tables();
-        let Some(table) = tables.get_mut(&oid).filter(|table| table.asked == *asked && length <= LONGEST)
-        else {
-            return;
-        };
-        if table.answers.len() >= CAPACITY {
-            table.answers.clear();
+        if let Some(table) = self.0.get(&oid).filter(|table| table.asked == *asked && length <= LONGEST) {
+            table.answers.insert(inputs, answer.to_vec());
         }
-        table.answers.insert(inputs, answer.to_vec());
     }
 }
 

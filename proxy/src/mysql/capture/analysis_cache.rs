@@ -5,7 +5,7 @@ use atone_undo_log::{
     mysql::{analyze::Write, sql::SqlMode},
 };
 use bytes::Bytes;
-use dashmap::DashMap;
+use quick_cache::sync::Cache;
 use std::sync::Arc;
 
 /// Statements remembered; when there are more, all are forgotten and the busy ones are soon back.
@@ -16,8 +16,13 @@ const LONGEST: usize = 16 << 10;
 type Analysis = Result<Arc<Write>, Unsupported>;
 
 /// The cache.
-#[derive(Default)]
-pub struct Analyses(DashMap<(Bytes, SqlMode), Analysis>);
+pub struct Analyses(Cache<(Bytes, SqlMode), Analysis>);
+
+impl Default for Analyses {
+    fn default() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+}
 
 impl Analyses {
     /// The analysis of a text, made by `analyze` if it is new.
@@ -26,12 +31,10 @@ impl Analyses {
             return analyze();
         }
         if let Some(known) = self.0.get(&(text.clone(), mode)) {
-            return known.clone();
+            return known;
         }
         let analysis = analyze();
-        if self.0.len() >= CAPACITY {
-            self.0.clear();
-        }
+
         // A slice would keep a whole read buffer alive.
         self.0.insert((Bytes::copy_from_slice(text), mode), analysis.clone());
         analysis

@@ -6,7 +6,7 @@ use crate::mysql::{End, Session};
 impl Session {
     /// Of those who want the same rows few at once go on, if nothing was done in the local transaction yet.
     pub async fn take_turn(&mut self, plan: &Plan) -> Result<(), End> {
-        let begins = self.branch.is_none() && (self.autocommits() || self.opened.begins());
+        let begins = self.branch.is_none() && (self.state.autocommits() || self.opened.begins());
         if plan.image.is_none() || !begins {
             return Ok(());
         }

@@ -109,7 +109,7 @@ impl Session {
 
     /// The number of the last packet of an answer.
     pub fn end_of(&self, ran: &Ran) -> u8 {
-        ran.given.as_ref().map_or(self.answer, |given| given.end)
+        ran.given.as_ref().map_or(self.state.reply_sequence, |given| given.end)
     }
 
     /// Answers a statement that stood alone, as if it had committed by itself.

@@ -123,18 +123,18 @@ impl Session {
             Err(no) => return self.fail(&failure(no)).await,
         };
         self.take_turn(&plan).await?;
-        let alone = self.autocommits();
+        let alone = self.state.autocommits();
         let opened_before = self.branch.is_some();
         let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
         let ran = self.capture_and_run(&mut branch, &plan, &text, &command, &settings, alone).await;
         self.binding.finish_write(!branch.is_empty());
         match ran {
             Ok(ran) if !alone => {
-                self.status = ran.ok.status;
+                self.state.status = ran.ok.status;
                 self.branch = Some(branch);
                 self.give_rows(ran.given.as_ref()).await?;
                 self.tell_end(&ran.payload, self.end_of(&ran)).await?;
-                self.echo = ran.echo;
+                self.diagnostics.saved = ran.echo;
                 Ok(())
             }
             Ok(ran) => self.finish_alone(branch, ran).await,
@@ -266,7 +266,7 @@ impl Session {
         let lost = || Stopped::Dead(ClientError::dead("an unknown table"));
         let description = branch.description(table).ok_or_else(lost)?;
         let mut queries = Vec::new();
-        let unchecked = !self.real_tables.contains(&plan.entry.name);
+        let unchecked = !self.settings.real_tables.contains(&plan.entry.name);
         if unchecked {
             let (schema, name) = (identifier(&description.schema), identifier(&description.name));
             queries.push(format!("SHOW CREATE TABLE {schema}.{name}"));
@@ -282,7 +282,7 @@ impl Session {
         let told = answers.split_off(answers.len().saturating_sub(questions.len()));
         if unchecked {
             refuse_temporary(&plan.entry.name, answers.remove(0))?;
-            self.real_tables.insert(plan.entry.name.clone());
+            self.settings.real_tables.insert(plan.entry.name.clone());
         }
         if let Some(Answer::Error(error)) = answers.pop() {
             return Err(Stopped::Server(error).into());
@@ -340,7 +340,7 @@ impl Session {
 
     /// A statement that is its own local transaction is settled before its answer is given.
     async fn finish_alone(&mut self, branch: Branch, mut ran: Ran) -> Result<(), End> {
-        self.status = outside(ran.ok.status);
+        self.state.status = outside(ran.ok.status);
         let echo = match ran.echo.take() {
             Some(echo) => echo,
             None => self.leavings_of(&ran).await?,
@@ -348,12 +348,12 @@ impl Session {
         let echo = echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0);
         if branch.changes.is_empty() {
             self.roll_back_locally().await?;
-            self.echo = Some(echo);
+            self.diagnostics.saved = Some(echo);
             return self.tell_alone(&ran, None).await;
         }
         match self.settle(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
             Ok(Some(commit)) => {
-                self.echo = Some(echo);
+                self.diagnostics.saved = Some(echo);
                 self.tell_alone(&ran, Some(&commit)).await
             }
             Ok(None) => {
@@ -376,15 +376,15 @@ impl Session {
         let (payload, failed) = match stopped {
             Stopped::Refused(failure) => (failure.payload(), None),
             Stopped::Dead(failure) => {
-                self.dead = (!alone).then(|| failure.clone());
+                self.state.dead = (!alone).then(|| failure.clone());
                 (failure.payload(), None)
             }
             Stopped::Server(error) => (error.payload.to_vec(), Some(error.code)),
         };
-        if alone || self.dead.is_some() {
+        if alone || self.state.dead.is_some() {
             if failed.is_some() {
                 let echo = Echo::keep(&mut self.backside, NO_ROWS, true).await?;
-                self.echo = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
+                self.diagnostics.saved = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
             }
             self.roll_back_locally().await?;
         } else if let Some(code) = failed {

@@ -21,12 +21,7 @@ use crate::{
     },
     txn::{Branch, Change, ClientError},
     wire::{
-        mysql::{
-            capability::{DEPRECATE_EOF, IN_TRANS_READONLY},
-            command, params,
-            reply::OkPacket,
-            scan::first_word,
-        },
+        mysql::{capability::DEPRECATE_EOF, command, params, reply::OkPacket, scan::first_word},
         text::places,
     },
 };
@@ -108,7 +103,7 @@ impl Session {
         if surely_free(text) {
             return Ok(Some(command));
         }
-        if self.tables_locked || self.tracked {
+        if self.state.tables_locked || self.state.tracked {
             return self.read_untold(text, command).await.map(|()| None);
         }
         let settings = self.settings().await?;
@@ -120,7 +115,7 @@ impl Session {
             Ok(None) => return Ok(Some(command)),
             Ok(Some(_)) | Err(_) => return self.read_untold(text, command).await.map(|()| None),
         };
-        let alone = self.autocommits();
+        let alone = self.state.autocommits();
         let taken = match self.take_free(&read, alone, usize::MAX).await? {
             Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
             Err(NotTaken::Server(error)) => return self.failed(error, alone).await.map(|()| None),
@@ -178,7 +173,7 @@ impl Session {
         end: &crate::net::Packet,
     ) -> Result<(), End> {
         if let Some(status) = relayed.outcome.status {
-            self.status = status;
+            self.state.status = status;
         }
         if let Err(failure) = self.check(more).await? {
             self.roll_back_locally().await?;
@@ -201,7 +196,7 @@ impl Session {
         execution: Execution,
         settings: &Settings,
     ) -> Result<(), End> {
-        let alone = self.autocommits();
+        let alone = self.state.autocommits();
         let read = match self.read_of(text, &command, Some(&execution), settings).await? {
             Ok(Some(read)) => read,
             // Of a temporary table.
@@ -238,7 +233,7 @@ impl Session {
             }
         };
         // Where nothing can be written there is no branch: its undo record could not be.
-        let kept = if self.status & IN_TRANS_READONLY == 0 { taken.rows.as_slice() } else { &[] };
+        let kept = if !self.state.read_only() { taken.rows.as_slice() } else { &[] };
         for (entry, row) in kept {
             let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
             let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
@@ -258,7 +253,7 @@ impl Session {
             if !alone {
                 // Its rows are out: an error ends them.
                 self.roll_back_locally().await?;
-                self.dead = Some(failure.clone());
+                self.state.dead = Some(failure.clone());
                 return Ok(self.client.send(&failure.payload(), end.sequence).await?);
             }
             return self.stop_read(failure, alone).await;
@@ -292,8 +287,8 @@ impl Session {
                 }
             },
         }
-        self.status = outside(self.status);
-        self.echo = Some(echo.outside(deprecate_eof));
+        self.state.status = outside(self.state.status);
+        self.diagnostics.saved = Some(echo.outside(deprecate_eof));
         let told = ended_outside(&end.payload, failed, deprecate_eof);
         self.client.write(&held).await?;
         self.tell_end(&told, end.sequence).await?;
@@ -302,7 +297,7 @@ impl Session {
 
     async fn stop_read(&mut self, failure: ClientError, alone: bool) -> Result<(), End> {
         self.roll_back_locally().await?;
-        self.dead = (!alone).then(|| failure.clone());
+        self.state.dead = (!alone).then(|| failure.clone());
         self.fail(&failure).await
     }
 
@@ -317,8 +312,8 @@ impl Session {
 
     /// Does a locking read give nothing but rows of which it is known that it locks them?
     pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
-        !self.tables_locked
-            && !self.tracked
+        !self.state.tables_locked
+            && !self.state.tracked
             && self.can_tell_locks(text, command, settings)
             && matches!(locks(text, settings.mode), Locks::Of(_))
             && !reads_more(text, settings.mode)
@@ -429,7 +424,7 @@ impl Session {
         let keys = answers.pop();
         match answers.pop() {
             Some(Answer::Error(error)) => return Ok(Err(NotTaken::Server(error))),
-            Some(Answer::Ok(ok, _)) => self.status = ok.status,
+            Some(Answer::Ok(ok, _)) => self.state.status = ok.status,
             _ => {}
         }
         let mut taken = Taken::default();

@@ -22,7 +22,7 @@ use crate::{
     txn::ClientError,
     wire::{
         mysql::{
-            capability::{AUTOCOMMIT, IN_TRANS, QUERY_ATTRIBUTES},
+            capability::QUERY_ATTRIBUTES,
             command, packet, params,
             scan::{first_word, names_schema},
         },
@@ -96,13 +96,13 @@ impl Session {
 
     /// A command of a session that has named the variable.
     pub async fn dispatch_watched(&mut self, command: Command) -> Result<(), End> {
-        if self.status & IN_TRANS == 0 {
+        if !self.state.in_transaction() {
             let resource = self.resource.clone();
             let text = self.text_of(&command).unwrap_or_default();
             let word = first_word(&text);
             let begins = word.eq_ignore_ascii_case(b"BEGIN")
                 || word.eq_ignore_ascii_case(b"START")
-                || self.status & AUTOCOMMIT == 0;
+                || !self.state.autocommit();
             resource.refresh_mark(begins).await;
             self.reads.since = resource.marks.known();
         }
@@ -112,7 +112,10 @@ impl Session {
             Look::Several(text, parts) => Box::pin(self.several(&text, parts, command)).await,
             // A BEGIN would end LOCK TABLES; inside a global transaction calls are refused.
             Look::Read(reading)
-                if reading.calls && self.autocommits() && !self.tables_locked && !self.binding.is_bound() =>
+                if reading.calls
+                    && self.state.autocommits()
+                    && !self.state.tables_locked
+                    && !self.binding.is_bound() =>
             {
                 let payload = command.payload.clone();
                 let attributes = self.backside.capabilities & QUERY_ATTRIBUTES != 0;
@@ -271,14 +274,14 @@ impl Session {
 
     /// What is known now, before a local transaction begins: the session may want it later on.
     pub fn note_mark(&mut self) {
-        if self.status & IN_TRANS == 0 {
+        if !self.state.in_transaction() {
             self.reads.since = self.resource.marks.known();
         }
     }
 
     /// A read whose own words write nothing. In a local transaction the snapshot is taken already: there it is not read again.
     async fn checked(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
-        let alone = self.autocommits();
+        let alone = self.state.autocommits();
         for round in 1.. {
             let since = if alone { self.resource.marks.known() } else { self.reads.since };
             self.client.hold_up_to(HOLD_LIMIT);
@@ -294,7 +297,7 @@ impl Session {
             match self.ask_about(reading, since, !alone).await? {
                 Ok(None) => return Ok(self.client.write(&held).await?),
                 Ok(Some(_)) if alone && reading.repeats && !reading.calls && round < READS => {
-                    self.echo = None
+                    self.diagnostics.saved = None
                 }
                 Ok(Some(_)) => return self.stop_checked(ClientError::undone(SETTING, alone), alone).await,
                 Err(error) => {
@@ -351,7 +354,7 @@ impl Session {
     /// A read outside global transactions that locks rows and does not tell which: it is given when all are decided who hold rows of
     /// the tables that it may reach.
     pub async fn read_untold(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
-        if self.tables_locked {
+        if self.state.tables_locked {
             return self.run_unread(text, command).await;
         }
         let reach = self.reach_of(text, &command).await?;
@@ -361,7 +364,7 @@ impl Session {
         let hurries = mentions(text, b"NOWAIT");
         let repeats = !self.statements.sent_ahead(&command.payload);
         let reading = Reading { reach, locks: true, hurries, calls: false, repeats };
-        if self.autocommits() {
+        if self.state.autocommits() {
             return self.checked_alone(&reading, command).await;
         }
         let since = self.resource.marks.known();
@@ -387,13 +390,13 @@ impl Session {
     }
 
     async fn stop_checked(&mut self, failure: ClientError, alone: bool) -> Result<(), End> {
-        self.echo = None;
+        self.diagnostics.saved = None;
         let failure = if alone { failure } else { failure.of_all() };
         if !alone {
-            let wrapped = self.status & IN_TRANS == 0 && self.status & AUTOCOMMIT != 0;
+            let wrapped = self.state.autocommits();
             self.roll_back_locally().await?;
             self.touched.clear();
-            self.dead = (self.binding.is_bound() && !wrapped).then(|| failure.clone());
+            self.state.dead = (self.binding.is_bound() && !wrapped).then(|| failure.clone());
         }
         self.fail(&failure).await
     }

@@ -90,7 +90,7 @@ impl Session {
         ) {
             return;
         }
-        let in_one = self.status & IN_TRANS != 0;
+        let in_one = self.state.in_transaction();
         let ended = std::mem::replace(&mut self.opened.in_one, in_one) && !in_one;
         self.opened.characterized &= !ended;
         self.opened.saved &= !ended;
@@ -103,7 +103,7 @@ impl Session {
 
     /// A command was passed on, and was done.
     pub fn note_opened(&mut self, command: &Command) {
-        if command.code() == command::QUERY && self.status & IN_TRANS != 0 {
+        if command.code() == command::QUERY && self.state.in_transaction() {
             self.opened.last = self.text_of(command).and_then(|text| opens(&text));
         }
     }
@@ -176,14 +176,14 @@ impl Session {
     /// Asked before the read, which may open a local transaction. None: they cannot be let go of, since it has done more than this
     /// read, or would not be the same if it were opened again.
     async fn how_to_let_go(&mut self, alone: bool) -> Result<Option<LetGo>, End> {
-        if self.opened.characterized || self.tracked {
+        if self.opened.characterized || self.state.tracked {
             return Ok(None);
         }
         if alone {
             return Ok(Some(LetGo::RollBack));
         }
-        let nothing = self.branch.is_none() && self.touched.is_clear() && self.dead.is_none();
-        if self.status & IN_TRANS != 0 {
+        let nothing = self.branch.is_none() && self.touched.is_clear() && self.state.dead.is_none();
+        if self.state.in_transaction() {
             return Ok(self.opened.by.filter(|_| nothing).map(LetGo::Reopen));
         }
         // Without autocommit. An error would not have told that something is open.
@@ -200,7 +200,7 @@ impl Session {
         }
         for answer in self.backside.ask(&statements).await? {
             match answer {
-                Answer::Ok(ok, _) => self.status = ok.status,
+                Answer::Ok(ok, _) => self.state.status = ok.status,
                 Answer::Error(error) => {
                     return Ok(Err(format!("It could not be let go of: {}", error.message())));
                 }

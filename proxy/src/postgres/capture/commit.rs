@@ -47,16 +47,16 @@ pub struct Unsettled {
 impl Session {
     /// COMMIT.
     pub async fn commit(&mut self, frame: &[u8], chain: bool) -> Result<(), End> {
-        if let Some(why) = self.ended.take() {
+        if let Some(why) = self.state.ended.take() {
             self.send().await?;
-            if !self.skipping {
-                self.answer.extend(why.response());
-                self.skipping = true;
+            if !self.state.skipping {
+                self.reply.error(&why);
+                self.state.skipping = true;
             }
             return self.end_refused().await;
         }
         self.count_what_is_deferred().await;
-        if self.only_read() && self.expects_counts() && !self.guarding() {
+        if !self.writes.guard_is_up() && self.expects_counts() && !self.guarding() {
             // Proven and ended in one go.
             self.ask_counters(Question::Proof);
         } else {
@@ -69,39 +69,39 @@ impl Session {
                 false => self.check_counters().await?,
             }
         }
-        if self.skipping {
+        if self.state.skipping {
             return self.end_if_refused().await;
         }
-        let failed = self.failed();
-        let branch = self.branch.take().filter(|b| !b.is_empty() && !failed);
+        let failed = self.state.failed();
+        let branch = self.writes.branch.take().filter(|b| !b.is_empty() && !failed);
         self.binding.finish_write(branch.is_some());
         let Some(branch) = branch else {
             // Nothing was written, or all of it is void: the server answers COMMIT or ROLLBACK as it is.
-            self.ended = None;
+            self.state.ended = None;
             self.pipeline.give(frame, Ask::Execute, self.fate_of_commit());
             self.send().await?;
-            self.counters.forget();
-            if self.skipping {
+            self.writes.counters.forget();
+            if self.state.skipping {
                 return self.end_if_refused().await;
             }
-            self.ended_well(chain);
+            self.state.ended_well(chain);
             self.statements.end_of_transaction();
             return Ok(());
         };
         match self.settle(branch, Some(frame)).await? {
             Ok(answer) => {
-                self.answer.extend(&answer);
-                self.ended_well(chain);
+                self.reply.bytes.extend(&answer);
+                self.state.ended_well(chain);
                 // Whatever becomes of what stands behind it in the same message, this is done.
-                if self.last { Ok(()) } else { self.hand_over().await }
+                if self.state.last { Ok(()) } else { self.hand_over().await }
             }
             Err(Unsettled { told, lost, .. }) => {
-                self.block = false;
-                self.answer.extend(told);
+                self.state.block = false;
+                self.reply.bytes.extend(told);
                 if lost {
                     return Err(End::Done);
                 }
-                self.skipping = true;
+                self.state.skipping = true;
                 self.end_refused().await
             }
         }
@@ -109,26 +109,26 @@ impl Session {
 
     /// The client does not hear of a COMMIT of ours.
     fn fate_of_commit(&self) -> Fate {
-        if self.text_block { Fate::DropUnlessError } else { Fate::Pass }
+        if self.state.text_block { Fate::DropUnlessError } else { Fate::Pass }
     }
 
     /// An error before the COMMIT means that it was skipped; one of the counters' refuses it.
     async fn end_if_refused(&mut self) -> Result<(), End> {
-        if std::mem::take(&mut self.refused) { self.end_refused().await } else { Ok(()) }
+        if std::mem::take(&mut self.state.refused) { self.end_refused().await } else { Ok(()) }
     }
 
     /// A COMMIT that was refused ends the local transaction all the same.
     async fn end_refused(&mut self) -> Result<(), End> {
-        self.synced = None;
+        self.state.synced = None;
         self.pipeline.sync(Fate::Drop);
-        self.poisoned = false;
+        self.state.poisoned = false;
         let ran = self.run_unheard().await?;
         if ran.ready.is_some_and(|status| status != IDLE) {
             self.ask_alone("ROLLBACK").await?;
         }
-        self.branch = None;
-        self.ended_well(false);
-        self.counters.forget();
+        self.writes.branch = None;
+        self.state.ended_well(false);
+        self.writes.counters.forget();
         self.statements.end_of_transaction();
         Ok(())
     }
@@ -144,8 +144,8 @@ impl Session {
         let resource = self.resource.clone();
         self.close_gate().await;
         // From here to the end a request to cancel would meet statements of ours.
-        let _ours = self.cancellable.ours().await;
-        let (primary, number, lock_wait) = (self.server.clone(), self.number, self.lock_wait());
+        let _ours = self.server.cancellable.ours().await;
+        let (primary, number, lock_wait) = (self.server.identity.clone(), self.server.id, self.lock_wait());
         let mut ending = Ending { session: self, commit };
         let mut settler = Settler {
             local: &mut ending,
@@ -157,7 +157,7 @@ impl Session {
             session: number,
         };
         let settled = Box::pin(settler.settle(branch)).await;
-        self.counters.forget();
+        self.writes.counters.forget();
         Ok(match settled {
             Ok(Settlement::Committed(answer)) => Ok(answer.to_vec()),
             Ok(Settlement::CommittedUnheard) => {
@@ -270,8 +270,8 @@ struct Left<'a> {
 
 impl Ending<'_> {
     pub async fn run(&mut self, pipeline: &mut Pipeline, answer: &mut Vec<u8>) -> io::Result<Ran> {
-        let Session { client, database, .. } = &mut *self.session;
-        let mut ran = pipeline.run(database, client, answer).await?;
+        let Session { client, server, .. } = &mut *self.session;
+        let mut ran = pipeline.run(&mut server.packets, client, answer).await?;
         self.session.hear(&mut ran);
         Ok(ran)
     }
@@ -336,8 +336,8 @@ impl Local for Ending<'_> {
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<Committing> {
         let mut pipeline = Pipeline::default();
-        crate::postgres::multi_statement::be_durable(&mut pipeline, &self.session.own_name());
-        let name = self.session.own_name();
+        crate::postgres::multi_statement::be_durable(&mut pipeline, &self.session.server.own_name());
+        let name = self.session.server.own_name();
         let sql = format!(
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ($1, $2, $3, $4, 'NORMAL', $5)"
         );
@@ -381,8 +381,9 @@ impl Ending<'_> {
     /// Runs what was gathered, and the client's COMMIT or the Sync that stands for it.
     pub async fn finish(&mut self, mut pipeline: Pipeline) -> io::Result<Committing> {
         let mut answer = Vec::new();
-        let in_block = self.session.text_block;
-        let syncs = self.commit.is_some() && self.session.last && !in_block && !self.session.pipelined();
+        let in_block = self.session.state.text_block;
+        let syncs =
+            self.commit.is_some() && self.session.state.last && !in_block && !self.session.state.pipelined();
         match self.commit {
             Some(frame) => {
                 pipeline.give(frame, Ask::Execute, self.session.fate_of_commit());
@@ -391,17 +392,17 @@ impl Ending<'_> {
                 }
             }
             None => {
-                if self.session.queried {
+                if self.session.state.queried {
                     pipeline.query_nothing();
                 }
                 if in_block {
-                    alone(&mut pipeline, &self.session.own_name(), "COMMIT", Fate::DropUnlessError);
+                    alone(&mut pipeline, &self.session.server.own_name(), "COMMIT", Fate::DropUnlessError);
                 }
                 pipeline.sync(Fate::Drop);
             }
         }
         let ran = self.run(&mut pipeline, &mut answer).await?;
-        self.session.synced = ran.ready.filter(|_| syncs);
+        self.session.state.synced = ran.ready.filter(|_| syncs);
         if let Some((error, _)) = ran.error {
             // An error at or before the commit is definite: the server has rolled back.
             self.session.pass_unasked(&answer);
@@ -415,7 +416,7 @@ impl Ending<'_> {
         };
         if done
             && self.commit.is_none()
-            && self.session.queried
+            && self.session.state.queried
             && self.session.binding.is_bound()
             && let Some(undone) = self.undone().await?
         {
@@ -433,7 +434,7 @@ impl Ending<'_> {
     /// Behind a Query within a pipeline PostgreSQL 18 answers a Sync as if it had committed. The next message fails then, and
     /// undoes all of it. So one of ours comes next, which changes nothing: only if it passes is there a commit.
     async fn undone(&mut self) -> io::Result<Option<Committing>> {
-        let (mut probe, name) = (Pipeline::default(), self.session.own_name());
+        let (mut probe, name) = (Pipeline::default(), self.session.server.own_name());
         probe.parse(&name, "", &[], Fate::Drop);
         probe.close(b'S', &name);
         probe.sync(Fate::Drop);
@@ -442,7 +443,7 @@ impl Ending<'_> {
         if Fault::read(error.body()).state != INTERNAL_ERROR {
             return Ok(Some(Committing::Doubt));
         }
-        self.session.due = Some(Due { frame: error.frame.to_vec(), at_sync: false });
+        self.session.state.due = Some(Due { frame: error.frame.to_vec(), at_sync: false });
         Ok(Some(Committing::Refused(ServerError { code: 0, payload: error.frame })))
     }
 }

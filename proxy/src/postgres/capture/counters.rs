@@ -104,6 +104,8 @@ pub type Counts = BTreeMap<u32, (String, u64)>;
 /// What is known of the counts in this local transaction.
 #[derive(Debug, Default)]
 pub struct Counters {
+    /// A query for the counters is in the pipeline.
+    pub requested: bool,
     /// The counts up to which everything was captured; None: not asked since the local transaction began.
     baseline: Option<Counts>,
     /// They were not asked for, and older local transactions may be in them.

@@ -8,7 +8,7 @@ use crate::{
     backend::Entry,
     isolation::lock_wait,
     postgres::{
-        End, FAILED, Session,
+        End, Session,
         pipeline::{Ask, Fate},
         prepared::Prepared,
         scan::first_word,
@@ -23,16 +23,11 @@ use atone_undo_log::{
 use std::time::Duration;
 
 impl Session {
-    /// The local transaction has failed: the server refuses everything but its end.
-    pub fn failed(&self) -> bool {
-        self.block && self.status == FAILED
-    }
-
     /// Before the first statement of a local transaction that may change rows, the counters are asked.
     pub fn begin_counting(&mut self) {
-        if !self.counters.known() && !self.counting && !self.failed() {
+        if !self.writes.counters.known() && !self.writes.counters.requested && !self.state.failed() {
             self.ask_counters(Question::Baseline);
-            self.counters.before = self.writes.len();
+            self.writes.counters.before = self.writes.running.len();
         }
     }
 
@@ -55,30 +50,36 @@ impl Session {
 
     /// Only the counts will tell what the next statement has written.
     pub fn rely_on_counts(&mut self, procedure: bool) {
-        let first = !self.block && !self.text_block && !self.guard_is_up() && !self.counting;
-        if procedure && first && self.guarding() && !self.counters.known() {
+        let first = !self.state.block
+            && !self.state.text_block
+            && !self.writes.guard_is_up()
+            && !self.writes.counters.requested;
+        if procedure && first && self.guarding() && !self.writes.counters.known() {
             // From PostgreSQL 18 on it could not commit by itself behind a question of ours.
-            self.counters.begin_unasked();
+            self.writes.counters.begin_unasked();
         }
         self.begin_counting();
-        self.counters.rely();
+        self.writes.counters.rely();
     }
 
     /// Asks the counters; [`Session::absorb`] hears the answer.
     pub fn ask_counters(&mut self, question: Question) {
         let fate = if question == Question::Proof { Fate::Drop } else { Fate::Keep };
         self.ask_around(question, fate);
-        self.counting = true;
+        self.writes.counters.requested = true;
     }
 
     /// Will there be something to compare when what was gathered has run?
     pub fn expects_counts(&self) -> bool {
-        !self.failed() && (self.counting || self.counters.known())
+        !self.state.failed() && (self.writes.counters.requested || self.writes.counters.known())
     }
 
     /// Something was run of which only the counts can tell, and they were not asked for before it: this must not be.
     pub fn unaccounted(&self) -> bool {
-        self.counters.relied_on() && !self.counting && !self.counters.known() && !self.failed()
+        self.writes.counters.relied_on()
+            && !self.writes.counters.requested
+            && !self.writes.counters.known()
+            && !self.state.failed()
     }
 
     /// Runs what was gathered and compares the counts.
@@ -105,7 +106,7 @@ impl Session {
     pub async fn count_what_is_deferred(&mut self) {
         let fires =
             |branch: &Branch| !branch.unseen.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
-        let missing = self.counters.are_missing() && self.branch.as_ref().is_some_and(fires);
+        let missing = self.writes.counters.are_missing() && self.writes.branch.as_ref().is_some_and(fires);
         if missing && (!self.guarding() || self.may_defer().await) {
             self.begin_counting();
         }
@@ -120,7 +121,7 @@ impl Session {
             return self.send_last().await;
         }
         self.check_before().await?;
-        if !self.skipping {
+        if !self.state.skipping {
             self.pipeline.pass(frame, Ask::Execute);
         }
         Ok(())
@@ -129,7 +130,7 @@ impl Session {
     /// Deferred triggers and constraints have their say before the counts are asked for the last time: what they do is
     /// part of the local transaction, and what they refuse is refused before anything is registered.
     pub fn fire_deferred(&mut self) {
-        let name = self.own_name();
+        let name = self.server.own_name();
         let bind = Bind {
             portal: name.clone().into_bytes(),
             statement: name.clone().into_bytes(),
@@ -145,13 +146,13 @@ impl Session {
 
     /// How long the session queues for global locks.
     pub fn lock_wait(&self) -> Duration {
-        self.lock_wait.unwrap_or(self.resource.lock_wait)
+        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
     }
 
     /// The same, as it says now.
     pub fn note_lock_wait(&mut self, rows: &[Vec<Option<Vec<u8>>>]) -> Result<(), String> {
         if !rows.is_empty() {
-            self.lock_wait = lock_wait::read("atone.lock_wait", Counters::lock_wait(rows))?;
+            self.settings.lock_wait = lock_wait::read("atone.lock_wait", Counters::lock_wait(rows))?;
         }
         Ok(())
     }
@@ -159,11 +160,11 @@ impl Session {
     pub async fn uncountable(&mut self) -> Result<(), End> {
         if self.guarding() {
             // What statements tell is checked; nothing is refused.
-            self.counters.begin(Counts::new());
+            self.writes.counters.begin(Counts::new());
             return Ok(());
         }
         let what = Unsupported::new(UNCOUNTED);
-        self.answer.extend(ClientError::unsupported(&what).response());
+        self.reply.error(&ClientError::unsupported(&what));
         self.fail_locally().await
     }
 
@@ -174,11 +175,11 @@ impl Session {
         rows: &[Vec<Option<Vec<u8>>>],
         last_complete: Option<usize>,
     ) -> Result<(), End> {
-        for unseen in self.counters.check(counts, Counters::has_written(rows)) {
+        for unseen in self.writes.counters.check(counts, Counters::has_written(rows)) {
             if let Err(failure) = self.unseen(&unseen).await {
-                self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
-                self.refused = true;
-                self.answer.extend(failure.response());
+                self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
+                self.state.refused = true;
+                self.reply.error(&failure);
                 return self.fail_locally().await;
             }
         }
@@ -200,21 +201,16 @@ impl Session {
         let entry = backend.entry(unseen.oid).await.map_err(|e| ClientError::backend(&e))?;
         let entry = entry.ok_or_else(|| refused(NOT_KEPT))?;
         protectable(&entry).map_err(|why| refused(&why))?;
-        let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        let branch = self.writes.open_branch();
         branch.written.insert(unseen.oid, entry.name.clone());
         branch.unseen.insert(entry.name.clone());
         branch.counted += usize::try_from(unseen.counted).unwrap_or(usize::MAX);
         self.few_enough(0)
     }
 
-    /// Nothing but reads since the local transaction began, as far as words tell.
-    pub fn only_read(&self) -> bool {
-        self.branch.is_none() && self.writes.is_empty() && !self.counters.relied_on()
-    }
-
     /// A statement of which only the counts tell what it writes. `frame` executes it.
     pub async fn counted(&mut self, how: &Counted, frame: &[u8]) -> Result<(), End> {
-        if self.skipping {
+        if self.state.skipping {
             // What was asked about it first has met an error: the server passes over all up to the Sync.
             return Ok(());
         }
@@ -224,7 +220,7 @@ impl Session {
             Counted::Execute(name) if self.statements.locks(name) => {
                 Some("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)".to_owned())
             }
-            Counted::Procedure if self.block || self.text_block => None,
+            Counted::Procedure if self.state.block || self.state.text_block => None,
             Counted::Procedure => {
                 Some("CALL or DO, which could commit by itself, outside BEGIN … COMMIT".to_owned())
             }
@@ -246,7 +242,7 @@ impl Session {
         if *how == Counted::Copy {
             // Whatever came before is done with before the client is asked for rows.
             self.send().await?;
-            if self.skipping {
+            if self.state.skipping {
                 return Ok(());
             }
         }

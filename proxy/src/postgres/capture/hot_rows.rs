@@ -9,7 +9,8 @@ use atone_undo_log::postgres::{Verb, Write};
 impl Session {
     /// Of those who want the same rows few at once go on, if nothing was written in the local transaction yet.
     pub async fn take_turn(&mut self, write: &Write, text: &str, bind: &Bind) -> Result<(), End> {
-        let begins = self.branch.is_none() && self.writes.is_empty() && !self.counters.known();
+        let begins =
+            self.writes.branch.is_none() && self.writes.running.is_empty() && !self.writes.counters.known();
         if write.verb == Verb::Insert || !begins {
             return Ok(());
         }

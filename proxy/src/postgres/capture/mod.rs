@@ -13,3 +13,4 @@ pub mod portals;
 pub mod rows;
 pub mod search;
 pub mod write;
+pub mod write_set;

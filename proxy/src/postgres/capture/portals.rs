@@ -21,7 +21,7 @@ impl Session {
         bind: &Bind,
         (most, done): (i32, bool),
     ) -> Result<(), End> {
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         let most = usize::try_from(most).unwrap_or(0);
@@ -49,12 +49,12 @@ impl Session {
                 // The tag counts the rows of this Execute.
                 let tag = command_tag(frame.get(HEADER..).unwrap_or_default());
                 let verb = tag.rsplit_once(' ').map_or(tag, |(verb, _)| verb);
-                build::complete(&mut self.answer, &format!("{verb} {given}"));
+                build::complete(&mut self.reply.bytes, &format!("{verb} {given}"));
                 return Ok(());
             }
-            self.answer.extend(frame);
+            self.reply.bytes.extend(frame);
         }
-        build::suspended(&mut self.answer);
+        build::suspended(&mut self.reply.bytes);
         Ok(())
     }
 
@@ -64,15 +64,15 @@ impl Session {
         self.send().await?;
         let Some(portal) = self.statements.portal(name) else { return Ok(false) };
         let (Some(own), Class::Locking(Some(locking))) = (&portal.own, portal.prepared.class()) else {
-            return Ok(self.skipping);
+            return Ok(self.state.skipping);
         };
-        if self.skipping {
+        if self.state.skipping {
             return Ok(true);
         }
-        let capture = Fate::Capture { write: self.writes.len(), most, reads: locking.tables.len() };
+        let capture = Fate::Capture { write: self.writes.running.len(), most, reads: locking.tables.len() };
         self.pipeline.execute_some(&own.name, most, capture);
         let (statement, entries) = (portal.prepared.clone(), own.entries.clone());
-        self.writes.push(Running { statement, portal: name.to_vec(), entries });
+        self.writes.running.push(Running { statement, portal: name.to_vec(), entries });
         Ok(true)
     }
 }

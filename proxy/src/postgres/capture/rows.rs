@@ -3,7 +3,7 @@
 use super::{counters::Unseen, counting::protectable, write::NOT_KEPT};
 use crate::{
     postgres::{Session, pipeline::Seen},
-    txn::{BRANCH_BYTES, Branch, ClientError, size},
+    txn::{BRANCH_BYTES, ClientError, size},
 };
 use atone_undo_log::{Unsupported, postgres::Verb};
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ impl Session {
     ) -> Result<(), ClientError> {
         let Some(meant) = rows.first().map(|r| r.meant) else {
             // Its triggers may have written all the same.
-            self.counters.rely();
+            self.writes.counters.rely();
             return Ok(());
         };
         let resource = self.resource.clone();
@@ -48,7 +48,7 @@ impl Session {
         let mut moved = false;
         let (mut captured, mut heirs) = (Vec::with_capacity(rows.len()), BTreeSet::new());
         for row in &rows {
-            self.counters.captured(row.found, 1);
+            self.writes.counters.captured(row.found, 1);
             if row.found != row.meant && !layout.partitioned {
                 // A table that inherits from it, with a key and columns of its own.
                 heirs.insert(row.found);
@@ -69,7 +69,7 @@ impl Session {
             moved |= matches!(&old, Some(Some(old)) if old.key.bytes != now.key.bytes);
             captured.push((now, old));
         }
-        let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        let branch = self.writes.open_branch();
         // Under two names, a partition's and its parent's, the same row may have been written.
         unseen |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
         let own = rows.iter().filter(|row| !heirs.contains(&row.found));
@@ -84,7 +84,7 @@ impl Session {
             return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
         }
         self.few_enough(captured.len())?;
-        let Some(branch) = self.branch.as_mut() else { return Ok(()) };
+        let Some(branch) = self.writes.branch.as_mut() else { return Ok(()) };
         let at = branch.table(&entry);
         branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
         for heir in heirs {

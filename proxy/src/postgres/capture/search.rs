@@ -111,7 +111,7 @@ impl Ending<'_> {
     ) -> Result<Vec<Answer>, SettleError> {
         let mut pipeline = Pipeline::default();
         for (sql, params) in questions {
-            let name = self.session.own_name();
+            let name = self.session.server.own_name();
             let bind = Bind {
                 portal: name.clone().into_bytes(),
                 statement: name.clone().into_bytes(),

@@ -79,25 +79,12 @@ impl Running {
 impl Session {
     /// RETURNING tells what a row was before, from PostgreSQL 18 on.
     fn tells_old(&self) -> bool {
-        self.major() >= 18
-    }
-
-    /// The server's version.
-    pub fn major(&self) -> u32 {
-        let version = self.parameters.get("server_version").map_or("", String::as_str);
-        let major = version.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-        major.parse().unwrap_or(0)
-    }
-
-    /// A name for a statement or portal of ours that no other has or had.
-    pub fn own_name(&mut self) -> String {
-        self.names += 1;
-        format!("atone {}", self.names)
+        self.settings.major() >= 18
     }
 
     /// Gathers a write.
     pub async fn write(&mut self, prepared: &Arc<Prepared>, bind: &Bind, asked: Asked) -> Result<(), End> {
-        if let Some(why) = self.ended.clone() {
+        if let Some(why) = self.state.ended.clone() {
             return self.refuse(&why).await;
         }
         let (returns, reads) = match prepared.class() {
@@ -106,7 +93,7 @@ impl Session {
             _ => return Ok(()),
         };
         let bound = self.binding.is_bound();
-        let recoded = self.parameters.get("client_encoding").is_some_and(|e| e != "UTF8");
+        let recoded = self.settings.parameters.get("client_encoding").is_some_and(|e| e != "UTF8");
         if bound && (recoded || self.statements.recoded) {
             let what = "a session whose client_encoding is not UTF8";
             return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
@@ -165,12 +152,12 @@ impl Session {
         }
         if calls {
             // What its functions write only the counts tell.
-            self.counters.rely();
+            self.writes.counters.rely();
         }
         if let Some(name) = savepoint {
             self.gather_alone(&format!("SAVEPOINT {name}"));
         }
-        let name = self.own_name();
+        let name = self.server.own_name();
         // A statement that the client keeps is kept by us too.
         let kept = !simple && !bind.statement.is_empty();
         let name = if simple { String::new() } else { name };
@@ -200,7 +187,7 @@ impl Session {
         let own =
             Bind { portal: name.clone().into_bytes(), statement: statement.into_bytes(), ..bind.clone() };
         self.pipeline.bind(&own, Fate::DropUnlessError);
-        let number = self.writes.len();
+        let number = self.writes.running.len();
         let capture = Fate::Capture { write: number, most: *most, reads };
         if simple {
             self.pipeline.describe(&name, capture.clone());
@@ -221,7 +208,7 @@ impl Session {
             self.pipeline.close(b'S', &name);
         }
         let (statement, entries) = (prepared.clone(), entries.clone());
-        self.writes.push(Running { statement, portal: bind.portal.clone(), entries });
+        self.writes.running.push(Running { statement, portal: bind.portal.clone(), entries });
     }
 
     /// Takes in what came of running: errors, rows of writes, counts.
@@ -229,13 +216,15 @@ impl Session {
         self.hear(&mut ran);
         let Ran { kept, seen, flood, writes, error, last_complete, .. } = ran;
         let Ran { mut rest, suspended, refused, handed_over, .. } = ran;
-        self.refused |= refused;
-        self.complete = last_complete.or(self.complete.filter(|_| !handed_over));
-        if let (Some((error, true)), true, Some(at)) = (&error, self.querying && refused, self.complete) {
-            self.answer.truncate(at);
-            self.answer.extend(&error.frame);
+        self.state.refused |= refused;
+        self.reply.complete = last_complete.or(self.reply.complete.filter(|_| !handed_over));
+        if let (Some((error, true)), true, Some(at)) =
+            (&error, self.state.querying && refused, self.reply.complete)
+        {
+            self.reply.bytes.truncate(at);
+            self.reply.bytes.extend(&error.frame);
         }
-        for (number, running) in self.writes.iter().enumerate() {
+        for (number, running) in self.writes.running.iter().enumerate() {
             if writes.iter().any(|(write, ..)| *write == number) && !suspended.contains(&number) {
                 self.statements.emptied(&running.portal);
             }
@@ -244,10 +233,10 @@ impl Session {
                 portal.done = Some(rest.frames);
             }
         }
-        self.counting = false;
-        self.counters.answered(error.is_some());
+        self.writes.counters.requested = false;
+        self.writes.counters.answered(error.is_some());
         self.statements.answered(error.is_some());
-        let begun = self.counters.known();
+        let begun = self.writes.counters.known();
         let mut kept = kept.into_iter();
         if error.is_some() {
             self.skip_locked.give_up();
@@ -257,35 +246,35 @@ impl Session {
             if let Err(what) = self.note_lock_wait(&rows)
                 && error.is_none()
             {
-                self.answer.extend(ClientError::misuse(&what).response());
+                self.reply.error(&ClientError::misuse(&what));
                 return self.fail_locally().await;
             }
             match Counters::read_baseline(&rows) {
-                Some(counts) => self.counters.begin(counts),
+                Some(counts) => self.writes.counters.begin(counts),
                 // What statements tell is checked; nothing is refused.
-                None if self.guarding() => self.counters.begin(Counts::new()),
+                None if self.guarding() => self.writes.counters.begin(Counts::new()),
                 None if error.is_none() => return self.uncountable().await,
                 None => {}
             }
         }
         if let Err((at, failure)) = self.take_in(&writes, seen, flood).await {
-            self.answer.truncate(at);
-            self.answer.extend(failure.response());
+            self.reply.bytes.truncate(at);
+            self.reply.error(&failure);
             if error.is_some() {
-                self.skipping = true;
-                self.writes.clear();
+                self.state.skipping = true;
+                self.writes.running.clear();
                 return Ok(());
             }
             return self.fail_locally().await;
         }
-        self.writes.clear();
+        self.writes.running.clear();
         if let Some((error, own)) = error {
             // Where the client has said COMMIT, a question of ours that fails has stopped it.
-            self.refused |= !own;
+            self.state.refused |= !own;
             let fault = crate::wire::postgres::Fault::read(error.body());
             let told = ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state));
             if !own && !told && writes.is_empty() && self.targets.presumed.is_some() {
-                (self.skipping, self.targets.wrong) = (true, true);
+                (self.state.skipping, self.targets.wrong) = (true, true);
                 return Ok(());
             }
             let says = |words: &str| fault.message.contains(words);
@@ -303,36 +292,36 @@ impl Session {
                 _ => String::new(),
             };
             if own && !refused.is_empty() {
-                self.answer.truncate(self.answer.len().saturating_sub(error.frame.len()));
-                self.answer.extend(ClientError::unsupported(&Unsupported::new(refused)).response());
+                self.reply.bytes.truncate(self.reply.bytes.len().saturating_sub(error.frame.len()));
+                self.reply.error(&ClientError::unsupported(&Unsupported::new(refused)));
             }
             if !own && told {
                 // The client cancelled, or there was a deadlock, or the server is ending, or in no state to answer anybody.
-                self.answer.extend(&error.frame);
+                self.reply.bytes.extend(&error.frame);
             } else if !own {
                 if let Some(table) = disproved(&fault.message) {
-                    self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
-                    self.answer.extend(ClientError::unseen_by_read(table).response());
-                    (self.skipping, self.refused) = (true, true);
+                    self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
+                    self.reply.error(&ClientError::unseen_by_read(table));
+                    (self.state.skipping, self.state.refused) = (true, true);
                     return Ok(());
                 }
                 if uncounted(&fault.message) {
-                    self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
-                    self.answer.extend(ClientError::unsupported(&Unsupported::new(UNCOUNTED)).response());
-                    (self.skipping, self.refused) = (true, true);
+                    self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
+                    self.reply.error(&ClientError::unsupported(&Unsupported::new(UNCOUNTED)));
+                    (self.state.skipping, self.state.refused) = (true, true);
                     return Ok(());
                 }
                 let what = format!("a question of the proxy failed: {} ({})", fault.message, fault.state);
-                self.counters.forget_statement();
-                self.answer.extend(ClientError::internal(&what).response());
+                self.writes.counters.forget_statement();
+                self.reply.error(&ClientError::internal(&what));
             }
-            self.skipping = true;
+            self.state.skipping = true;
             return Ok(());
         }
         for rows in kept {
             if let Err(what) = self.note_lock_wait(&rows) {
-                self.answer.truncate(last_complete.unwrap_or(self.answer.len()));
-                self.answer.extend(ClientError::misuse(&what).response());
+                self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
+                self.reply.error(&ClientError::misuse(&what));
                 return self.fail_locally().await;
             }
             match Counters::read(&rows) {
@@ -346,7 +335,7 @@ impl Session {
     /// Would these be too many rows?
     pub fn few_enough(&self, more: usize) -> Result<(), ClientError> {
         let most = self.resource.max_rows;
-        let rows = self.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
+        let rows = self.writes.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
         if rows.saturating_add(more) <= most {
             return Ok(());
         }
@@ -362,14 +351,14 @@ impl Session {
         mut flood: BTreeMap<usize, BTreeMap<u32, u64>>,
     ) -> Result<(), (usize, ClientError)> {
         let mut seen = seen.into_iter().peekable();
-        let before = std::mem::take(&mut self.counters.before);
+        let before = std::mem::take(&mut self.writes.counters.before);
         for (number, at, counted) in writes {
             let mut rows = Vec::new();
             while let Some(row) = seen.next_if(|s| s.write == *number) {
                 rows.push(row);
             }
-            let Some(running) = self.writes.get(*number) else { continue };
-            self.counters.deaf = *number < before;
+            let Some(running) = self.writes.running.get(*number) else { continue };
+            self.writes.counters.deaf = *number < before;
             let (statement, entries) = (running.statement.clone(), running.entries.clone());
             let entries: Vec<Arc<Entry>> = entries.into_iter().flatten().collect();
             if let Class::Locking(Some(locking)) = statement.class() {
@@ -377,8 +366,8 @@ impl Session {
                 self.locked_rows(locking, &rows, &flood, &entries).await.map_err(|failure| (*at, failure))?;
                 if self.skip_locked.met.is_some() {
                     // Others hold some of them: none is given.
-                    self.answer.truncate(*at);
-                    self.complete = self.complete.filter(|complete| complete < at);
+                    self.reply.bytes.truncate(*at);
+                    self.reply.complete = self.reply.complete.filter(|complete| complete < at);
                 }
                 continue;
             }

@@ -12,7 +12,7 @@ use crate::{
         scan::{counts, first_word, sets_savepoint},
         statements::may_define,
     },
-    txn::{Branch, SettleError},
+    txn::SettleError,
     wire::text::mentions,
 };
 use atone_undo_log::postgres::tokens;
@@ -88,7 +88,7 @@ impl Session {
         if sets_savepoint(text) {
             self.mark(frame).await?;
             self.send().await?;
-            if let Some(branch) = &mut self.branch {
+            if let Some(branch) = &mut self.writes.branch {
                 // No ROLLBACK TO tells any more which of their rows it takes back.
                 branch.unseen.extend(branch.tables.iter().map(|entry| entry.name.clone()));
             }
@@ -101,12 +101,12 @@ impl Session {
             self.rely_on_counts(word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
         }
         if takes || links {
-            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            let branch = self.writes.open_branch();
             branch.takes_tables |= takes;
             branch.named.extend(named(text));
             branch.links |= links;
         }
-        self.defines |= may_define(text.as_bytes());
+        self.targets.defines |= may_define(text.as_bytes());
         self.targets.forget(text.as_bytes());
         self.pipeline.pass(frame, Ask::Execute);
         Ok(())
@@ -115,18 +115,18 @@ impl Session {
     /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.
     pub fn catalogue_written(&mut self, oid: u32) {
         if DEFINITIONS.contains(&oid) {
-            self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch())).takes_tables = true;
+            self.writes.open_branch().takes_tables = true;
         }
     }
 
     /// The server is ready. Once a definition is committed, other sessions are not to wait for the catalogue to be asked again by itself.
     pub fn defined(&mut self) {
-        if self.status == IDLE
-            && std::mem::take(&mut self.defines)
+        if self.state.status == IDLE
+            && std::mem::take(&mut self.targets.defines)
             && let Some(backend) = self.resource.backend.postgres()
         {
             backend.forget_tables();
-            self.has_defined = true;
+            self.targets.has_defined = true;
         }
     }
 }

@@ -138,7 +138,7 @@ impl Session {
             }
         }
         // What was gathered before it may have failed meanwhile.
-        Ok(self.skipping)
+        Ok(self.state.skipping)
     }
 
     /// The same of a FunctionCall. Most are of the server's own functions, for large objects.
@@ -152,7 +152,7 @@ impl Session {
             Ok(text) => Box::pin(self.fence(Need::Call, &text, true)).await?,
             Err(error) => Err(ClientError::backend(&error)),
         };
-        let Err(failure) = fenced else { return Ok(self.skipping) };
+        let Err(failure) = fenced else { return Ok(self.state.skipping) };
         self.refuse(&failure).await?;
         self.on_sync().await.map(|()| true)
     }
@@ -160,7 +160,9 @@ impl Session {
     /// Of a statement that is only prepared, and not about to `run`, the search path is asked for while it can be.
     async fn fence(&mut self, need: Need, text: &str, run: bool) -> Result<Result<(), ClientError>, End> {
         let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres().filter(|_| !self.failed()) else { return Ok(Ok(())) };
+        let Some(backend) = resource.backend.postgres().filter(|_| !self.state.failed()) else {
+            return Ok(Ok(()));
+        };
         let how = match need {
             Need::Fence(how) => how,
             Need::Cursor if !backend.disguises().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
@@ -168,7 +170,7 @@ impl Session {
             Need::Wait => Follow::Parts,
         };
         let procedure = need == Need::Fence(Follow::Writes);
-        if procedure && (self.block || !backend.commits(text).await.unwrap_or(true)) {
+        if procedure && (self.state.block || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(Ok(()));
         }
         self.ask_path().await?;
@@ -183,26 +185,26 @@ impl Session {
             Ok(reach) => reach,
             Err(error) => return Ok(Err(ClientError::backend(&error))),
         };
-        if procedure && self.guard_is_up() {
+        if procedure && self.writes.guard_is_up() {
             // It commits what was written before it in its pipeline.
             self.check_counters().await?;
-            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.branch) {
+            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.writes.branch) {
                 branch.tables.iter().for_each(|entry| tables.whole(entry));
                 tables.written.extend(branch.unseen.iter().cloned());
                 tables.referred.extend(branch.referred.iter().cloned());
             }
         }
-        if self.skipping
+        if self.state.skipping
             || reach.is_nothing()
             || self.fences.standing.iter().any(|(around, _)| *around == reach)
         {
             return Ok(Ok(()));
         }
-        let site = resource.fence_site(reach.clone(), self.number);
+        let site = resource.fence_site(reach.clone(), self.server.id);
         let free = match need {
             Need::Wait => site.await_free(self.lock_wait()).await,
             Need::Fence(_) | Need::Call | Need::Cursor => {
-                let fence = site.fence(self.lock_wait(), self.cancellable.interrupt()).await;
+                let fence = site.fence(self.lock_wait(), self.server.cancellable.interrupt()).await;
                 fence.map(|fence| self.fences.standing.push((reach, fence)))
             }
         };
@@ -211,7 +213,7 @@ impl Session {
 
     /// With a Sync of its own, since such statements do not run behind another in a pipeline: so only where that ends nothing.
     async fn ask_path(&mut self) -> Result<(), End> {
-        let begun = self.unsynced || self.pipelined() || self.skip_locked.bound_unseen;
+        let begun = self.state.unsynced || self.state.pipelined() || self.skip_locked.bound_unseen;
         if self.reads.ended && !begun && self.pipeline.is_empty() {
             self.fences.path = told(&mut self.ask_alone(PATH).await?);
         }
@@ -220,15 +222,15 @@ impl Session {
 
     /// The same within a pipeline. From 18 on nothing could commit behind the question, but the server tells it at each Sync.
     async fn path_within(&mut self) -> Result<Option<String>, End> {
-        if self.major() >= 18 {
-            return Ok(self.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
+        if self.settings.major() >= 18 {
+            return Ok(self.settings.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
         }
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return Ok(None);
         }
         self.ask_around(Question::Path, Fate::Keep);
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let mut ran = self.run_pipeline().await?;
         let path = told(&mut ran);
         self.absorb(ran).await?;
         Ok(path)
@@ -238,8 +240,8 @@ impl Session {
     /// those of its last statements.
     pub async fn lift_fences(&mut self) {
         let Fences { standing, earned, .. } = &mut self.fences;
-        *earned = match self.status {
-            _ if self.skipping => return,
+        *earned = match self.state.status {
+            _ if self.state.skipping => return,
             IDLE => 0,
             FAILED => *earned,
             _ => standing.len(),
@@ -252,8 +254,8 @@ impl Session {
     /// The session ends. A statement goes on without its client, and keeps its fence.
     pub async fn leave_database(&mut self) {
         match self.fences.standing.is_empty() {
-            true => self.database.close().await,
-            false => self.database.outlast().await,
+            true => self.server.packets.close().await,
+            false => self.server.packets.outlast().await,
         }
     }
 }

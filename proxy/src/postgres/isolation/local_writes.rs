@@ -38,23 +38,18 @@ pub const FIRST_OF_USERS: u32 = 16_384;
 impl Session {
     /// In no global transaction, and what it writes is checked.
     pub fn guarding(&self) -> bool {
-        self.guards && !self.binding.is_bound()
+        self.settings.guards && !self.binding.is_bound()
     }
 
     /// Writes are captured, for whatever end.
     pub fn captures(&self) -> bool {
-        self.guards || self.binding.is_bound()
-    }
-
-    /// A local transaction that is guarded has written, or may have.
-    pub fn guard_is_up(&self) -> bool {
-        self.branch.is_some() || self.counters.relied_on() || !self.writes.is_empty()
+        self.settings.guards || self.binding.is_bound()
     }
 
     /// Must a simple Query of these statements be run by us? Otherwise it is passed on as it came.
     pub fn guard_concerns(&self, statements: &[Arc<Prepared>]) -> bool {
-        let up = self.guard_is_up();
-        if up && !self.block {
+        let up = self.writes.guard_is_up();
+        if up && !self.state.block {
             // It ends the implicit local transaction of the pipeline that it stands in; not so a read that is a part of it.
             let read = matches!(statements, [one] if *one.class() == Class::Read);
             return !(read && self.goes_on());
@@ -69,7 +64,7 @@ impl Session {
             Class::Unsupported(_) => {
                 counts(&p.text)
                     || takes_tables(&p.text)
-                    || self.block && links(&p.text)
+                    || self.state.block && links(&p.text)
                     || up
                         && (statements.len() > 1 || prepares_transaction(&p.text) || sets_savepoint(&p.text))
             }
@@ -108,7 +103,7 @@ impl Session {
             return Ok(());
         };
         let gone = verb == Verb::Delete;
-        rows.iter().for_each(|row| self.counters.captured(row.found, 1));
+        rows.iter().for_each(|row| self.writes.counters.captured(row.found, 1));
         let Some(entry) = self.guarded_table(meant).await? else {
             self.rely_if_counted();
             return Ok(());
@@ -163,7 +158,7 @@ impl Session {
             self.whole_table(meant, &entry, gone);
         }
         if !many {
-            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            let branch = self.writes.open_branch();
             branch.written.insert(meant, entry.name.clone());
             let at = branch.table(&entry);
             branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
@@ -177,8 +172,8 @@ impl Session {
 
     /// A write has told of nothing that matters; its triggers and functions may have written all the same.
     fn rely_if_counted(&mut self) {
-        if self.counters.known() {
-            self.counters.rely();
+        if self.writes.counters.known() {
+            self.writes.counters.rely();
         }
     }
 
@@ -240,7 +235,7 @@ impl Session {
     /// More rows were written than are kept, of these tables.
     pub async fn guard_flood(&mut self, verb: Verb, flood: &BTreeMap<u32, u64>) -> Result<(), ClientError> {
         for (oid, rows) in flood {
-            self.counters.captured(*oid, *rows);
+            self.writes.counters.captured(*oid, *rows);
             if let Some(entry) = self.guarded_table(*oid).await? {
                 self.whole_table(*oid, &entry, verb == Verb::Delete);
             }
@@ -265,7 +260,7 @@ impl Session {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(None) };
         let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
-        if let (Some(branch), None) = (&mut self.branch, &entry) {
+        if let (Some(branch), None) = (&mut self.writes.branch, &entry) {
             branch.takes_tables |= branch.links;
         }
         Ok(entry)
@@ -273,7 +268,7 @@ impl Session {
 
     /// Any row of it was written. If rows only went (`gone`), none refers to others now.
     fn whole_table(&mut self, oid: u32, entry: &Entry, gone: bool) {
-        let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+        let branch = self.writes.open_branch();
         branch.written.insert(oid, entry.name.clone());
         branch.unseen.insert(entry.name.clone());
         if !gone {
@@ -288,7 +283,7 @@ impl Session {
         commit: Option<&[u8]>,
     ) -> Result<Result<Vec<u8>, Unsettled>, End> {
         // From here to the end a request to cancel would meet statements of ours.
-        let _ours = self.cancellable.ours().await;
+        let _ours = self.server.cancellable.ours().await;
         let mut ending = Ending { session: self, commit };
         let settled = match ending.check(&mut branch).await {
             Ok(()) => match ending.finish_gathered().await? {
@@ -311,7 +306,7 @@ impl Session {
                 Err(Unsettled { told: said, lost, by_database: false })
             }
         };
-        self.counters.forget();
+        self.writes.counters.forget();
         Ok(settled)
     }
 }

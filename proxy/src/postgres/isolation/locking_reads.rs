@@ -12,7 +12,7 @@ use crate::{
         locks::lock_key,
     },
     postgres::{Session, pipeline::Seen, prepared::Prepared},
-    txn::{Branch, Change, ClientError},
+    txn::{Change, ClientError},
 };
 use atone_undo_log::postgres::{Class, Counted, Locking};
 use std::{
@@ -33,10 +33,10 @@ impl Session {
         };
         // A procedure that commits has a fence, and could not commit behind a question.
         let fenced = *prepared.class() == Class::Counted(Counted::Procedure)
-            && !self.block
+            && !self.state.block
             && !self.fences.standing.is_empty();
         self.guarding()
-            && !self.failed()
+            && !self.state.failed()
             && (prepared.locks_within() && !fenced || locks && gives_rows(prepared))
     }
 
@@ -98,12 +98,12 @@ impl Session {
             return Ok(());
         }
         if bound {
-            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
+            let branch = self.writes.open_branch();
             for (entry, row) in taken {
                 let at = branch.table(&entry);
                 branch.changes.push(Change::Locked { table: at, key: row.key, shared });
             }
-            if !self.block && wanted.tables.is_empty() && locking.waits {
+            if !self.state.block && wanted.tables.is_empty() && locking.waits {
                 // They are registered, and waited for, before anything is given to the client.
                 return Ok(());
             }
@@ -118,7 +118,7 @@ impl Session {
 
     /// Global lock checks for this session.
     pub fn lock_check(&mut self) -> LockCheck<'_> {
-        self.resource.lock_check(self.binding.xid(), self.number, &mut self.client)
+        self.resource.lock_check(self.binding.xid(), self.server.id, &mut self.client)
     }
 
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.

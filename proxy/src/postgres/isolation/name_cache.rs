@@ -14,7 +14,7 @@ use crate::{
         text::fields,
     },
 };
-use dashmap::DashMap;
+use quick_cache::sync::Cache;
 use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher},
@@ -35,8 +35,13 @@ const DOUBTS: u8 = 8;
 const OTHERWISE: Duration = Duration::from_secs(600);
 
 /// What names meant, by how sessions had come to them, and the name.
-#[derive(Default)]
-pub struct Meanings(DashMap<(u64, String), Meaning>);
+pub struct Meanings(Cache<(u64, String), Meaning>);
+
+impl Default for Meanings {
+    fn default() -> Self {
+        Self(Cache::new(CAPACITY))
+    }
+}
 
 #[derive(Clone, Copy)]
 struct Meaning {
@@ -140,17 +145,20 @@ impl Session {
 
     /// The same, presumably, if the write can be taken back.
     fn presumes(&mut self, name: &str, again: impl FnOnce() -> Again) -> Option<bool> {
-        let within = self.block && !self.text_block && !self.failed() && self.writes.is_empty();
+        let within = self.state.block
+            && !self.state.text_block
+            && !self.state.failed()
+            && self.writes.running.is_empty();
         let alone = self.skip_locked.is_first
-            && !self.guard_is_up()
+            && !self.writes.guard_is_up()
             && self.pipeline.only_prepares()
             && self.statements.all_bound().is_some();
-        let may = self.guarding() && self.may_be_plain(name) && (self.last || !self.querying);
+        let may = self.guarding() && self.may_be_plain(name) && (self.state.last || !self.state.querying);
         if !may || !(alone || within) || self.targets.way.doubts > 0 || self.targets.get(name).is_some() {
             return None;
         }
         let key = (self.targets.way.key(), name.to_owned());
-        let meaning = self.targets.shared.0.get(&key).map(|known| *known)?;
+        let meaning = self.targets.shared.0.get(&key)?;
         let Some(number) = meaning.number else {
             // For this write alone: a read that locks rows is not checked where it goes by this.
             return (meaning.asked.elapsed() < OTHERWISE).then_some(false);
@@ -158,13 +166,13 @@ impl Session {
         self.targets.says_wait |= meaning.waits;
         if !self.targets.says_wait {
             // This is confirmed, too.
-            self.lock_wait = None;
+            self.settings.lock_wait = None;
         }
         if within {
             self.gather_alone(&format!("SAVEPOINT {SAVEPOINT}"));
         }
         self.targets.savepoint = within;
-        let own = self.own_name();
+        let own = self.server.own_name();
         let values = [name.to_owned(), number.to_string(), self.targets.says_wait.to_string()];
         let bind = Bind {
             portal: own.clone().into_bytes(),
@@ -189,9 +197,7 @@ impl Session {
         let way = &mut self.targets.way;
         way.doubts = way.doubts.saturating_sub(1);
         let (all, key) = (&self.targets.shared.0, (way.key(), name.to_owned()));
-        if all.len() >= CAPACITY {
-            all.clear();
-        }
+
         all.insert(key, Meaning { number, waits, asked: Instant::now() });
     }
 
@@ -204,7 +210,7 @@ impl Session {
 
     /// What stands before this will stay.
     pub fn gather_release(&mut self) {
-        if self.targets.savepoint && self.targets.presumed.is_some() && !self.skipping {
+        if self.targets.savepoint && self.targets.presumed.is_some() && !self.state.skipping {
             self.gather_alone(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
         }
     }
@@ -214,13 +220,13 @@ impl Session {
         let wrong = std::mem::take(&mut self.targets.wrong);
         let savepoint = std::mem::take(&mut self.targets.savepoint);
         let Some(again) = self.targets.presumed.take() else { return Ok(false) };
-        if self.skipping {
+        if self.state.skipping {
             // What met an error may not have been confirmed.
             self.targets.clear();
         }
         if wrong {
             self.targets.way.doubts = DOUBTS;
-            (self.skipping, self.refused) = (false, false);
+            (self.state.skipping, self.state.refused) = (false, false);
             if savepoint {
                 if !synced {
                     // The server passes over all that comes before one, which ends nothing here.

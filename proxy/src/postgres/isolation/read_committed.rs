@@ -182,7 +182,7 @@ impl Session {
         if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
             self.reads.watched |= names_setting(body);
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
-            match set(text).filter(|_| !self.failed()) {
+            match set(text).filter(|_| !self.state.failed()) {
                 Some(Err(why)) => {
                     self.refuse(&ClientError::wrong_value(&why)).await?;
                     if tag == b'Q' {
@@ -190,13 +190,16 @@ impl Session {
                     }
                     return Ok(true);
                 }
-                Some(Ok(wait)) => self.lock_wait = wait,
+                Some(Ok(wait)) => self.settings.lock_wait = wait,
                 None => {}
             }
         }
         self.reads.watched |= tag == b'B' && names_setting(body);
         let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
-        let between = self.status == IDLE && !self.block && !self.unsynced && self.pipeline.is_empty();
+        let between = self.state.status == IDLE
+            && !self.state.block
+            && !self.state.unsynced
+            && self.pipeline.is_empty();
         if self.reads.watched && begins && between {
             let resource = self.resource.clone();
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
@@ -210,7 +213,7 @@ impl Session {
     /// Is this a read to be checked, if the session wants that?
     pub fn is_checked(&self, prepared: &Prepared) -> bool {
         self.reads.watched
-            && !self.failed()
+            && !self.state.failed()
             && gives_rows(prepared)
             && !(self.binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
     }
@@ -223,15 +226,15 @@ impl Session {
 
     /// Does the session want to see only what is decided? Asked of the server where its words do not matter.
     pub async fn wants_committed(&mut self) -> Result<bool, End> {
-        if !self.reads.watched || self.failed() || self.skipping {
+        if !self.reads.watched || self.state.failed() || self.state.skipping {
             return Ok(false);
         }
         self.send().await?;
-        if self.skipping {
+        if self.state.skipping {
             return Ok(false);
         }
         self.ask_around(Question::Reading, Fate::Gate);
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let mut ran = self.run_pipeline().await?;
         let held = std::mem::take(&mut ran.held);
         self.absorb(ran).await?;
         Ok(!held.passed)
@@ -239,10 +242,10 @@ impl Session {
 
     /// A question of ours, with its answer's fate.
     pub fn ask_around(&mut self, question: Question, fate: Fate) {
-        for name in self.counters.stale() {
+        for name in self.writes.counters.stale() {
             self.pipeline.close(b'S', &name);
         }
-        let (parse, bind) = self.counters.ask(question);
+        let (parse, bind) = self.writes.counters.ask(question);
         self.statements.names_in_use = true;
         if let Some((name, sql)) = parse {
             self.pipeline.parse(&name, sql, &[], Fate::Drop);
@@ -305,7 +308,7 @@ impl Session {
     }
 
     async fn checked(&mut self, reading: Reading<'_>) -> Result<(), End> {
-        if self.skipping {
+        if self.state.skipping {
             return Ok(());
         }
         self.ask_around(reading.question(), Fate::Gate);
@@ -313,7 +316,7 @@ impl Session {
             Some(prepared) if self.captures() => Box::pin(self.statement(prepared, reading.frame)).await?,
             Some(_) | None => self.pipeline.pass(reading.frame, Ask::Execute),
         }
-        if self.skipping || !self.pipeline.hold_last() {
+        if self.state.skipping || !self.pipeline.hold_last() {
             return Ok(());
         }
         let mut since = reading.since;
@@ -321,9 +324,9 @@ impl Session {
             let Some(held) = self.run_held().await? else { return Ok(()) };
             let undone = match self.examine(&reading, &held, since).await? {
                 Ok(None) => {
-                    let at = self.answer.len();
-                    self.complete = held.complete.map(|complete| at + complete).or(self.complete);
-                    self.answer.extend(held.frames);
+                    let at = self.reply.bytes.len();
+                    self.reply.complete = held.complete.map(|complete| at + complete).or(self.reply.complete);
+                    self.reply.bytes.extend(held.frames);
                     return Ok(());
                 }
                 Ok(Some(undone)) => undone,
@@ -357,10 +360,10 @@ impl Session {
     /// None: there is nothing held back; an error came, or the session does not want it.
     async fn run_held(&mut self) -> Result<Option<Held>, End> {
         self.ask_around(Question::Touched, Fate::Behind);
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let mut ran = self.run_pipeline().await?;
         let held = std::mem::take(&mut ran.held);
         self.absorb(ran).await?;
-        Ok((!self.skipping && !held.passed).then_some(held))
+        Ok((!self.state.skipping && !held.passed).then_some(held))
     }
 
     /// Ok(None): it is the client's. Ok(Some): it may not be there any more.
@@ -375,11 +378,11 @@ impl Session {
             Some(Err(why)) => return Ok(Err(ClientError::wrong_value(&why))),
             Some(Ok(told)) => told,
         };
-        if let Err(why) = &self.fit {
+        if let Err(why) = &self.settings.fit {
             return Ok(Err(uncheckable(why)));
         }
         match lock_wait::read("atone.lock_wait", told.wait.as_deref()) {
-            Ok(wait) => self.lock_wait = wait,
+            Ok(wait) => self.settings.lock_wait = wait,
             Err(what) => return Ok(Err(ClientError::misuse(what))),
         }
         if held.overflow {
@@ -400,7 +403,7 @@ impl Session {
             return Ok(Ok(None));
         }
         let since = match (reading.cursor, told.afresh) {
-            (true, _) => self.reads.since.filter(|_| self.block),
+            (true, _) => self.reads.since.filter(|_| self.state.block),
             (false, true) => since,
             (false, false) => older(since, self.reads.since),
         };

@@ -13,12 +13,13 @@ impl Session {
     pub fn may_hide(&self, tag: u8, body: &[u8]) -> bool {
         let field = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
         let text = if tag == b'B' { self.statements.text(field).unwrap_or_default() } else { field };
-        self.hidden_in(text, self.defines) != Hidden::default() || !text.is_ascii() && self.wide().is_some()
+        self.hidden_in(text, self.targets.defines) != Hidden::default()
+            || !text.is_ascii() && self.settings.wide().is_some()
     }
 
     /// The statements of a simple Query are about to run.
     pub fn unmask_all(&mut self, statements: &[Arc<Prepared>]) {
-        let mut defines = self.defines;
+        let mut defines = self.targets.defines;
         for prepared in statements {
             prepared.hides(self.hidden_in(prepared.text.as_bytes(), defines));
             self.unmask_executed(prepared, defines);
@@ -28,9 +29,9 @@ impl Session {
 
     /// The statement of this name is being bound.
     pub fn unmask_bound(&mut self, name: &[u8]) {
-        self.unmask(name, self.defines);
+        self.unmask(name, self.targets.defines);
         if let Some(prepared) = self.statements.statement(name) {
-            self.unmask_executed(&prepared, self.defines);
+            self.unmask_executed(&prepared, self.targets.defines);
         }
     }
 
@@ -67,7 +68,7 @@ impl Session {
 
     /// What it has defined, and committed, counts from its next statement on.
     pub async fn heed_definitions(&mut self) {
-        if std::mem::take(&mut self.has_defined) {
+        if std::mem::take(&mut self.targets.has_defined) {
             Box::pin(self.resource.backend.learn_disguises()).await;
         }
     }

@@ -75,8 +75,8 @@ impl SkipLocked {
 impl Session {
     /// Before a statement is run: is it the first of an implicit local transaction?
     pub fn note_first(&mut self) {
-        let unsynced = self.unsynced || self.executed || self.queried;
-        let begun = self.block || self.text_block || unsynced || self.skip_locked.bound_unseen;
+        let unsynced = self.state.awaits_sync();
+        let begun = self.state.block || self.state.text_block || unsynced || self.skip_locked.bound_unseen;
         self.skip_locked.is_first = !begun;
     }
 
@@ -96,31 +96,32 @@ impl Session {
             done?;
         }
         self.skip_locked.give_up();
-        if savepoint.is_some() && !self.skipping {
+        if savepoint.is_some() && !self.state.skipping {
             self.gather_alone(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
         }
         Ok(())
     }
 
     fn how_to_let_go(&self, read: &Respelt) -> Result<LetGo, &'static str> {
-        if self.failed() {
+        if self.state.failed() {
             return Err(ENDED);
         }
         let advisory = |word: &[u8]| word.eq_ignore_ascii_case(b"advisory");
         if read.prepared.text.as_bytes().windows(8).any(advisory) {
             return Err(ADVISORY);
         }
-        if self.block || self.text_block {
+        if self.state.block || self.state.text_block {
             return Ok(LetGo::ToSavepoint);
         }
         // Portals go with the local transaction, and must come again.
-        let whole = self.skip_locked.is_first && !self.guard_is_up() && self.statements.all_bound().is_some();
+        let whole =
+            self.skip_locked.is_first && !self.writes.guard_is_up() && self.statements.all_bound().is_some();
         if whole { Ok(LetGo::Whole) } else { Err(BEHIND_OTHERS) }
     }
 
     /// A statement of ours of which nobody needs the answer.
     pub fn gather_alone(&mut self, sql: &str) {
-        let name = self.own_name();
+        let name = self.server.own_name();
         alone(&mut self.pipeline, &name, sql, Fate::Drop);
         self.pipeline.close(b'P', &name);
     }
@@ -157,7 +158,7 @@ impl Session {
                 few => few,
             };
             if let Err(why) = again {
-                self.answer.extend(met.failure.because(&why).response());
+                self.reply.error(&met.failure.because(&why));
                 return self.fail_locally().await;
             }
         }
@@ -179,7 +180,7 @@ impl Session {
             Ok(LetGo::Whole) => Hold::during(hold, Box::pin(self.undo_implicit())).await?,
             Err(why) => return Ok(Err(why.to_owned())),
         }
-        if self.skipping {
+        if self.state.skipping {
             return Ok(Ok(()));
         }
         if let Err(why) = self.hold_rows(read, met, hold).await {
@@ -199,10 +200,10 @@ impl Session {
         let bound = self.statements.all_bound().unwrap_or_default();
         self.pipeline.poison();
         self.pipeline.sync(Fate::Drop);
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let mut ran = self.run_pipeline().await?;
         self.hear(&mut ran);
         // They were asked within it.
-        self.counters.forget();
+        self.writes.counters.forget();
         for bind in bound {
             self.pipeline.bind(&bind, Fate::Drop);
         }

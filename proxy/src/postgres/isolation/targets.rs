@@ -8,8 +8,8 @@ use crate::{
     wire::postgres::{Bind, startup::Startup},
 };
 use atone_undo_log::postgres::Locking;
+use quick_cache::unsync::Cache;
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -20,11 +20,10 @@ const FRESH: Duration = Duration::from_secs(5);
 const NAMES: usize = 1000;
 
 /// What a session knows of the names it writes to.
-#[derive(Default)]
 pub struct Targets {
     /// Shared with the other sessions of the database.
     pub shared: Arc<Meanings>,
-    known: BTreeMap<String, (Option<u32>, Instant)>,
+    known: Cache<String, (Option<u32>, Instant)>,
     /// The session says how long it waits for locks, or did so once.
     pub says_wait: bool,
     /// What they mean was changed, and may be so only until the local transaction ends.
@@ -37,12 +36,27 @@ pub struct Targets {
     pub savepoint: bool,
     /// Which was wrong.
     pub wrong: bool,
+    /// The open local transaction may have run DDL.
+    pub defines: bool,
+    /// A local transaction with DDL has ended, and the catalog has not been read since.
+    pub has_defined: bool,
 }
 
 impl Targets {
     /// Those of a new session.
     pub fn new(startup: &Startup, shared: Arc<Meanings>) -> Self {
-        Self { shared, way: Way::from(startup), ..Self::default() }
+        Self {
+            shared,
+            way: Way::from(startup),
+            known: Cache::new(NAMES),
+            says_wait: false,
+            moved: false,
+            presumed: None,
+            savepoint: false,
+            wrong: false,
+            defines: false,
+            has_defined: false,
+        }
     }
 
     /// This statement may have changed what names mean, or what may be done with them.
@@ -76,9 +90,6 @@ impl Targets {
     }
 
     pub fn learn(&mut self, name: String, plain: Option<u32>) {
-        if self.known.len() >= NAMES {
-            self.known.clear();
-        }
         self.known.insert(name, (plain, Instant::now()));
     }
 }
@@ -104,13 +115,13 @@ const IS_PLAIN: &str = concat!(
 impl Session {
     /// Rows come in the session's encoding, and keys are told by their UTF-8; other databases have no name here.
     pub fn may_be_plain(&self, name: &str) -> bool {
-        let encoding = self.parameters.get(ENCODING);
+        let encoding = self.settings.parameters.get(ENCODING);
         encoding.is_none_or(|e| e == "UTF8") && !self.statements.recoded && name.matches('.').count() < 2
     }
 
     /// Can this write be captured as it is? Otherwise only counts tell of it. Asked of the server once per name and a while.
     pub async fn plain_target(&mut self, name: &str) -> Result<bool, End> {
-        if self.failed() || !self.may_be_plain(name) {
+        if self.state.failed() || !self.may_be_plain(name) {
             return Ok(false);
         }
         if let Some(plain) = self.targets.get(name) {
@@ -119,10 +130,10 @@ impl Session {
         if !self.pipeline.only_prepares() {
             self.send().await?;
         }
-        if self.skipping {
+        if self.state.skipping {
             return Ok(false);
         }
-        let own = self.own_name();
+        let own = self.server.own_name();
         let bind = Bind {
             portal: own.clone().into_bytes(),
             statement: own.clone().into_bytes(),
@@ -135,13 +146,13 @@ impl Session {
         self.pipeline.execute(&own, Fate::Keep);
         self.pipeline.close(b'P', &own);
         self.pipeline.close(b'S', &own);
-        let mut ran = self.pipeline.run(&mut self.database, &mut self.client, &mut self.answer).await?;
+        let mut ran = self.run_pipeline().await?;
         if let Some((error, own)) = &ran.error {
             if *own {
                 self.absorb(ran).await?;
             } else {
-                self.answer.extend(&error.frame);
-                self.skipping = true;
+                self.reply.bytes.extend(&error.frame);
+                self.state.skipping = true;
                 self.hear(&mut ran);
             }
             return Ok(false);
@@ -152,7 +163,7 @@ impl Session {
         let number = text(0).and_then(|number| number.parse().ok());
         let waits = text(1).is_some_and(|wait| !wait.is_empty());
         match lock_wait::read("atone.lock_wait", text(1)) {
-            Ok(wait) => self.lock_wait = wait,
+            Ok(wait) => self.settings.lock_wait = wait,
             Err(what) => {
                 self.refuse(&ClientError::misuse(what)).await?;
                 return Ok(false);

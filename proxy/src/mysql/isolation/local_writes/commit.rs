@@ -10,7 +10,6 @@ use crate::{
         capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
         changes::{self, COMMIT_NAME, STATE_CHANGED},
         reply::OkPacket,
-        scan,
     },
 };
 use atone_protocol::planted::{Bug, WINDOW, planted};
@@ -41,7 +40,7 @@ impl Session {
     /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
     pub async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
         self.roll_back_locally().await?;
-        if self.status & IN_TRANS != 0 {
+        if self.state.in_transaction() {
             self.touched = touched;
         }
         Ok(())
@@ -100,7 +99,7 @@ impl Session {
 
     /// Global lock checks for this session.
     pub fn lock_check(&mut self) -> LockCheck<'_> {
-        self.resource.lock_check(self.binding.xid(), self.number, &mut self.client)
+        self.resource.lock_check(self.binding.xid(), self.backside.id, &mut self.client)
     }
 
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
@@ -227,21 +226,21 @@ impl Session {
 
     /// A statement that commits what is open, or may. After `chain` nothing of it is left, even if another one is open.
     pub async fn commits(&mut self, command: Command, chain: bool, xa: Option<String>) -> Result<(), End> {
-        self.last_relayed = false;
+        self.state.last_relayed = false;
         let touched = std::mem::take(&mut self.touched);
         if let Err(failure) = self.check(&touched).await? {
             match &xa {
                 None => self.give_up(touched).await?,
                 Some(name) => {
                     if let Answer::Ok(ok, _) = self.backside.ask_one(&format!("XA ROLLBACK {name}")).await? {
-                        self.status = ok.status;
+                        self.state.status = ok.status;
                     }
                 }
             }
             return self.fail(&failure.of_all()).await;
         }
         let done = self.relay_free(command).await?;
-        if !(chain && done) && xa.is_none() && self.status & IN_TRANS != 0 {
+        if !(chain && done) && xa.is_none() && self.state.in_transaction() {
             self.touched = touched;
         }
         Ok(())
@@ -261,14 +260,14 @@ impl Session {
             return Ok(Err(failure.payload()));
         }
         // It may have changed the settings, which the next one is read by.
-        let unsettled = self.server.is_some() && self.unsettled != scan::Effect::None;
+        let unsettled = self.backside.identity.is_some() && self.settings.may_have_changed();
         let queries = [COMMIT, settings::QUERY];
         let mut answers = left.ask(&mut self.backside, &queries[..1 + usize::from(unsettled)]).await?;
         if let Some(answer) = answers.pop_if(|_| unsettled) {
             // The question may have been killed.
-            self.take_effect();
+            self.settings.take_effect();
             if let Ok(settings) = Settings::understand(answer) {
-                self.settled(settings);
+                self.settings.confirm(settings, &self.frontend.outcomes);
             }
         }
         self.committed(answers.pop(), told, left).await
@@ -283,9 +282,9 @@ impl Session {
     ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
         Ok(match answer {
             Some(Answer::Ok(commit, payload)) => {
-                self.status = outside(commit.status);
+                self.state.status = outside(commit.status);
                 let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-                self.echo = left.known().map(|echo| echo.outside(deprecate_eof));
+                self.diagnostics.saved = left.known().map(|echo| echo.outside(deprecate_eof));
                 Ok(told.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
             }
             Some(Answer::Error(error)) => {

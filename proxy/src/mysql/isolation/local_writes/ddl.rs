@@ -37,15 +37,16 @@ impl Session {
             return self.fail(&failure).await;
         }
         let (known, lockable) = self.known_tables(taken).await?;
-        let lock = match lockable && !self.tables_locked && !self.tracked && waits(&command.payload) {
-            true => match self.lock_tables(&known).await? {
-                Ok(locked) => locked,
-                Err(error) => return self.tell(&error.payload).await,
-            },
-            false => false,
-        };
+        let lock =
+            match lockable && !self.state.tables_locked && !self.state.tracked && waits(&command.payload) {
+                true => match self.lock_tables(&known).await? {
+                    Ok(locked) => locked,
+                    Err(error) => return self.tell(&error.payload).await,
+                },
+                false => false,
+            };
         let tables = Tables::only(known.iter().map(|(_, locked_as)| locked_as.clone()).collect());
-        if !lock && !self.tables_locked {
+        if !lock && !self.state.tables_locked {
             return self.fenced_definition(tables, command).await;
         }
         let wanted = Wanted::tables(tables.clone());
@@ -64,7 +65,7 @@ impl Session {
         }
         let (payload, rows, warned) = match answer {
             Answer::Ok(ok, payload) => {
-                self.status = ok.status;
+                self.state.status = ok.status;
                 (payload, ok.affected.cast_signed(), ok.warnings > 0)
             }
             Answer::Error(error) => (error.payload.clone(), NO_ROWS, true),
@@ -73,7 +74,7 @@ impl Session {
         let echo = Echo::keep(&mut self.backside, rows, warned).await?;
         self.unlock_tables(lock).await?;
         self.frontend.mysql.catalogue.forget();
-        self.echo = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
+        self.diagnostics.saved = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
         self.tell(&payload).await
     }
 
@@ -132,7 +133,7 @@ impl Session {
 
     async fn unlock_tables(&mut self, locked: bool) -> Result<(), End> {
         if locked && let Answer::Ok(ok, _) = self.backside.ask_one("UNLOCK TABLES").await? {
-            self.status = ok.status;
+            self.state.status = ok.status;
         }
         Ok(())
     }

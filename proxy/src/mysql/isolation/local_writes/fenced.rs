@@ -18,7 +18,7 @@ use bytes::Bytes;
 impl Session {
     /// May it end the local transaction that it runs in?
     pub async fn commits_by_itself(&self, text: &Bytes) -> bool {
-        let settings = self.settings.clone().or_else(|| self.presumed());
+        let settings = self.settings.current.clone().or_else(|| self.presumed());
         let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
         if may_be_several(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
             return self.backside.multi_statements;
@@ -53,7 +53,7 @@ impl Session {
         self.doubt_prepared(text, &reach);
         // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
         self.relay_behind(fence, command).await?;
-        if !self.last_relayed {
+        if !self.state.last_relayed {
             // An error does not tell whether it has left a local transaction open, which our next BEGIN would commit.
             self.ask_status(0).await?;
         }
@@ -69,7 +69,7 @@ impl Session {
             return Ok(Err(failure));
         }
         match self.fence(reach).await {
-            Err(failure) if !self.autocommits() => {
+            Err(failure) if !self.state.autocommits() => {
                 self.roll_back_locally().await?;
                 Ok(Err(failure.of_all()))
             }
@@ -82,7 +82,7 @@ impl Session {
         if reach.is_nothing() {
             return Ok(None);
         }
-        let site = self.resource.fence_site(reach, self.number);
+        let site = self.resource.fence_site(reach, self.backside.id);
         let fenced = Box::pin(site.fence(self.lock_wait(), self.interrupt())).await;
         fenced.map(Some).map_err(|error| ClientError::guarded(&error))
     }

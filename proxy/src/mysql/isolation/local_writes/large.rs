@@ -78,7 +78,7 @@ impl Session {
     pub async fn fence_large(&mut self, length: usize) -> Result<(), End> {
         match self.fence_behind_check(Reach::Everything).await? {
             Ok(fence) => {
-                self.tables_locked = false;
+                self.state.tables_locked = false;
                 let relayed = self.relay_large(length).await;
                 self.lift(fence, relayed).await?;
                 // It may have left a local transaction open, and ended in an error.
@@ -87,7 +87,7 @@ impl Session {
             Err(failure) => {
                 let (bytes, sequence) = self.await_whole().await?;
                 self.client.take(bytes);
-                self.answer = sequence.wrapping_add(1);
+                self.state.reply_sequence = sequence.wrapping_add(1);
                 self.fail(&failure).await
             }
         }
@@ -97,16 +97,16 @@ impl Session {
     pub async fn guard_large(&mut self, length: usize) -> Result<(), End> {
         let mut touched = Touched::default();
         touched.add(vec![Mark::Reach(Reach::Everything)]);
-        if self.tables_locked {
+        if self.state.tables_locked {
             // It has to be read before it can be refused: that would take as much memory as it is long.
-            self.tables_locked = false;
+            self.state.tables_locked = false;
         }
-        if !self.autocommits() {
+        if !self.state.autocommits() {
             self.touched.add(vec![Mark::Reach(Reach::Everything)]);
             return self.relay_large(length).await;
         }
-        self.prepared_in_text.clear();
-        self.note_effect(scan::Effect::Everything, None);
+        self.statements.by_name.clear();
+        self.settings.note_effect(scan::Effect::Everything, None);
         self.statements.forget_types();
         self.backside.found = None;
         let (relayed, end, passed) = self.run_large_behind_begin(length).await?;

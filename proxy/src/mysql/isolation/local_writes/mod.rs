@@ -36,10 +36,7 @@ use crate::{
         multi_statement::{self, may_be_several},
     },
     wire::{
-        mysql::{
-            capability::{AUTOCOMMIT, IN_TRANS, QUERY_ATTRIBUTES},
-            command, scan,
-        },
+        mysql::{capability::QUERY_ATTRIBUTES, command, scan},
         text::mentions,
     },
 };
@@ -75,14 +72,14 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
-        self.tracked |= mentions(text, TRACKING);
-        let open = !self.touched.is_clear() || self.tables_locked;
+        self.state.tracked |= mentions(text, TRACKING);
+        let open = !self.touched.is_clear() || self.state.tables_locked;
         let look = kind::look(text, open);
         let concerns = look != Look::None || locking_reads::may_lock(text);
-        if let Some(code) = self.doubt.take_if(|_| concerns) {
+        if let Some(code) = self.state.doubt.take_if(|_| concerns) {
             self.ask_status(code).await?;
         }
-        if self.status & IN_TRANS == 0 && self.status & AUTOCOMMIT != 0 {
+        if self.state.autocommits() {
             self.touched.clear();
         }
         self.note_prepared(text).await?;
@@ -100,7 +97,7 @@ impl Session {
         }
         let mode = self.mode_of(text).await?;
         if matches!(execution, Some(Execution::Text)) && may_be_several(text) {
-            let settings = self.settings.clone().or_else(|| self.presumed());
+            let settings = self.settings.current.clone().or_else(|| self.presumed());
             if settings.is_some_and(|settings| !settings.readable(text)) {
                 return self.guard_one(Kind::Unread, text, command, None).await;
             }
@@ -112,7 +109,7 @@ impl Session {
                 return self.several(text, parts, command).await.map(|()| None);
             }
             if kind::defines_routine(text, mode) {
-                if self.backside.multi_statements && !self.tables_locked && kind::goes_on(text, mode) {
+                if self.backside.multi_statements && !self.state.tables_locked && kind::goes_on(text, mode) {
                     return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
                 }
                 let kind = match kind::kind(text, mode) {
@@ -136,13 +133,13 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |s| s.mode);
+        let mode = self.settings.mode();
         if matches!(kind, Kind::Commits { .. } | Kind::Defines(_))
             && kind::computes(text, mode)
             && (locking_reads::may_lock(text) && !surely_free(text)
                 || self.behind(text).await? != Behind::Nothing)
         {
-            match self.tables_locked {
+            match self.state.tables_locked {
                 true => self.run_unread(text, command).await?,
                 false => Box::pin(self.run_fenced(text, command)).await?,
             }
@@ -158,7 +155,7 @@ impl Session {
                 }
                 Behind::Nothing => return Ok(Some(command)),
             },
-            Kind::Write if !self.tables_locked => self.guarded_write(text, command, execution).await?,
+            Kind::Write if !self.state.tables_locked => self.guarded_write(text, command, execution).await?,
             Kind::Unread if self.gives_locked(text).await? => self.read_untold(text, command).await?,
             Kind::Write | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
             Kind::Defines(taken) => self.guarded_definition(taken, command).await?,
@@ -166,11 +163,11 @@ impl Session {
             Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,
             Kind::Lock => {
                 self.commits(command, false, None).await?;
-                self.tables_locked = self.last_relayed;
+                self.state.tables_locked = self.state.last_relayed;
             }
             Kind::Unlock => {
                 self.commits(command, true, None).await?;
-                self.tables_locked &= !self.last_relayed;
+                self.state.tables_locked &= !self.state.last_relayed;
             }
             Kind::Rollback | Kind::XaRollback => {
                 if self.relay_free(command).await? {
@@ -220,7 +217,7 @@ impl Session {
             }
             return self.run_reaching(Reach::Everything, None, &Bytes::new(), command).await.map(|()| None);
         };
-        let open = !self.touched.is_clear() || self.tables_locked;
+        let open = !self.touched.is_clear() || self.state.tables_locked;
         let by_view = kind::is_read(&text) && self.frontend.mysql.catalogue.had_writing_views();
         if kind::look(&text, open) == Look::None && !locking_reads::may_lock(&text) && !by_view {
             self.statements.note_types(&command.payload, attributes);
@@ -244,7 +241,7 @@ impl Session {
             let part = &text[part.clone()];
             !locking_reads::may_lock(part)
                 && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
-                    || !self.tables_locked && kind::look(part, !self.touched.is_clear()) == Look::None)
+                    || !self.state.tables_locked && kind::look(part, !self.touched.is_clear()) == Look::None)
         };
         // Behind a SET the rest may be read in another way.
         let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
@@ -266,7 +263,7 @@ impl Session {
         let writes = kind::writes(text) && !may_be_several(text);
         let presumed = if writes { self.presumed() } else { None };
         let presumed = presumed.filter(|presumed| tokens(text, presumed.mode).is_ok());
-        Ok(match (&self.settings, presumed) {
+        Ok(match (&self.settings.current, presumed) {
             (Some(known), _) => known.mode,
             _ if plain => SqlMode::default(),
             (None, Some(presumed)) => presumed.mode,
@@ -327,7 +324,7 @@ impl Session {
         if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
             self.frontend.mysql.catalogue.forget();
         }
-        self.last_relayed = done;
+        self.state.last_relayed = done;
         Ok(done)
     }
 

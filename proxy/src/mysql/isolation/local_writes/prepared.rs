@@ -47,7 +47,7 @@ impl Session {
         alone: bool,
     ) -> Result<Option<Ran>, End> {
         let begin = alone.then(|| BEGIN.to_owned());
-        let asks = self.settings.is_none().then(|| self.question(None));
+        let asks = self.settings.current.is_none().then(|| self.question(None));
         let asked = asks.is_some();
         let ours = begin.into_iter().chain(asks).chain(plan.questions()).chain(plan.image.clone());
         let ours: Vec<String> = ours.collect();
@@ -55,8 +55,8 @@ impl Session {
             return self.run_whole(command, plan, alone).await.map(Some);
         }
         // Without autocommit nothing commits by itself, and before its first statement no local transaction is open.
-        let latches = if alone || self.status & IN_TRANS != 0 { LATCHES } else { 0 };
-        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.tracked);
+        let latches = if alone || self.state.in_transaction() { LATCHES } else { 0 };
+        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.state.tracked);
         let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
         let found = with_found(&mut before, self.backside.found);
         let mut all = self.backside.frames_of(&before);
@@ -100,11 +100,11 @@ impl Session {
         match (own, failed) {
             (Answer::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
                 self.passed_unasked();
-                self.status = ok.status;
+                self.state.status = ok.status;
                 self.tell(&payload).await.map(|()| None)
             }
             (Answer::Ok(ok, payload), _) => {
-                self.status = ok.status;
+                self.state.status = ok.status;
                 let mut questions = answers.split_off(usize::from(alone));
                 let image = if plan.image.is_some() { questions.pop() } else { None };
                 Ok(Some(Ran::Done { ok, payload, seen: Seen { questions, image, behind } }))
@@ -132,8 +132,8 @@ impl Session {
 
     /// Interrupts what runs now; was that sent?
     async fn stop_waiting(&self) -> bool {
-        let Some(server) = &self.server else { return false };
-        match timeout(STOP_LIMIT, self.frontend.mysql.interrupt(self.number, server)).await {
+        let Some(server) = &self.backside.identity else { return false };
+        match timeout(STOP_LIMIT, self.frontend.mysql.interrupt(self.backside.id, server)).await {
             Ok(Err(why)) => {
                 tracing::warn!(resource = self.resource.backend.name(), "a statement waits twice: {why}");
                 false

@@ -30,7 +30,7 @@ impl Session {
         let Some(keys) = keys.filter(|keys| self.frontend.mysql.is_mariadb() && known(keys)) else {
             return self.run_unread(text, command).await;
         };
-        let (alone, asks) = (self.autocommits(), self.settings.is_none());
+        let (alone, asks) = (self.state.autocommits(), self.settings.current.is_none());
         let (begins, behind) = (&BEGINS[..if alone { BEGINS.len() } else { 0 }], [LAST_ID]);
         let behind = &behind[..usize::from(auto_increment::generated(&keys) > 0)];
         let before = self.send_between(begins, asks, &command, behind).await?;

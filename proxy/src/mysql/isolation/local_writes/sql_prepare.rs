@@ -6,7 +6,6 @@ use crate::{
     mysql::{End, Session, Settings, multi_statement::may_be_several},
     wire::mysql::scan::first_word,
 };
-use atone_undo_log::mysql::sql::SqlMode;
 use bytes::Bytes;
 
 /// So many are remembered.
@@ -15,18 +14,18 @@ const PREPARED: usize = 1000;
 impl Session {
     /// What PREPARE gives a name to.
     pub async fn note_prepared(&mut self, text: &Bytes) -> Result<(), End> {
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        let mode = self.settings.mode();
         if kind::prepares_nothing(text, mode) {
             return Ok(());
         }
         let mode = Box::pin(self.mode_of(text)).await?;
-        let readable = self.settings.as_ref().is_none_or(|settings| settings.readable(text));
+        let readable = self.settings.current.as_ref().is_none_or(|settings| settings.readable(text));
         match kind::prepares(text, mode).filter(|_| readable) {
-            Some((name, Some(what))) if self.prepared_in_text.len() < PREPARED => {
-                self.prepared_in_text.insert(name, (self.reading, what.into()));
+            Some((name, Some(what))) if self.statements.by_name.len() < PREPARED => {
+                self.statements.by_name.insert(name, (self.settings.epochs().context, what.into()));
             }
-            Some((name, _)) => drop(self.prepared_in_text.remove(&name)),
-            None => self.prepared_in_text.clear(),
+            Some((name, _)) => drop(self.statements.by_name.remove(&name)),
+            None => self.statements.by_name.clear(),
         }
         Ok(())
     }
@@ -34,7 +33,7 @@ impl Session {
     /// A statement runs that may call procedures, and these may prepare others. Behind an EXECUTE only such do as reach everywhere.
     pub fn doubt_prepared(&mut self, text: &[u8], reach: &Reach) {
         if *reach == Reach::Everything || !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
-            self.prepared_in_text.clear();
+            self.statements.by_name.clear();
         }
     }
 
@@ -42,8 +41,7 @@ impl Session {
     pub fn executed(&self, text: &[u8]) -> Option<&Bytes> {
         let (then, text) = self.named_by(text).filter(|(_, text)| same_in_any_mode(text))?;
         // In another schema or sql_mode it means what it meant then.
-        let same = self.readings.get(then).is_some_and(|then| self.readings.get(&self.reading) == Some(then));
-        (*then == self.reading || same).then_some(text)
+        self.settings.is_current(*then).then_some(text)
     }
 
     /// The same wherever it was prepared, and the default schema in which it runs.
@@ -56,7 +54,7 @@ impl Session {
             return Some((text, &now.schema));
         }
         let (then, text) = self.named_by(text).filter(|(_, text)| same_in_any_mode(text))?;
-        Some((text, &self.readings.get(then)?.0))
+        Some((text, &self.settings.context(*then)?.schema))
     }
 
     /// When that was prepared, and its text.
@@ -64,8 +62,8 @@ impl Session {
         if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_several(text.trim_ascii_end()) {
             return None;
         }
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-        self.prepared_in_text.get(&kind::executes(text, mode)?)
+        let mode = self.settings.mode();
+        self.statements.by_name.get(&kind::executes(text, mode)?)
     }
 }
 

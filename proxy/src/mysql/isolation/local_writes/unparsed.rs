@@ -36,7 +36,7 @@ const STOPPED: [u16; 4] = [1205, 1213, 1317, 3572];
 
 impl Session {
     pub async fn run_unread(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
-        if !self.tables_locked && self.commits_by_itself(text).await {
+        if !self.state.tables_locked && self.commits_by_itself(text).await {
             return Box::pin(self.run_fenced(text, command)).await;
         }
         let presumed = self.presumed();
@@ -53,7 +53,7 @@ impl Session {
 
     /// Does it give rows that it locks?
     pub async fn gives_locked(&mut self, text: &Bytes) -> Result<bool, End> {
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        let mode = self.settings.mode();
         let text = &self.executed(text).unwrap_or(text).clone();
         let reads = !may_be_several(text) && kind::only_reads(text, mode);
         Ok(reads && (may_lock(text) && !surely_free(text) || self.behind(text).await? == Behind::Locks))
@@ -73,10 +73,10 @@ impl Session {
             self.touched.forget_savepoints();
             self.doubt_prepared(text, &reach);
         }
-        if self.tables_locked {
+        if self.state.tables_locked {
             // Among several there may be one that unlocks.
             let says = |word: &[u8]| mentions(text, word);
-            self.tables_locked =
+            self.state.tables_locked =
                 !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
         }
@@ -99,7 +99,7 @@ impl Session {
         if kind::writes(text) || may_load(text) {
             return false;
         }
-        let mode = self.settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
+        let mode = self.settings.mode();
         match names_in(text, mode) {
             Some(names) => self.frontend.mysql.calls_lock(&names).await,
             None => true,
@@ -135,9 +135,9 @@ impl Session {
         text: &Bytes,
         command: Command,
     ) -> Result<(), End> {
-        let presumed = presumed.filter(|_| self.settings.is_none());
+        let presumed = presumed.filter(|_| self.settings.current.is_none());
         let locks = Box::pin(self.tells_locked(text)).await;
-        if !self.autocommits() {
+        if !self.state.autocommits() {
             let mut wanted = Wanted::default();
             if let (Mark::Reach(reach), true) = (&mark, locks) {
                 wanted.reach(reach);
@@ -253,19 +253,21 @@ impl Session {
         let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
         let verbs = [&b"INSERT"[..], b"UPDATE", b"DELETE", b"REPLACE", b"SELECT"];
         let known = verbs.iter().any(|verb| first_word(text).eq_ignore_ascii_case(verb)) && plain;
-        let reading = self.readings.get(&self.reading).filter(|_| known);
-        let (Some((schema, _)), Some(names)) = (reading, names_in(text, SqlMode::default())) else {
+        let context = self.settings.context(self.settings.epochs().context).filter(|_| known);
+        let (Some(context), Some(names)) = (context, names_in(text, SqlMode::default())) else {
             return Reach::Everything;
         };
-        let schema = schema.as_ref().map(|schema| schema.to_lowercase());
+        let schema = context.schema.as_ref().map(|schema| schema.to_lowercase());
         self.frontend.mysql.reach(&names, schema.as_deref(), only_deletes(text)).await
     }
 
     /// What it may write.
     pub async fn reach_of(&mut self, text: &Bytes, command: &Command) -> Result<Reach, End> {
-        let settings = match &self.settings {
+        let settings = match &self.settings.current {
             Some(known) => known.clone(),
-            None if self.tracked && !self.autocommits() => return Ok(self.reach_unasked(text).await),
+            None if self.state.tracked && !self.state.autocommits() => {
+                return Ok(self.reach_unasked(text).await);
+            }
             None => self.settings().await?,
         };
         Ok(self.reach_by(&settings, text, command).await)
@@ -273,7 +275,7 @@ impl Session {
 
     /// The same of a statement that ran, if the session's settings are not those by which it was planned.
     pub async fn reach_unless(&self, planned: &Settings, text: &Bytes, command: &Command) -> Option<Reach> {
-        match &self.settings {
+        match &self.settings.current {
             Some(now) if std::ptr::eq(&**now, planned) || now.told() == planned.told() => None,
             Some(now) => Some(self.reach_by(now, text, command).await),
             // The question was killed.

@@ -20,7 +20,7 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<(), End> {
-        if !kind::writes(text) || self.tracked || self.tables_locked {
+        if !kind::writes(text) || self.state.tracked || self.state.tables_locked {
             return self.run_unread(text, command).await;
         }
         let presumed = self.presumed();

@@ -21,11 +21,7 @@ use crate::{
         server,
     },
     txn::ServerError,
-    wire::mysql::{
-        capability::{DEPRECATE_EOF, IN_TRANS_READONLY},
-        params::Param,
-        reply::OkPacket,
-    },
+    wire::mysql::{capability::DEPRECATE_EOF, params::Param, reply::OkPacket},
 };
 use atone_protocol::planted::{Bug, planted};
 use atone_undo_log::{Unsupported, mysql::analyze::analyze_write};
@@ -62,7 +58,7 @@ impl Session {
         command: Command,
         execution: Option<Execution>,
     ) -> Result<(), End> {
-        if self.tracked && !self.autocommits() {
+        if self.state.tracked && !self.state.autocommits() {
             return self.run_unread(text, command).await;
         }
         let presumed = self.presumed();
@@ -70,9 +66,9 @@ impl Session {
             Some(presumed) => presumed.clone(),
             None => self.settings().await?,
         };
-        let alone = self.autocommits();
+        let alone = self.state.autocommits();
         let prepared = matches!(execution, Some(Execution::Prepared(_)));
-        let readable = settings.readable(text) && self.status & IN_TRANS_READONLY == 0;
+        let readable = settings.readable(text) && !self.state.read_only();
         let plan = match (
             &execution,
             readable && (!prepared || self.reads_as_prepared(&command.payload, &settings)),
@@ -126,7 +122,7 @@ impl Session {
                 if alone {
                     self.roll_back_locally().await?;
                 }
-                if self.settings.is_none() {
+                if self.settings.current.is_none() {
                     // They are not as was presumed: once more, by what they are.
                     self.settings().await?;
                     return Box::pin(self.guarded_write(text, command, execution)).await;
@@ -146,7 +142,7 @@ impl Session {
                     None => marks,
                 };
                 if !alone {
-                    self.status = ok.status;
+                    self.state.status = ok.status;
                     self.touched.add(marks);
                     return self.tell(&payload).await;
                 }
@@ -190,7 +186,7 @@ impl Session {
         if !write.stable {
             return Err(Unsupported::new("a condition that may match other rows the second time").into());
         }
-        let only = OnlyKeys { most: ROWS + 1, foreseen: alone && !self.tracked };
+        let only = OnlyKeys { most: ROWS + 1, foreseen: alone && !self.state.tracked };
         let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys: Some(only) };
         planner.plan(Statement { sql, write, params }).await
     }
@@ -205,7 +201,7 @@ impl Session {
         alone: bool,
     ) -> Result<Option<Ran>, End> {
         let begin = alone.then(|| BEGIN.to_owned());
-        let asks = self.settings.is_none().then(|| self.question(Some(settings)));
+        let asks = self.settings.current.is_none().then(|| self.question(Some(settings)));
         let asked = asks.as_ref().map(|_| usize::from(alone));
         let ours = begin.into_iter().chain(asks).chain(plan.questions()).chain(plan.image.clone());
         let mut ours: Vec<String> = ours.collect();
@@ -223,7 +219,7 @@ impl Session {
             ours.insert(at, server::FOUND_ROWS.to_owned());
         }
         let payload = [head, ours.join("; ").as_bytes(), b"; ", text].concat();
-        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.tracked);
+        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.state.tracked);
         let questions = look.as_ref().map(|look| self.questions_behind(look)).unwrap_or_default();
         let mut answers = self.backside.run_payload(&payload, &questions).await?;
         let behind = match look {
@@ -261,7 +257,7 @@ impl Session {
         let told = |behind: Option<Behind>| behind.and_then(|behind| behind.told);
         if alone {
             match before.next() {
-                Some(Answer::Ok(ok, _)) => self.status = ok.status,
+                Some(Answer::Ok(ok, _)) => self.state.status = ok.status,
                 Some(Answer::Error(error)) => return Ok(Ran::Failed(error, told(behind))),
                 _ => return Err(End::Done),
             }
@@ -316,8 +312,8 @@ impl Session {
             if forgotten {
                 self.leave(&error).await?;
             }
-            self.status = outside(self.status);
-            self.echo = Some(echo.outside(deprecate_eof));
+            self.state.status = outside(self.state.status);
+            self.diagnostics.saved = Some(echo.outside(deprecate_eof));
         } else if !UNDOES_ITSELF.contains(&error.code) {
             self.check_local_transaction(error.code).await?;
         }

@@ -1,0 +1,96 @@
+//! Reads and edits small result sets that are buffered as raw frames.
+
+use super::server::text_row;
+use crate::wire::mysql::packet::{self, HEADER, Reader};
+
+/// Walks over the payloads of frames, which are all small.
+pub fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()>) -> Option<()> {
+    let mut at = 0;
+    while at < bytes.len() {
+        let start = at + HEADER;
+        let (length, _) = packet::header(&bytes[at..])?;
+        look(bytes.get_mut(start..start + length)?)?;
+        at = start + length;
+    }
+    Some(())
+}
+
+/// Takes an answer apart: how many columns it has, and its frames, each with its number.
+fn frames_of(answer: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
+    let mut rest = answer;
+    let mut frames = Vec::new();
+    while let Some((length, _)) = packet::header(rest) {
+        let (frame, more) = rest.split_at_checked(HEADER + length)?;
+        frames.push(frame);
+        rest = more;
+    }
+    let columns = Reader(frames.first()?.get(HEADER..)?).lenenc()?;
+    Some((usize::try_from(columns).ok()?, frames))
+}
+
+/// An answer of one row in which these columns have these numbers.
+pub fn with_values(
+    answer: &[u8],
+    values: &[(usize, i64)],
+    binary: bool,
+    deprecate_eof: bool,
+) -> Option<Vec<u8>> {
+    let (columns, frames) = frames_of(answer)?;
+    let mut told = Vec::with_capacity(answer.len() + 16);
+    for (number, frame) in frames.into_iter().enumerate() {
+        if number == columns + 1 + usize::from(!deprecate_eof) {
+            let row = match binary {
+                true => numbers_row(&frame[HEADER..], columns, values)?,
+                false => {
+                    let mut row = text_row(&frame[HEADER..], columns)?;
+                    for (at, value) in values {
+                        *row.get_mut(*at)? = Some(value.to_string().into_bytes());
+                    }
+                    packet::text_row(&row)
+                }
+            };
+            told.extend(packet::frames(&row, frame[HEADER - 1]).0);
+        } else {
+            told.extend(frame);
+        }
+    }
+    Some(told)
+}
+
+/// A binary row of numbers of eight bytes, some of them replaced.
+fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
+    let start = 1 + (columns + 9) / 8;
+    let mut row = row.to_vec();
+    if row.len() != start + 8 * columns {
+        return None;
+    }
+    for (at, value) in values {
+        row.get_mut(start + 8 * at..)?.first_chunk_mut::<8>()?.copy_from_slice(&value.to_le_bytes());
+    }
+    Some(row)
+}
+
+/// How many rows an answer has.
+pub fn rows_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
+    let (columns, frames) = frames_of(answer)?;
+    i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
+}
+
+/// The number in an answer of one row and column.
+pub fn count_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
+    let (columns, frames) = frames_of(answer)?;
+    let frame = frames.get(columns + 1 + usize::from(!deprecate_eof))?;
+    let row = text_row(&frame[HEADER..], columns)?;
+    std::str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok()
+}
+
+/// An answer without the rows behind the first so many.
+pub fn first_rows(answer: &[u8], most: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
+    let (columns, mut frames) = frames_of(answer)?;
+    let end = frames.pop()?;
+    frames.truncate(columns + 1 + usize::from(!deprecate_eof) + most);
+    let number = frames.last()?[HEADER - 1].wrapping_add(1);
+    let mut told = frames.concat();
+    told.extend(packet::frames(&end[HEADER..], number).0);
+    Some(told)
+}

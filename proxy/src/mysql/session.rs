@@ -1,0 +1,370 @@
+//! The session loop: reads each command, and dispatches it by whether the session is in a global transaction.
+
+use super::{
+    Frontend,
+    capture::write::Execution,
+    control,
+    diagnostics::DiagnosticsArea,
+    handshake::Connected,
+    isolation::{
+        local_writes::{Large, Touched},
+        read_committed, skip_locked,
+    },
+    prepared::Statements,
+    server::Backside,
+    session_settings::SessionSettings,
+    state::ProtocolState,
+};
+use crate::{
+    net::Packets,
+    resource::Resource,
+    txn::{Binding, Branch, ClientError},
+    wire::{
+        mysql::{capability, command, packet, params, scan},
+        text,
+    },
+};
+use bytes::Bytes;
+use std::{io, sync::Arc};
+use tokio_util::sync::CancellationToken;
+
+/// A command that is larger than this is relayed in pieces outside a global transaction.
+const WHOLE_COMMAND: usize = 1 << 20;
+/// A statement inside a global transaction may not be larger.
+pub const STATEMENT_LIMIT: usize = 64 << 20;
+
+/// Why a conversation ended.
+#[derive(Debug)]
+pub enum End {
+    /// The client said goodbye or went away, or we are stopping.
+    Done,
+    /// A connection broke.
+    Broken(io::Error),
+}
+
+impl From<io::Error> for End {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+/// A command, whole.
+#[derive(Clone)]
+pub struct Command {
+    /// Its frames as they came.
+    pub frames: Bytes,
+    /// Its payload.
+    pub payload: Bytes,
+}
+
+impl Command {
+    pub fn code(&self) -> u8 {
+        self.payload.first().copied().unwrap_or_default()
+    }
+}
+
+/// One client connection and its connection to the database.
+pub struct Session {
+    pub resource: Arc<Resource>,
+    pub frontend: Arc<Frontend>,
+    pub client: Packets,
+    pub backside: Backside,
+    pub state: ProtocolState,
+    pub settings: SessionSettings,
+    pub statements: Statements,
+    pub diagnostics: DiagnosticsArea,
+    pub binding: Binding,
+    /// In a global transaction: what the open local transaction has written.
+    pub branch: Option<Branch>,
+    /// Outside a global transaction: what the open local transaction has written.
+    pub touched: Touched,
+    /// How the local transaction began, for SKIP LOCKED.
+    pub opened: skip_locked::Opened,
+    pub reads: read_committed::Reads,
+}
+
+impl Session {
+    pub fn new(frontend: Arc<Frontend>, connected: Connected) -> Self {
+        let Connected { client, database, answer, method, status, number } = connected;
+        let resource = frontend.resource.clone();
+        let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
+        Self {
+            client,
+            backside: Backside::new(database, answer.capabilities, number, method, resource.max_rows),
+            state: ProtocolState::new(status),
+            settings: SessionSettings::new(schema, answer.account),
+            statements: Statements::default(),
+            diagnostics: DiagnosticsArea::default(),
+            binding: Binding::new(resource.clone(), number),
+            branch: None,
+            touched: Touched::default(),
+            opened: skip_locked::Opened::default(),
+            reads: read_committed::Reads::default(),
+            resource,
+            frontend,
+        }
+    }
+
+    /// Serves the client until one side ends, or until we stop and it is between local transactions.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let end = loop {
+            match self.next(&stop).await {
+                Ok(()) => {}
+                Err(end) => break end,
+            }
+        };
+        match end {
+            End::Done => {}
+            End::Broken(error) => {
+                tracing::debug!(resource = self.resource.backend.name(), %error, "a session broke");
+                self.resource.backend.doubt();
+            }
+        }
+        // A branch that was not settled is rolled back by the server when its connection ends.
+        self.client.close().await;
+        self.backside.packets.close().await;
+    }
+
+    async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        self.wait_for_command(stop).await?;
+        let Some((length, _)) = packet::header(self.client.arrived()) else { return Ok(()) };
+        if length >= WHOLE_COMMAND && !self.binding.is_bound() && !self.reads.watched {
+            self.opened.forget();
+            match self.look_at_large(length).await? {
+                Large::Passed => return self.relay_large(length).await,
+                Large::Guarded => return self.guard_large(length).await,
+                Large::Fenced => return Box::pin(self.fence_large(length)).await,
+                Large::Held => {}
+            }
+        }
+        if length >= packet::MAX_PAYLOAD {
+            let payload = self.client.packet(STATEMENT_LIMIT).await?.payload;
+            let (frames, answer) = packet::frames(&payload, 0);
+            self.state.reply_sequence = answer;
+            return self.dispatch(Command { frames: frames.into(), payload }).await;
+        }
+        self.state.reply_sequence = 1;
+        self.client.fill_to(packet::HEADER + length).await?;
+        let frames = self.client.take(packet::HEADER + length);
+        let payload = frames.slice(packet::HEADER..);
+        self.dispatch(Command { frames, payload }).await
+    }
+
+    /// Waits for the first bytes of a command; what the server says meanwhile (it is closing) goes to the client.
+    async fn wait_for_command(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        while self.client.arrived().len() < packet::HEADER {
+            let idle = !self.state.in_transaction() && self.branch.is_none();
+            tokio::select! {
+                more = self.client.fill() => if !more? { return Err(End::Done) },
+                more = self.backside.packets.fill() => {
+                    let last = !more?;
+                    let said = self.backside.packets.arrived().len();
+                    self.backside.packets.pass_on(said, &mut self.client).await?;
+                    if last {
+                        self.resource.backend.doubt();
+                        return Err(End::Done)
+                    }
+                }
+                // As a server that shuts down: it says nothing to whom it owes no answer.
+                () = stop.cancelled(), if idle => return Err(End::Done),
+                () = self.binding.rolled_back(), if !idle && self.binding.is_bound() => {
+                    self.roll_back_locally().await?;
+                    self.state.dead = self.binding.acknowledge_rollback();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn dispatch(&mut self, command: Command) -> Result<(), End> {
+        self.settings.take_effect();
+        let command =
+            if self.frontend.mysql.is_mariadb() { self.statements.numbered(command) } else { command };
+        self.statements.note(&command.payload);
+        self.note_command(&command);
+        match command.code() {
+            command::QUIT => {
+                self.backside.send(&command.frames).await?;
+                return Err(End::Done);
+            }
+            command::RESET_CONNECTION => return self.reset(command).await,
+            command::CHANGE_USER => return self.change_user(command).await,
+            command::STMT_PREPARE => return self.prepare(command).await,
+            // Which leaves what could be asked for, and is not answered.
+            command::STMT_CLOSE => return Ok(self.backside.send(&command.frames).await?),
+            command::INIT_DB => {
+                self.settings.note_effect(scan::Effect::Reading, Some(&command.payload));
+                if command.payload[1..].eq_ignore_ascii_case(b"atone") {
+                    return self.fail(&ClientError::private()).await;
+                }
+            }
+            _ => {}
+        }
+        let saved = self.diagnostics.begin_command();
+        self.backside.found = saved.as_ref().and_then(|echo| echo.found);
+        let command = match saved {
+            Some(echo) => match self.answer_from(echo, command).await? {
+                Some((command, echo)) => {
+                    self.diagnostics.keep_for_refusal(echo);
+                    command
+                }
+                None => return Ok(()),
+            },
+            None => command,
+        };
+        self.reads.watched |= self.sets_before_others(&command);
+        match self.reads.watched {
+            true => self.dispatch_watched(command).await?,
+            false => {
+                self.note_mark();
+                self.dispatch_plain(command).await?;
+            }
+        }
+        if let Some(found) = self.backside.found {
+            self.diagnostics.save_found_rows(found);
+        }
+        Ok(())
+    }
+
+    pub async fn dispatch_plain(&mut self, command: Command) -> Result<(), End> {
+        let done = match command.code() {
+            command::STMT_EXECUTE => self.dispatch_execution(command).await,
+            _ => self.dispatch_where_it_belongs(command).await,
+        };
+        if std::mem::take(&mut self.reads.named) {
+            self.settings.current = None;
+        }
+        done
+    }
+
+    pub async fn dispatch_where_it_belongs(&mut self, command: Command) -> Result<(), End> {
+        match self.binding.xid() {
+            Some(xid) => self.dispatch_inside(xid, command).await,
+            None => self.dispatch_free(command).await,
+        }
+    }
+
+    /// Outside a global transaction: only our own functions and our own schema are not simply relayed.
+    async fn dispatch_free(&mut self, mut command: Command) -> Result<(), End> {
+        let mut effect = scan::Effect::None;
+        match command.code() {
+            command::QUERY => {
+                let Some(at) = self.text_at(&command) else { return self.relay(command).await.map(drop) };
+                let text = command.payload.slice(at..);
+                if text::mentions_atone(&text) {
+                    if let Err(failure) = self.hear_of_settings(&text) {
+                        return self.fail(&failure).await;
+                    }
+                    if let Some(control) = control::read(&text) {
+                        return self.control(control, &[], control::Reply::Text(&command)).await;
+                    }
+                    if scan::names_schema(&text) {
+                        return self.fail(&ClientError::private()).await;
+                    }
+                }
+                let quiet = |text| scan::effect(text) == scan::Effect::None;
+                if !self.executed(&text).is_some_and(|text| quiet(text)) {
+                    effect = scan::effect(&text);
+                }
+                self.settings.note_effect(effect, Some(&text));
+                if self.guarding() {
+                    match self.guard(&text, command, Some(Execution::Text)).await? {
+                        Some(left) => command = left,
+                        None => return Ok(()),
+                    }
+                } else {
+                    self.state.note_lock(&text);
+                }
+            }
+            command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
+                if let Some(control) = self.statements.control(&command.payload) {
+                    return self.execute_control(control, command).await;
+                }
+                let text = self.statements.text(&command.payload);
+                effect = text.as_ref().map_or(scan::Effect::None, |text| scan::effect(text));
+                // With its parameters, behind the statement's number.
+                let sets = text.as_ref().filter(|_| effect != scan::Effect::None);
+                let said = sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
+                self.settings.note_effect(effect, said.as_deref());
+                if self.guarding() {
+                    match self.guard_prepared(text, command).await? {
+                        Some(left) => command = left,
+                        None => return Ok(()),
+                    }
+                } else {
+                    let attributes = self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0;
+                    self.statements.note_types(&command.payload, attributes);
+                    if let Some(text) = text {
+                        self.state.note_lock(&text);
+                    }
+                }
+            }
+            _ => {}
+        }
+        let executed = (command.code() == command::STMT_EXECUTE).then(|| command.payload.clone());
+        self.relay(command).await?;
+        if let Some(payload) = executed {
+            self.statements.forget_long_data(&payload);
+        }
+        if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
+            // It may have been DDL: other sessions are not to wait for the catalogue to be asked again by itself.
+            self.frontend.mysql.catalogue.forget();
+        }
+        Ok(())
+    }
+
+    /// Where the text of a COM_QUERY begins.
+    pub fn text_at(&self, command: &Command) -> Option<usize> {
+        params::query_text(&command.payload, self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0)
+    }
+
+    /// COM_STMT_PREPARE: the text is remembered under the id that the server gives.
+    async fn prepare(&mut self, command: Command) -> Result<(), End> {
+        let text = command.payload.slice(1..);
+        let mut sent = command;
+        let mut control = None;
+        if text::mentions_atone(&text) {
+            if let Err(failure) = self.hear_of_settings(&text) {
+                self.statements.refused();
+                return self.fail(&failure).await;
+            }
+            control = control::read(&text);
+            let refusal = match &control {
+                Some(Err(what)) => Some(ClientError::unsupported(what)),
+                None if scan::names_schema(&text) => Some(ClientError::private()),
+                Some(Ok(_)) | None => None,
+            };
+            if let Some(failure) = refusal {
+                self.statements.refused();
+                return self.fail(&failure).await;
+            }
+            if let Some(Ok(control)) = &control {
+                sent = control::prepared(control, &sent);
+            }
+        }
+        let relayed = self.relay(sent).await?;
+        if let Some((id, params)) = relayed.outcome.prepared {
+            self.statements.prepared(id, params, text, control.and_then(Result::ok), self.settings.epochs());
+        }
+        Ok(())
+    }
+
+    /// Answers the client with an error of ours.
+    pub async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
+        let xid = self.binding.xid().map(tracing::field::display);
+        tracing::debug!(xid, resource = self.resource.backend.name(), %failure, "refused");
+        self.diagnostics.command_refused();
+        self.tell(&failure.payload()).await
+    }
+
+    /// Answers the client with one packet, an OK or an error.
+    pub async fn tell(&mut self, payload: &[u8]) -> Result<(), End> {
+        self.tell_end(payload, self.state.reply_sequence).await
+    }
+
+    /// The last packet of an answer, which has this number.
+    pub async fn tell_end(&mut self, payload: &[u8], number: u8) -> Result<(), End> {
+        let payload = self.backside.tracked.tell(payload);
+        Ok(self.client.send(&payload, number).await?)
+    }
+}

@@ -1,0 +1,238 @@
+//! Tracks when a session's [`Settings`] may have changed, so that they are queried only then.
+
+use super::{
+    End, Session, Settings,
+    settings_cache::{Outcomes, Since, joined},
+};
+use crate::wire::{
+    mysql::scan::{Effect, first_word},
+    text::mentions,
+};
+use atone_undo_log::mysql::sql::SqlMode;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// How many past parse contexts are kept.
+const CONTEXT_HISTORY: usize = 64;
+
+/// The settings that decide what a statement's text means.
+#[derive(PartialEq)]
+pub struct ParseContext {
+    pub schema: Option<String>,
+    sql_mode: String,
+}
+
+/// Counters of possible setting changes. A prepared statement keeps the meaning it had at its epochs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Epochs {
+    /// Incremented when the default schema or `sql_mode` may have changed.
+    pub context: u64,
+    /// Incremented when the client character set may have changed.
+    charset: u64,
+}
+
+/// What the proxy knows of one session's settings.
+pub struct SessionSettings {
+    /// `None`: they may have changed since they were last queried.
+    pub current: Option<Arc<Settings>>,
+    /// The last value seen of `@atone_lock_wait_ms`.
+    lock_wait: Option<Duration>,
+    /// Tables known not to be shadowed by a temporary table.
+    pub real_tables: BTreeSet<String>,
+    /// What the running statement may change. It applies from the next statement on.
+    pending: Effect,
+    /// The text of that statement, if it is known.
+    pending_sql: Option<Vec<u8>>,
+    since: Since,
+    epochs: Epochs,
+    /// The parse context of each context epoch at which the settings were queried.
+    contexts: BTreeMap<u64, ParseContext>,
+}
+
+impl SessionSettings {
+    /// The settings of a new session. `account` holds the handshake fields that decide its defaults.
+    pub fn new(schema: Option<String>, account: Vec<u8>) -> Self {
+        // The initial `sql_mode` is unknown, so it gets a value that equals no real one.
+        let context =
+            ParseContext { schema: schema.filter(|schema| !schema.is_empty()), sql_mode: "?".to_owned() };
+        Self {
+            current: None,
+            lock_wait: None,
+            real_tables: BTreeSet::new(),
+            pending: Effect::None,
+            pending_sql: Some(Vec::new()),
+            since: Since::signed_in(account),
+            epochs: Epochs::default(),
+            contexts: [(0, context)].into(),
+        }
+    }
+
+    /// The lexer mode of the current settings, or the default if they are unknown.
+    pub fn mode(&self) -> SqlMode {
+        self.current.as_ref().map_or_else(SqlMode::default, |settings| settings.mode)
+    }
+
+    pub fn epochs(&self) -> Epochs {
+        self.epochs
+    }
+
+    /// The parse context of an epoch, if it is known.
+    pub fn context(&self, epoch: u64) -> Option<&ParseContext> {
+        self.contexts.get(&epoch)
+    }
+
+    /// Whether the parse context of `epoch` is known to equal the current one.
+    pub fn is_current(&self, epoch: u64) -> bool {
+        epoch == self.epochs.context
+            || self.context(epoch).is_some_and(|then| self.context(self.epochs.context) == Some(then))
+    }
+
+    /// Whether the running statement may change the settings.
+    pub fn may_have_changed(&self) -> bool {
+        self.pending != Effect::None
+    }
+
+    /// Records what the running statement may change. `sql` is its text, if that is known.
+    pub fn note_effect(&mut self, effect: Effect, sql: Option<&[u8]>) {
+        let contains = |word: &[u8]| sql.is_none_or(|sql| mentions(sql, word));
+        if effect != Effect::None {
+            // In a USE statement these words would be part of a schema name.
+            let may_set = effect == Effect::Everything
+                || sql.is_none_or(|sql| first_word(sql).eq_ignore_ascii_case(b"SET"));
+            self.epochs.charset += u64::from(may_set && (contains(b"names") || contains(b"char")));
+            self.pending_sql = joined(self.pending_sql.take(), sql);
+        }
+        self.pending = match (self.pending, effect) {
+            (one, Effect::None) | (Effect::None, one) => one,
+            (one, other) if one == other => one,
+            _ => Effect::Everything,
+        };
+        if matches!(effect, Effect::TemporaryTables | Effect::Everything) {
+            self.real_tables.clear();
+        }
+    }
+
+    /// Applies the recorded effect, once its statement has run.
+    pub fn take_effect(&mut self) {
+        let effect = std::mem::replace(&mut self.pending, Effect::None);
+        if effect != Effect::None {
+            if let Some(known) = self.current.take() {
+                self.since = Since::known(known);
+            }
+            let sql = self.pending_sql.replace(Vec::new());
+            self.since.say(sql.as_deref());
+        }
+        if matches!(effect, Effect::Reading | Effect::Everything) {
+            self.epochs.context += 1;
+        }
+    }
+
+    /// Stores the settings that the server reported.
+    pub fn confirm(&mut self, settings: Settings, cache: &Outcomes) -> Arc<Settings> {
+        let settings = Arc::new(settings);
+        (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
+        self.since.end(&settings, cache);
+        self.contexts.insert(
+            self.epochs.context,
+            ParseContext { schema: settings.schema.clone(), sql_mode: settings.sql_mode.clone() },
+        );
+        if self.contexts.len() > CONTEXT_HISTORY {
+            self.contexts.pop_first();
+        }
+        settings
+    }
+
+    /// The cache's prediction, while the settings are unknown.
+    pub fn presumed(&self, cache: &Outcomes) -> Option<Arc<Settings>> {
+        if self.current.is_some() {
+            return None;
+        }
+        self.since.presumed(cache).filter(|presumed| presumed.unreadable.is_none())
+    }
+
+    /// Discards the settings and the basis of predictions, after COM_CHANGE_USER.
+    pub fn forget(&mut self) {
+        (self.current, self.since) = (None, Since::default());
+    }
+
+    /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
+    fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
+        // Non-ASCII bytes may be other characters now, and may hide quotes.
+        if then.charset != self.epochs.charset && !sql.is_ascii() {
+            return false;
+        }
+        let same =
+            |context: &ParseContext| (&context.schema, &context.sql_mode) == (&now.schema, &now.sql_mode);
+        then.context == self.epochs.context || self.context(then.context).is_some_and(same)
+    }
+}
+
+impl Session {
+    /// The settings, queried from the server if they may have changed.
+    pub async fn settings(&mut self) -> Result<Arc<Settings>, End> {
+        if let Some(known) = &self.settings.current {
+            return Ok(known.clone());
+        }
+        let settings = match self.backside.identity {
+            Some(_) => Settings::read(&mut self.backside).await?,
+            None => {
+                let (settings, identity) =
+                    Settings::read_first(&mut self.backside, self.resource.backend.identity()).await?;
+                self.backside.identity = Some(identity);
+                settings
+            }
+        };
+        Ok(self.settings.confirm(settings, &self.frontend.outcomes))
+    }
+
+    /// How long the session waits for global locks.
+    pub fn lock_wait(&self) -> Duration {
+        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
+    }
+
+    /// Whether the statement that `payload` executes would mean the same if it were prepared under `now`.
+    pub fn reads_as_prepared(&self, payload: &[u8], now: &Settings) -> bool {
+        let prepared = self.statements.text(payload).zip(self.statements.reading(payload));
+        prepared.is_some_and(|(sql, then)| self.settings.means_the_same(&sql, then, now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{mysql::settings::sample, wire::mysql::scan::effect};
+
+    fn run(session: &mut SessionSettings, sql: &str) {
+        session.note_effect(effect(sql.as_bytes()), Some(sql.as_bytes()));
+        session.take_effect();
+    }
+
+    #[test]
+    fn a_set_invalidates_the_settings_only_after_it_has_run() {
+        let mut session = SessionSettings::new(None, Vec::new());
+        session.confirm(sample("ANSI_QUOTES"), &Outcomes::default());
+        run(&mut session, "SELECT 1");
+        session.note_effect(Effect::Reading, Some(b"SET sql_mode = ''"));
+        assert!(session.mode().ansi_quotes && session.may_have_changed());
+        session.take_effect();
+        assert!(session.current.is_none() && !session.may_have_changed());
+    }
+
+    #[test]
+    fn a_prepared_statement_is_trusted_while_its_context_is_the_same() {
+        let (mut session, cache) = (SessionSettings::new(None, Vec::new()), Outcomes::default());
+        session.confirm(sample(""), &cache);
+        let then = session.epochs();
+        run(&mut session, "SET sql_mode = 'ANSI_QUOTES'");
+        let ansi = session.confirm(sample("ANSI_QUOTES"), &cache);
+        assert!(!session.means_the_same(b"SELECT 1", then, &ansi));
+        run(&mut session, "SET sql_mode = ''");
+        run(&mut session, "SET NAMES latin1");
+        let plain = session.confirm(sample(""), &cache);
+        assert!(session.means_the_same(b"SELECT 1", then, &plain));
+        assert!(!session.means_the_same("SELECT 'é'".as_bytes(), then, &plain));
+    }
+}

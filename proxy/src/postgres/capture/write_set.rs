@@ -1,0 +1,47 @@
+//! What the open local transaction has written, as far as the proxy knows.
+
+use super::{counters::Counters, write::Running};
+use crate::{ids, txn::Branch};
+
+/// The three sources of that knowledge.
+#[derive(Default)]
+pub struct WriteSet {
+    /// Writes in the pipeline, whose rows have not arrived yet.
+    pub running: Vec<Running>,
+    /// The captured rows. Outside a global transaction only their keys are kept.
+    pub branch: Option<Branch>,
+    /// The server's row counters, which reveal uncaptured changes.
+    pub counters: Counters,
+}
+
+impl WriteSet {
+    /// The branch, created on first use.
+    pub fn open_branch(&mut self) -> &mut Branch {
+        self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
+    }
+
+    /// Whether changes have been captured.
+    pub fn has_changes(&self) -> bool {
+        self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
+    }
+
+    /// Whether any statement so far has written or may have.
+    pub fn guard_is_up(&self) -> bool {
+        self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_counted_statement_may_have_written_without_captured_changes() {
+        let mut writes = WriteSet::default();
+        assert!(!writes.guard_is_up());
+        writes.counters.rely();
+        assert!(writes.guard_is_up() && !writes.has_changes());
+        writes.open_branch().unseen.insert("s.t".into());
+        assert!(writes.has_changes());
+    }
+}

@@ -1,0 +1,135 @@
+//! The session loop: alternates between relaying bytes and intercepting messages.
+
+use super::{
+    Frontend, IDLE,
+    capture::write_set::WriteSet,
+    handshake::Connected,
+    isolation::{fenced, read_committed, skip_locked, targets::Targets},
+    pipeline::Pipeline,
+    relay::Relay,
+    reply::Reply,
+    server::ServerConnection,
+    settings::{SessionSettings, fit},
+    state::ProtocolState,
+    statements::Statements,
+};
+use crate::{
+    net::{Packets, duplex},
+    resource::Resource,
+    txn::{Binding, ClientError},
+};
+use std::{io, sync::Arc};
+use tokio_util::sync::CancellationToken;
+
+/// Why a conversation ended.
+#[derive(Debug)]
+pub enum End {
+    /// The client said goodbye or went away.
+    Done,
+    /// We are stopping, and it is between local transactions.
+    Stopping,
+    /// A connection broke.
+    Broken(io::Error),
+}
+
+impl From<io::Error> for End {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+/// One client connection and its connection to the database.
+pub struct Session {
+    pub resource: Arc<Resource>,
+    pub client: Packets,
+    pub server: ServerConnection,
+    pub state: ProtocolState,
+    pub settings: SessionSettings,
+    pub statements: Statements,
+    pub binding: Binding,
+    pub relay: Relay,
+    pub pipeline: Pipeline,
+    pub reply: Reply,
+    pub writes: WriteSet,
+    /// What the table names in local writes resolve to.
+    pub targets: Targets,
+    pub skip_locked: skip_locked::SkipLocked,
+    pub fences: fenced::Fences,
+    pub reads: read_committed::Reads,
+}
+
+impl Session {
+    pub fn new(frontend: &Frontend, connected: Connected) -> Self {
+        let Connected { client, database, startup, parameters, key, status, given } = connected;
+        let resource = frontend.resource.clone();
+        let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
+        let fit = fit(resource.backend.database(), &startup);
+        let mut session = Self {
+            client,
+            server: ServerConnection::new(database, id, frontend.cancels.enter(key)),
+            state: ProtocolState::new(status),
+            settings: SessionSettings::new(fit, resource.guards, given.lock_wait),
+            statements: Statements::default(),
+            binding: Binding::new(resource.clone(), id),
+            relay: Relay::default(),
+            pipeline: Pipeline::of_client(),
+            reply: Reply::default(),
+            writes: WriteSet::default(),
+            targets: Targets::new(&startup, frontend.meanings.clone()),
+            skip_locked: skip_locked::SkipLocked::default(),
+            fences: fenced::Fences::default(),
+            reads: read_committed::Reads::new(&startup, given.isolated),
+            resource,
+        };
+        session.reported(parameters);
+        session
+    }
+
+    /// Serves the client until one side ends, or until we stop and it is between local transactions.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let end = loop {
+            match self.step(&stop).await {
+                Ok(()) => {}
+                Err(end) => break end,
+            }
+        };
+        match end {
+            End::Done => {}
+            End::Stopping => self.reply.bytes.extend(ClientError::stopping().fatal_response()),
+            End::Broken(error) => {
+                tracing::debug!(resource = %self.resource.backend.name(), %error, "a session broke");
+            }
+        }
+        // A branch that was not settled is rolled back by the server when its connection ends.
+        let _ = self.client.write(&self.reply.bytes).await;
+        self.client.close().await;
+        self.leave_database().await;
+    }
+
+    async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        if self.look_at_client()? && self.relay.free == (0, 0) {
+            self.settle_down().await?;
+            Box::pin(self.attend(stop)).await?;
+            // What is relayed from here on is not counted.
+            self.writes.counters.forget();
+            return Ok(());
+        }
+        let idle = self.relay.pending.is_empty() && self.state.status == IDLE && self.relay.free == (0, 0);
+        tokio::select! {
+            event = duplex(&mut self.client, &mut self.server.packets, self.relay.free) => self.on_event(event?),
+            () = stop.cancelled(), if idle => Err(End::Stopping),
+        }
+    }
+
+    /// The server reports settings.
+    pub fn reported(&mut self, settings: impl IntoIterator<Item = (String, String)>) {
+        for (name, value) in settings {
+            self.statements.reported(&name, &value);
+            self.settings.parameters.insert(name, value);
+        }
+    }
+}
+
+pub fn invalid(what: &'static str) -> End {
+    End::Broken(io::Error::new(io::ErrorKind::InvalidData, what))
+}
