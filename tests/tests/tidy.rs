@@ -1,4 +1,4 @@
-//! The house rules that a machine can check, by reading the sources. HOUSE rules in words are in ARCHITECTURE.md.
+//! Checks the invariants of `docs/architecture.md` by reading the sources.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
 }
 
-/// A source file by its path from the root.
+/// A source file and its path relative to the workspace.
 struct Source {
     path: String,
     text: String,
@@ -22,7 +22,7 @@ impl Source {
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
     }
 
-    /// Where code contains a text.
+    /// The lines of code that contain `text`.
     fn places(&self, text: &str) -> Vec<String> {
         let found = self.code().filter(|(_, line)| line.contains(text));
         found.map(|(number, line)| format!("{}:{number}: {}", self.path, line.trim())).collect()
@@ -70,9 +70,9 @@ fn none(found: Vec<String>, rule: &str) {
     assert!(found.is_empty(), "{rule}:\n  {}", found.join("\n  "));
 }
 
-/// Places in pure rooms that reach for the world.
-fn impurities(rooms: &[&str]) -> Vec<String> {
-    let worldly = [
+/// Uses of I/O, clocks, randomness or async code under these paths.
+fn impurities(paths: &[&str]) -> Vec<String> {
+    let impure = [
         "tokio",
         "std::time",
         "std::net",
@@ -83,8 +83,8 @@ fn impurities(rooms: &[&str]) -> Vec<String> {
         "async fn",
         ".await",
     ];
-    let sources = rooms.iter().flat_map(|room| sources(room));
-    sources.flat_map(|source| worldly.map(|word| source.places(word)).concat()).collect()
+    let sources = paths.iter().flat_map(|path| sources(path));
+    sources.flat_map(|source| impure.map(|word| source.places(word)).concat()).collect()
 }
 
 #[test]
@@ -99,13 +99,10 @@ fn undo_log_has_no_io_clock_randomness_or_async() {
 
 #[test]
 fn the_proxys_wire_and_the_coordinators_state_are_pure() {
-    none(
-        impurities(&["proxy/src/wire", "proxy/src/wire.rs"]),
-        "proxy's wire turns bytes into messages, no more",
-    );
+    none(impurities(&["proxy/src/wire", "proxy/src/wire.rs"]), "the proxy's wire module is pure");
     let state = ["tc-server/src/state", "tc-server/src/state.rs"];
     none(impurities(&state), "the coordinator's state is a function of its log");
-    let hashed = state.iter().flat_map(|room| sources(room));
+    let hashed = state.iter().flat_map(|path| sources(path));
     let hashed = hashed.flat_map(|source| ["HashMap", "HashSet"].map(|word| source.places(word)).concat());
     none(hashed.collect(), "replicated state is in ordered maps");
 }
@@ -130,7 +127,7 @@ fn the_coordinator_knows_no_rows_and_no_proxy() {
 }
 
 #[test]
-fn the_proxy_meets_the_coordinator_in_one_file() {
+fn one_file_links_the_embedded_coordinator() {
     let users: Vec<String> = sources("proxy/src")
         .into_iter()
         .filter(|source| !source.places("atone_tc_server").is_empty())
@@ -140,20 +137,20 @@ fn the_proxy_meets_the_coordinator_in_one_file() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_has_a_module_comment() {
     let silent =
         sources(".").into_iter().filter(|source| !source.text.starts_with("//!")).map(|source| source.path);
     none(silent.collect(), "files that do not open with //!");
 }
 
 #[test]
-fn no_file_is_longer_than_a_person_reads() {
+fn no_file_is_too_long() {
     let long = sources(".").into_iter().filter(|source| source.text.lines().count() > LONGEST);
     none(long.map(|source| source.path).collect(), &format!("files of more than {LONGEST} lines"));
 }
 
 #[test]
-fn nothing_is_left_undone() {
+fn no_code_is_unfinished() {
     // In two parts, so that this file does not find itself.
     let marks = ["todo", "unimplemented", "dbg"].map(|name| format!("{name}!("));
     let found =
@@ -164,10 +161,10 @@ fn nothing_is_left_undone() {
 #[test]
 fn planted_bugs_are_in_the_named_places_only() {
     let places = [
-        "proxy/src/postgres/guard.rs",
-        "proxy/src/postgres/write.rs",
-        "proxy/src/session/guard/end.rs",
-        "proxy/src/session/guard/write.rs",
+        "proxy/src/postgres/isolation/local_writes.rs",
+        "proxy/src/postgres/capture/write.rs",
+        "proxy/src/mysql/isolation/local_writes/commit.rs",
+        "proxy/src/mysql/isolation/local_writes/write.rs",
         "tc-server/protocol/src/planted.rs",
         "tc-server/src/dispatch/requests.rs",
         "tc-server/src/dispatch/stale.rs",
@@ -178,7 +175,7 @@ fn planted_bugs_are_in_the_named_places_only() {
     let words = ["planted::", "planted(", "planted-bugs"];
     let found = outside.flat_map(|source| words.map(|word| source.places(word)).concat());
     let found = found.filter(|place| !place.ends_with("#[cfg(feature = \"planted-bugs\")]"));
-    none(found.collect(), "bugs for the tests to find");
+    none(found.collect(), "planted bugs outside the listed files");
     for package in ["proxy", "tc-server", "tc-server/protocol"] {
         assert!(
             !manifest(package).lines().any(|line| line.starts_with("default =")),
@@ -188,31 +185,113 @@ fn planted_bugs_are_in_the_named_places_only() {
 }
 
 #[test]
-fn dialects_are_told_apart_in_the_named_rooms_only() {
-    let rooms = [
-        "undo-log/src/analyze",
-        "undo-log/src/sql",
-        "proxy/src/wire",
-        // Which front a listener has, and what a URL means.
-        "proxy/src/entrance.rs",
-        "proxy/src/config.rs",
-        "proxy/src/backend",
-    ];
+fn only_the_configuration_and_the_backend_match_on_the_dialect() {
+    let allowed = ["proxy/src/config.rs", "proxy/src/backend"];
     let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));
-    let outside = products.filter(|source| !rooms.iter().any(|room| source.path.starts_with(room)));
+    let outside = products.filter(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
     let found = outside.flat_map(|source| {
         let arms = source.places("Dialect::").into_iter().filter(|place| place.contains("=>"));
         let matches = source.places("match ").into_iter().filter(|place| place.contains("dialect"));
         arms.chain(matches).collect::<Vec<_>>()
     });
-    none(
-        found.collect(),
-        "match on dialect outside undo-log/{analyze,sql} and proxy/{wire,backend,entrance.rs,config.rs}",
-    );
+    none(found.collect(), &format!("match on the dialect outside {allowed:?}"));
+}
+
+/// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
+const LAYERS: [(&str, &[&str]); 2] = [
+    (
+        "proxy/src",
+        &[
+            "main",
+            "lib",
+            "app",
+            "mysql postgres",
+            "txn",
+            "resource",
+            "isolation",
+            "phase_two",
+            "backend",
+            "net metrics",
+            "wire config ids tasks",
+        ],
+    ),
+    (
+        "undo-log/src",
+        &["lib", "reverse", "display", "mysql postgres", "record", "table", "control token unsupported"],
+    ),
+];
+
+/// The first segment of every path that follows `prefix` in `code`, including each path of a `{…}` group.
+fn first_segments(code: &str, prefix: &str) -> Vec<String> {
+    let word = |text: &str| {
+        text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned)
+    };
+    let mut segments = Vec::new();
+    for rest in code.split(prefix).skip(1) {
+        if !rest.starts_with('{') {
+            segments.extend(word(rest));
+            continue;
+        }
+        let mut depth = 0;
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (depth, c) {
+                (0, _) => break,
+                (1, '{' | ',') => segments.extend(word(&rest[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    segments
 }
 
 #[test]
-fn nothing_is_fetched_from_a_place_named_here() {
+fn the_import_parser_sees_plain_and_grouped_paths() {
+    let code = "use crate::{a::{x, y}, b};\nlet z = crate::c::f();";
+    assert_eq!(first_segments(code, "crate::"), ["a", "b", "c"]);
+}
+
+#[test]
+fn imports_between_top_level_modules_go_downward() {
+    let mut found = Vec::new();
+    for (folder, layers) in LAYERS {
+        let layer =
+            |module: &str| layers.iter().position(|layer| layer.split(' ').any(|name| name == module));
+        for source in sources(folder) {
+            let path = source.path[folder.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod");
+            let module = path.split('/').next().expect("a first segment");
+            let own = layer(module).unwrap_or_else(|| panic!("add {folder}/{module} to LAYERS"));
+            let code = source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
+            // A chain of `super` that is as long as the module path also leads to the crate root.
+            let root = "super::".repeat(path.split('/').count());
+            let imported =
+                [first_segments(&code, "crate::"), first_segments(&code, &format!("\nuse {root}"))].concat();
+            let upward = imported
+                .iter()
+                .filter(|other| *other != module && layer(other).is_some_and(|other| other <= own));
+            found.extend(upward.map(|other| format!("{} imports {other}", source.path)));
+        }
+    }
+    none(found, "imports that go up or sideways");
+}
+
+#[test]
+fn one_file_per_protocol_encodes_client_errors() {
+    for (call, file) in
+        [("packet::error(", "proxy/src/mysql/error.rs"), ("build::error(", "proxy/src/postgres/error.rs")]
+    {
+        let others = sources("proxy/src")
+            .into_iter()
+            .filter(|source| source.path != file && !source.path.starts_with("proxy/src/wire"));
+        none(
+            others.flat_map(|source| source.places(call)).collect(),
+            &format!("errors encoded outside {file}"),
+        );
+    }
+}
+
+#[test]
+fn no_driver_manifest_names_a_registry_host() {
     for folder in ["node", "postgres/node"] {
         let lock = format!("tests/drivers/{folder}/package-lock.json");
         let text = fs::read_to_string(root().join(&lock)).expect("a lock file");
@@ -223,8 +302,8 @@ fn nothing_is_fetched_from_a_place_named_here() {
     assert!(!text.contains("://"), "{pom} names a repository's host");
 }
 
-/// What comes behind a word, each time.
-fn behind<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
+/// The word that follows each occurrence of `word`.
+fn words_after<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
     text.split(word).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
 
@@ -240,8 +319,8 @@ fn units_and_images_start_what_is_built() {
         assert!(unit.contains(&format!("\nExecStart={start}")), "{program}: it starts something else");
         let image = fs::read_to_string(folder.join("Dockerfile")).expect("a Dockerfile");
         let build = image.lines().find(|line| line.starts_with("RUN cargo build ")).expect("it builds");
-        behind(build, " -p ").into_iter().for_each(there);
-        let built = behind(build, " --bin ");
+        words_after(build, " -p ").into_iter().for_each(there);
+        let built = words_after(build, " --bin ");
         built.iter().for_each(|name| there(name));
         assert!(
             built.iter().all(|name| image.contains(&format!("/atone/target/release/{name} "))),
