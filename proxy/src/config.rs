@@ -235,7 +235,7 @@ impl Database {
     }
 
     /// Are writes outside global transactions checked?
-    pub fn guards(&self) -> bool {
+    pub fn checks_writes(&self) -> bool {
         self.local_writes != Some(LocalWrites::Pass)
     }
 

@@ -3,7 +3,8 @@
 use crate::{
     backend::{Backend, Reach},
     isolation::{
-        deadlock::Statements, fence::Site, hot_rows::Crowds, lock_check::LockCheck, read_committed::Marks,
+        deadlock::DeadlockMonitor, fence::FenceSite, hot_rows::HotRowQueues, lock_check::LockCheck,
+        read_committed::UndoMarks,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -24,15 +25,15 @@ pub struct Resource {
     /// Rows that a local transaction may change.
     pub max_rows: usize,
     /// Writes outside global transactions are checked against their locks.
-    pub guards: bool,
+    pub checks_writes: bool,
     /// How long a COMMIT queues for global locks.
     pub lock_wait: Duration,
     /// Known before reads that must be committed.
-    pub marks: Marks,
+    pub marks: UndoMarks,
     /// What runs inside global transactions.
-    pub running: Arc<Statements>,
+    pub monitor: Arc<DeadlockMonitor>,
     /// Global transactions that want the same rows.
-    pub crowds: Arc<Crowds>,
+    pub hot_rows: Arc<HotRowQueues>,
 }
 
 impl Resource {
@@ -54,11 +55,11 @@ impl Resource {
     }
 
     /// Where a fence around `reach` would stand, for the session on `connection`.
-    pub fn fence_site(&self, reach: Reach, connection: u64) -> Site {
-        Site {
+    pub fn fence_site(&self, reach: Reach, connection: u64) -> FenceSite {
+        FenceSite {
             backend: self.backend.clone(),
             coordinator: self.coordinator.clone(),
-            running: self.running.clone(),
+            monitor: self.monitor.clone(),
             reach,
             session: connection,
         }

@@ -3,7 +3,7 @@
 
 use crate::{
     backend::Backend,
-    isolation::deadlock::{Statements, Watched, run_errands},
+    isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests},
     phase_two::{Backends, RollbackSignals, Runner},
     tasks,
 };
@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// All of them.
-pub struct Lines {
+pub struct Coordinators {
     /// The coordinators' addresses.
-    pub coordinators: Vec<String>,
+    pub addresses: Vec<String>,
     /// This proxy's certificate.
     pub tls: Option<Arc<Tls>>,
     /// Who is bound to which transaction.
@@ -28,43 +28,44 @@ pub struct Lines {
     /// Ends them.
     pub stop: CancellationToken,
     /// By tenant.
-    pub open: BTreeMap<String, Arc<Line>>,
+    pub open: BTreeMap<String, Arc<TenantConnection>>,
 }
 
 /// A tenant's connection.
-pub struct Line {
+pub struct TenantConnection {
     /// To ask the coordinator.
     pub client: Client,
     served: watch::Sender<Backends>,
-    watched: watch::Sender<Watched>,
+    watched: watch::Sender<MonitoredDatabases>,
 }
 
-impl Lines {
+impl Coordinators {
     /// These databases of a tenant are served from now on, in place of others of their names.
-    pub fn join(&mut self, tenant: &str, backends: Backends) -> Arc<Line> {
-        if let Some(line) = self.open.get(tenant) {
-            line.change(|served| served.extend(backends));
-            line.client.doubt();
-            return line.clone();
+    pub fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
+        if let Some(connection) = self.open.get(tenant) {
+            connection.change(|served| served.extend(backends));
+            connection.client.doubt();
+            return connection.clone();
         }
         let (client, phase_two, errands, driver) = Client::new(self.options(tenant, announced(&backends)));
-        let ((served, now), (watched, known)) = (watch::channel(backends), watch::channel(Watched::new()));
+        let ((served, now), (watched, known)) =
+            (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         client.ask_first(witness(now.clone()));
         tasks::spawn("coordinator connection", until(self.stop.clone(), driver));
         let runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
         tasks::spawn("phase two", until(self.stop.clone(), runner.run(phase_two)));
-        tasks::spawn("errands of the coordinator", until(self.stop.clone(), run_errands(errands, known)));
-        let line = Arc::new(Line { client, served, watched });
-        self.open.insert(tenant.to_owned(), line.clone());
-        line
+        tasks::spawn("errands of the coordinator", until(self.stop.clone(), serve_requests(errands, known)));
+        let connection = Arc::new(TenantConnection { client, served, watched });
+        self.open.insert(tenant.to_owned(), connection.clone());
+        connection
     }
 
     /// Would the coordinator have these databases of a tenant too? It refuses all of a proxy's for one that it refuses. Err: why
     /// not. One whose name is served already may be in place of another, which only changing it can tell.
     pub async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
         let mut resources = announced(backends);
-        if let Some(line) = self.open.get(tenant) {
-            resources.retain(|resource| !line.served.borrow().contains_key(&resource.name));
+        if let Some(connection) = self.open.get(tenant) {
+            resources.retain(|resource| !connection.served.borrow().contains_key(&resource.name));
         }
         // Who only asks has seen no primary.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
@@ -76,7 +77,7 @@ impl Lines {
 
     fn options(&self, tenant: &str, resources: Vec<Announced>) -> ClientOptions {
         ClientOptions {
-            coordinators: self.coordinators.clone(),
+            coordinators: self.addresses.clone(),
             proxy: format!("atone-proxy-{}", std::process::id()),
             resources,
             tls: self.tls.clone(),
@@ -85,7 +86,7 @@ impl Lines {
     }
 }
 
-impl Line {
+impl TenantConnection {
     fn change(&self, change: impl FnOnce(&mut Backends)) {
         self.served.send_modify(change);
         let resources = announced(&self.served.borrow());
@@ -93,8 +94,8 @@ impl Line {
     }
 
     /// What runs in a database of its, for the coordinator's questions about circles.
-    pub fn watch(&self, running: Arc<Statements>, backend: Arc<Backend>) {
-        self.watched.send_modify(|all| drop(all.insert(backend.name().to_owned(), (running, backend))));
+    pub fn watch(&self, monitor: Arc<DeadlockMonitor>, backend: Arc<Backend>) {
+        self.watched.send_modify(|all| drop(all.insert(backend.name().to_owned(), (monitor, backend))));
     }
 
     /// A database is served no more. Another may have taken its place under its name.

@@ -1,19 +1,19 @@
 //! The databases that are served, and how they change while others go on.
 //!
-//! The start is a change from none to all. Whatever may fail is done in [`Served::prepare`], before anything changes.
+//! The start is a change from none to all. Whatever may fail is done in [`Databases::prepare`], before anything changes.
 
 use super::{
     address, bind,
-    coordinators::{Line, Lines, until},
-    http::Shown,
+    coordinators::{Coordinators, TenantConnection, until},
+    http::Status,
     listener::{Frontend, Listener},
-    monitor::{watch, watch_definitions},
+    monitor::{watch, watch_catalog},
 };
 use crate::{
     backend::{Backend, Claim, keep},
     config::{Account, Database},
-    isolation::{deadlock::Statements, read_committed::Marks},
-    metrics::sessions::Metrics,
+    isolation::{deadlock::DeadlockMonitor, read_committed::UndoMarks},
+    metrics::sessions::SessionCounter,
     mysql,
     net::password_key::PasswordKey,
     phase_two::{Backends, RollbackSignals},
@@ -33,7 +33,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
 /// What all databases have in common; only a restart changes it.
-pub struct Common {
+pub struct SharedState {
     /// For clients that want TLS: MySQL's, and PostgreSQL's.
     pub acceptors: (Option<TlsAcceptor>, Option<TlsAcceptor>),
     /// For databases that have TLS.
@@ -43,7 +43,7 @@ pub struct Common {
     /// For passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
     /// All sessions.
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<SessionCounter>,
     /// Rows that a local transaction may change.
     pub max_rows: usize,
     /// How long a COMMIT queues for global locks.
@@ -55,19 +55,19 @@ pub struct Common {
     /// Cancelled when all is to end.
     pub stop: CancellationToken,
     /// The coordinator is inside this process.
-    pub alone: bool,
+    pub embedded: bool,
     /// For the pages.
-    pub shown: watch::Sender<Shown>,
+    pub status_view: watch::Sender<Status>,
 }
 
 /// The databases.
-pub struct Served {
-    common: Common,
-    databases: BTreeMap<String, One>,
+pub struct Databases {
+    shared: SharedState,
+    databases: BTreeMap<String, ServedDatabase>,
 }
 
 /// A database that can be served: it is reached and fit, and there is a port for its clients.
-struct Ready {
+struct PreparedDatabase {
     config: Database,
     account: Account,
     tenant: String,
@@ -77,12 +77,12 @@ struct Ready {
     address: SocketAddr,
 }
 
-struct One {
-    ready: Ready,
+struct ServedDatabase {
+    ready: PreparedDatabase,
     /// Its entrance's, which closes it: nobody is to wait at a door that will not be opened.
     listener: Weak<TcpListener>,
-    line: Arc<Line>,
-    sessions: Arc<Metrics>,
+    connection: Arc<TenantConnection>,
+    sessions: Arc<SessionCounter>,
     /// Ends its entrance, and its sessions between local transactions.
     closing: CancellationToken,
     /// Ends what runs beside.
@@ -90,12 +90,12 @@ struct One {
 }
 
 /// What is to be changed.
-pub struct Change {
+pub struct Reconfiguration {
     gone: Vec<String>,
-    new: Vec<(Ready, Arc<TcpListener>)>,
+    new: Vec<(PreparedDatabase, Arc<TcpListener>)>,
 }
 
-impl Change {
+impl Reconfiguration {
     /// What is new, by tenant.
     fn joining(&self) -> BTreeMap<String, Backends> {
         let mut joining: BTreeMap<String, Backends> = BTreeMap::new();
@@ -107,21 +107,25 @@ impl Change {
     }
 }
 
-async fn close(new: Vec<(Ready, Arc<TcpListener>)>) {
+async fn close(new: Vec<(PreparedDatabase, Arc<TcpListener>)>) {
     for (ready, _) in new {
         drop(ready.claim);
         ready.backend.close().await;
     }
 }
 
-impl Served {
+impl Databases {
     /// None yet.
-    pub fn new(common: Common) -> Self {
-        Self { common, databases: BTreeMap::new() }
+    pub fn new(shared: SharedState) -> Self {
+        Self { shared, databases: BTreeMap::new() }
     }
 
     /// Opens what is new or otherwise than it was. Nothing has changed when this fails.
-    pub async fn prepare(&self, wanted: &[Database], certificate: Option<&Tls>) -> Result<Change, String> {
+    pub async fn prepare(
+        &self,
+        wanted: &[Database],
+        certificate: Option<&Tls>,
+    ) -> Result<Reconfiguration, String> {
         let mut new = Vec::new();
         match self.open(wanted, certificate, &mut new).await {
             Ok(()) => {
@@ -129,7 +133,7 @@ impl Served {
                     wanted.iter().any(|d| d.name == *name) && !new.iter().any(|(r, _)| r.config.name == *name)
                 };
                 let gone = self.databases.keys().filter(|name| !stays(name)).cloned().collect();
-                Ok(Change { gone, new })
+                Ok(Reconfiguration { gone, new })
             }
             Err(error) => {
                 close(new).await;
@@ -139,10 +143,14 @@ impl Served {
     }
 
     /// The same while others are served, whom the coordinator must not turn away for what is new.
-    pub async fn prepare_beside(&self, wanted: &[Database], lines: &Lines) -> Result<Change, String> {
-        let change = self.prepare(wanted, lines.tls.as_deref()).await?;
+    pub async fn prepare_reload(
+        &self,
+        wanted: &[Database],
+        coordinators: &Coordinators,
+    ) -> Result<Reconfiguration, String> {
+        let change = self.prepare(wanted, coordinators.tls.as_deref()).await?;
         for (tenant, backends) in change.joining() {
-            if let Err(why) = lines.accept(&tenant, &backends).await {
+            if let Err(why) = coordinators.accept(&tenant, &backends).await {
                 close(change.new).await;
                 return Err(why);
             }
@@ -154,7 +162,7 @@ impl Served {
         &self,
         wanted: &[Database],
         certificate: Option<&Tls>,
-        new: &mut Vec<(Ready, Arc<TcpListener>)>,
+        new: &mut Vec<(PreparedDatabase, Arc<TcpListener>)>,
     ) -> Result<(), String> {
         // One server under two names would have two sets of locks.
         let mut seen = BTreeMap::new();
@@ -172,13 +180,20 @@ impl Served {
                     let ours = || {
                         self.databases.values().any(|one| one.ready.backend.lineage() == backend.lineage())
                     };
-                    let claim = match self.common.alone && !ours() {
+                    let claim = match self.shared.embedded && !ours() {
                         true => backend.claim().await.map_err(|e| e.to_string())?,
                         false => None,
                     };
                     let config = database.clone();
                     let address = address(&listener)?;
-                    let ready = Ready { config, account, tenant, backend: backend.clone(), claim, address };
+                    let ready = PreparedDatabase {
+                        config,
+                        account,
+                        tenant,
+                        backend: backend.clone(),
+                        claim,
+                        address,
+                    };
                     new.push((ready, listener));
                     backend
                 }
@@ -193,7 +208,7 @@ impl Served {
 
     /// Clients find a port open all the time that only leads elsewhere.
     async fn listener(&self, database: &Database) -> Result<Arc<TcpListener>, String> {
-        let same = |one: &&One| {
+        let same = |one: &&ServedDatabase| {
             let known = &one.ready.config;
             known.listen == database.listen && (known.listen.port() != 0 || known.name == database.name)
         };
@@ -207,63 +222,69 @@ impl Served {
     }
 
     /// Serves what was prepared. Databases that are gone, or are otherwise now, let their sessions finish first.
-    pub fn change(&mut self, change: Change, lines: &mut Lines) {
+    pub fn change(&mut self, change: Reconfiguration, coordinators: &mut Coordinators) {
         for one in change.gone.iter().filter_map(|name| self.databases.remove(name)) {
             one.closing.cancel();
-            let drain = self.common.drain;
+            let drain = self.shared.drain;
             tasks::spawn("a database that is served no more", async move { one.retire(drain).await });
         }
         for (tenant, backends) in change.joining() {
-            lines.join(&tenant, backends);
+            coordinators.join(&tenant, backends);
         }
         for (ready, listener) in change.new {
-            if let Some(line) = lines.open.get(&ready.tenant) {
-                self.databases.insert(ready.config.name.clone(), self.begin(ready, listener, line.clone()));
+            if let Some(connection) = coordinators.open.get(&ready.tenant) {
+                self.databases
+                    .insert(ready.config.name.clone(), self.begin(ready, listener, connection.clone()));
             }
         }
-        let coordinators = lines.open.values().map(|line| line.client.clone()).collect();
+        let clients = coordinators.open.values().map(|connection| connection.client.clone()).collect();
         let backends =
             self.databases.values().map(|one| (one.ready.backend.clone(), one.ready.address)).collect();
-        self.common.shown.send_replace(Shown { coordinators, backends });
+        self.shared.status_view.send_replace(Status { coordinators: clients, backends });
     }
 
-    fn begin(&self, mut ready: Ready, listener: Arc<TcpListener>, line: Arc<Line>) -> One {
-        let common = &self.common;
-        let (closing, stop) = (common.accepting.child_token(), common.stop.child_token());
-        let (backend, sessions) = (ready.backend.clone(), Arc::new(Metrics::default()));
-        let running = Arc::new(Statements::new(backend.name(), line.client.clone()));
+    fn begin(
+        &self,
+        mut ready: PreparedDatabase,
+        listener: Arc<TcpListener>,
+        connection: Arc<TenantConnection>,
+    ) -> ServedDatabase {
+        let shared = &self.shared;
+        let (closing, stop) = (shared.accepting.child_token(), shared.stop.child_token());
+        let (backend, sessions) = (ready.backend.clone(), Arc::new(SessionCounter::default()));
+        let monitor = Arc::new(DeadlockMonitor::new(backend.name(), connection.client.clone()));
         let resource = Arc::new(Resource {
             backend: backend.clone(),
-            coordinator: line.client.clone(),
+            coordinator: connection.client.clone(),
 
-            rollback_signals: common.rollback_signals.clone(),
+            rollback_signals: shared.rollback_signals.clone(),
 
-            max_rows: common.max_rows,
-            guards: ready.config.guards(),
-            lock_wait: common.lock_wait,
-            marks: Marks::default(),
-            running: running.clone(),
-            crowds: Arc::default(),
+            max_rows: shared.max_rows,
+            checks_writes: ready.config.checks_writes(),
+            lock_wait: shared.lock_wait,
+            marks: UndoMarks::default(),
+            monitor: monitor.clone(),
+            hot_rows: Arc::default(),
         });
         // A session may want to read only what is decided within a local transaction that it has begun before.
         let marked = resource.clone();
         let mark = async move { marked.refresh_mark(false).await };
         tasks::spawn("first mark of undone rows", until(stop.clone(), mark));
-        backend.announce_to(line.client.clone());
-        let primary = watch(backend.clone(), line.client.clone());
+        backend.announce_to(connection.client.clone());
+        let primary = watch(backend.clone(), connection.client.clone());
         tasks::spawn("watch of a primary", until(stop.clone(), primary));
-        tasks::spawn("watch of definitions", until(stop.clone(), watch_definitions(backend.clone())));
-        if common.alone {
+        tasks::spawn("watch of definitions", until(stop.clone(), watch_catalog(backend.clone())));
+        if shared.embedded {
             let claim = keep(backend.clone(), ready.claim.take());
             tasks::spawn("claim on a database", until(stop.clone(), claim));
         }
-        let waits = running.clone().watch(backend.clone());
+        let waits = monitor.clone().watch(backend.clone());
         tasks::spawn("watch of waiting statements", until(stop.clone(), waits));
-        line.watch(running, backend.clone());
-        let ((mysql_tls, postgres_tls), connector) = (common.acceptors.clone(), common.connector.clone());
+        connection.watch(monitor, backend.clone());
+        let ((mysql_tls, postgres_tls), connector) = (shared.acceptors.clone(), shared.connector.clone());
         let frontend = match backend.mysql() {
             Some(backend) => {
-                let key = common.password_key.clone();
+                let key = shared.password_key.clone();
                 Frontend::MySql(Arc::new(mysql::Frontend::new(
                     resource,
                     backend.clone(),
@@ -274,11 +295,11 @@ impl Served {
             }
             None => Frontend::Postgres(postgres::Frontend::new(resource, postgres_tls, connector)),
         };
-        let entrance =
-            Listener { frontend, all_sessions: common.metrics.clone(), sessions: sessions.clone() };
-        let door = Arc::downgrade(&listener);
-        tasks::spawn("listener", entrance.serve(listener, closing.clone()));
-        One { ready, listener: door, line, sessions, closing, stop }
+        let listener_task =
+            Listener { frontend, all_sessions: shared.metrics.clone(), sessions: sessions.clone() };
+        let weak_listener = Arc::downgrade(&listener);
+        tasks::spawn("listener", listener_task.serve(listener, closing.clone()));
+        ServedDatabase { ready, listener: weak_listener, connection, sessions, closing, stop }
     }
 
     /// ` name=address` of each, in the order of the file.
@@ -298,10 +319,10 @@ impl Served {
     }
 }
 
-impl One {
+impl ServedDatabase {
     /// Lets its sessions finish, leaves its undo to other proxies, and closes.
     async fn retire(self, drain: Duration) {
-        let Self { ready: Ready { backend, address, .. }, line, sessions, stop, .. } = self;
+        let Self { ready: PreparedDatabase { backend, address, .. }, connection, sessions, stop, .. } = self;
         let resource = backend.name();
         if !sessions.wait_for_sessions(drain).await {
             tracing::warn!(
@@ -310,7 +331,7 @@ impl One {
                 "some sessions go on with the former database"
             );
         }
-        line.leave(&backend);
+        connection.leave(&backend);
         stop.cancel();
         backend.close().await;
         tracing::info!(resource, %address, "served no more as it was");

@@ -15,11 +15,11 @@ use tokio::{
 };
 
 /// A proxy on this machine answers sooner.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An answer of ours is shorter.
 const PAGE_LIMIT: u64 = 1 << 20;
 /// Clocks that differ by more, in seconds: xids of a proxy's future are refused in the end, and timelines lie before that.
-const CLOCKS: u64 = 5;
+const MAX_CLOCK_SKEW_S: u64 = 5;
 
 /// Prints a line for each check; true if nothing must be mended.
 pub async fn run(file: &Path) -> bool {
@@ -40,7 +40,7 @@ pub async fn run(file: &Path) -> bool {
         }
         Err(error) => vec![Found::Mend(error)],
     };
-    let mend = found.iter().filter(|found| matches!(found, Found::Mend(_))).count();
+    let failures = found.iter().filter(|found| matches!(found, Found::Mend(_))).count();
     for found in &found {
         match found {
             Found::Fine(text) => println!("ok    {text}"),
@@ -48,7 +48,7 @@ pub async fn run(file: &Path) -> bool {
             Found::Mend(text) => println!("MEND  {text}"),
         }
     }
-    mend == 0
+    failures == 0
 }
 
 fn files(config: &Config) -> Vec<Found> {
@@ -64,12 +64,12 @@ fn files(config: &Config) -> Vec<Found> {
 
 /// Each address is free, or taken by the proxy that runs with this file.
 async fn ports(config: &Config) -> Vec<Found> {
-    let page = own_page(config.http).await;
-    let tells = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
-    let mut wanted = vec![("http".to_owned(), config.http, tells("listening"))];
+    let page = health_page(config.http).await;
+    let reports = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
+    let mut wanted = vec![("http".to_owned(), config.http, reports("listening"))];
     for database in &config.databases {
         let key = format!("database '{}': listen", database.name);
-        wanted.push((key, database.listen, tells(&database.listen.to_string())));
+        wanted.push((key, database.listen, reports(&database.listen.to_string())));
     }
     let mut found = Vec::new();
     for (key, address, ours) in wanted {
@@ -85,7 +85,7 @@ async fn ports(config: &Config) -> Vec<Found> {
 }
 
 /// What a proxy there says of its health.
-async fn own_page(http: SocketAddr) -> Option<String> {
+async fn health_page(http: SocketAddr) -> Option<String> {
     let ask = async {
         let mut stream = TcpStream::connect(http).await.ok()?;
         stream.write_all(b"GET /v1/health HTTP/1.0\r\n\r\n").await.ok()?;
@@ -93,7 +93,7 @@ async fn own_page(http: SocketAddr) -> Option<String> {
         stream.take(PAGE_LIMIT).read_to_string(&mut page).await.ok()?;
         Some(page)
     };
-    tokio::time::timeout(PATIENCE, ask).await.ok()?
+    tokio::time::timeout(PROBE_TIMEOUT, ask).await.ok()?
 }
 
 async fn coordinators(config: &Config) -> Vec<Found> {
@@ -107,8 +107,8 @@ async fn coordinators(config: &Config) -> Vec<Found> {
         Ok(certificate) => certificate,
         Err(error) => return vec![Found::Mend(error)],
     };
-    let strangers = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
-    let mut found: Vec<Found> = strangers.map(Found::Mend).collect();
+    let tenant_errors = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
+    let mut found: Vec<Found> = tenant_errors.map(Found::Mend).collect();
     let mut led = false;
     for address in &config.coordinators {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
@@ -119,7 +119,7 @@ async fn coordinators(config: &Config) -> Vec<Found> {
                 let how =
                     if leads { "it leads, and would take this proxy" } else { "it is there, and follows" };
                 found.push(Found::Fine(format!("coordinator {address}: {how}")));
-                if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > CLOCKS) {
+                if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > MAX_CLOCK_SKEW_S) {
                     let which = if ahead > 0 { "ahead of" } else { "behind" };
                     found.push(Found::Mend(format!(
                         "coordinator {address}: its clock is {} s {which} this machine's; let both be set by NTP",

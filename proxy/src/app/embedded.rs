@@ -19,7 +19,7 @@ impl Embedded {
     }
 
     /// Waits until it cannot go on, and says why.
-    pub async fn broken(&self) -> String {
+    pub async fn failure(&self) -> String {
         match &self.0 {
             Some(running) => {
                 format!("the coordinator inside this process stopped: {}", running.failed().await)

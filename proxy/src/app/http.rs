@@ -2,7 +2,7 @@
 
 use crate::{
     backend::Backend,
-    metrics::{database, sessions::Metrics},
+    metrics::{database, sessions::SessionCounter},
 };
 use atone_protocol::{
     Client,
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 /// What is served.
 #[derive(Clone, Default)]
-pub struct Shown {
+pub struct Status {
     /// Are they connected? One for each tenant.
     pub coordinators: Vec<Client>,
     /// The databases, and where each has its clients.
@@ -32,29 +32,29 @@ pub struct Shown {
 
 /// What the pages show.
 #[derive(Clone)]
-pub struct Page {
+pub struct HttpState {
     /// What is served now.
-    pub shown: watch::Receiver<Shown>,
+    pub status_view: watch::Receiver<Status>,
     /// The counters.
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<SessionCounter>,
     /// Cancelled when this proxy begins to end.
-    pub ending: CancellationToken,
+    pub shutdown: CancellationToken,
 }
 
 /// Serves `GET /v1/health` (is it ready?), `GET /v1/health/alive` and `GET /metrics`.
-pub async fn serve(listener: TcpListener, page: Page) {
+pub async fn serve(listener: TcpListener, page: HttpState) {
     let router = Router::new()
         .route("/v1/health", get(health))
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
         .route("/metrics", get(scrape))
         .with_state(page);
-    let listener = listener.tap_io(|guest| socket::set(guest));
+    let listener = listener.tap_io(|socket_stream| socket::set(socket_stream));
     if let Err(error) = axum::serve(listener, router).await {
         tracing::error!(%error, "the HTTP pages ended");
     }
 }
 
-async fn health(State(page): State<Page>) -> impl IntoResponse {
+async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     #[derive(serde::Serialize)]
     struct Health {
         status: &'static str,
@@ -70,17 +70,17 @@ async fn health(State(page): State<Page>) -> impl IntoResponse {
         /// Databases whose address leads to a server that cannot be theirs, and why.
         refused: BTreeMap<String, String>,
     }
-    let shown = page.shown.borrow().clone();
-    let coordinator_connected = shown.coordinators.iter().all(Client::connected);
-    let coordinator_trouble = shown.coordinators.iter().find_map(Client::trouble);
+    let status_view = page.status_view.borrow().clone();
+    let coordinator_connected = status_view.coordinators.iter().all(Client::connected);
+    let coordinator_trouble = status_view.coordinators.iter().find_map(Client::trouble);
     let (mut primaries, mut refused, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-    for (backend, address) in &shown.backends {
+    for (backend, address) in &status_view.backends {
         listening.insert(backend.name().to_owned(), *address);
         let sight = backend.sight();
         primaries.insert(backend.name().to_owned(), sight.primary.to_string());
         refused.extend(sight.refused.map(|why| (backend.name().to_owned(), why)));
     }
-    let status = if page.ending.is_cancelled() {
+    let status = if page.shutdown.is_cancelled() {
         "ending"
     } else if !coordinator_connected {
         "no coordinator"
@@ -103,18 +103,18 @@ async fn health(State(page): State<Page>) -> impl IntoResponse {
     (code, Json(health))
 }
 
-async fn scrape(State(page): State<Page>) -> impl IntoResponse {
+async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     page.metrics.render(&mut scrape);
-    let shown = page.shown.borrow().clone();
-    let connected = shown.coordinators.iter().all(Client::connected);
+    let status_view = page.status_view.borrow().clone();
+    let connected = status_view.coordinators.iter().all(Client::connected);
     scrape.gauge(
         "atone_proxy_coordinator_connected",
         "Whether a coordinator is connected",
         u64::from(connected),
     );
     let mut retries = BTreeMap::new();
-    for (reason, count) in shown.coordinators.iter().flat_map(Client::repeated) {
+    for (reason, count) in status_view.coordinators.iter().flat_map(Client::repeated) {
         *retries.entry(labels(&[("reason", reason)])).or_insert(0) += count;
     }
     scrape.counters(
@@ -123,7 +123,7 @@ async fn scrape(State(page): State<Page>) -> impl IntoResponse {
         retries,
     );
     let all: Vec<_> =
-        shown.backends.iter().map(|(backend, _)| (backend.name(), backend.measured())).collect();
+        status_view.backends.iter().map(|(backend, _)| (backend.name(), backend.metrics())).collect();
     database::render(&mut scrape, &all);
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode())
 }

@@ -1,6 +1,6 @@
 //! The listener of one database: accepts connections and runs a session task for each.
 
-use crate::{metrics::sessions::Metrics, mysql, postgres, tasks};
+use crate::{metrics::sessions::SessionCounter, mysql, postgres, tasks};
 use atone_protocol::socket;
 use std::{sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,9 +16,9 @@ pub enum Frontend {
 pub struct Listener {
     pub frontend: Frontend,
     /// Counts the sessions of the whole proxy.
-    pub all_sessions: Arc<Metrics>,
+    pub all_sessions: Arc<SessionCounter>,
     /// Counts the sessions of this database.
-    pub sessions: Arc<Metrics>,
+    pub sessions: Arc<SessionCounter>,
 }
 
 impl Listener {

@@ -11,15 +11,15 @@ mod signals;
 
 use crate::{
     config::Config,
-    metrics::sessions::Metrics,
+    metrics::sessions::SessionCounter,
     net::{password_key::PasswordKey, tls},
     phase_two::RollbackSignals,
     tasks,
 };
-use coordinators::{Lines, until};
-use databases::{Common, Served};
+use coordinators::{Coordinators, until};
+use databases::{Databases, SharedState};
 use embedded::Embedded;
-use signals::{Asked, Signals};
+use signals::{Request, Signals};
 use std::{
     collections::BTreeMap,
     io::{self, Write},
@@ -41,9 +41,10 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
     let acceptors = (acceptor(&[])?, acceptor(&[b"postgresql"])?);
     let (certificate, connector) = (config.certificate()?, tls::connector().map_err(|e| e.to_string())?);
     let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
-    let (metrics, rollback_signals) = (Arc::new(Metrics::default()), Arc::new(RollbackSignals::default()));
-    let (shown, page) = watch::channel(http::Shown::default());
-    let mut served = Served::new(Common {
+    let (metrics, rollback_signals) =
+        (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
+    let (status_view, page) = watch::channel(http::Status::default());
+    let mut served = Databases::new(SharedState {
         acceptors,
         connector,
         rollback_signals: rollback_signals.clone(),
@@ -54,39 +55,40 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
         drain: Duration::from_secs(config.drain_timeout_s),
         accepting: accepting.clone(),
         stop: stop.clone(),
-        alone: config.coordinators.is_empty(),
-        shown,
+        embedded: config.coordinators.is_empty(),
+        status_view,
     });
     // The databases first: what is wrong with one is told before a coordinator begins.
     let change = tokio::select! {
         change = served.prepare(&config.databases, certificate.as_deref()) => change?,
         () = signals.end() => return Ok(()),
     };
-    let (embedded, coordinators) = Embedded::start(&config).await?;
+    let (embedded, addresses) = Embedded::start(&config).await?;
     let open = BTreeMap::new();
-    let mut lines = Lines { coordinators, tls: certificate, rollback_signals, stop: stop.clone(), open };
-    served.change(change, &mut lines);
+    let mut coordinators =
+        Coordinators { addresses, tls: certificate, rollback_signals, stop: stop.clone(), open };
+    served.change(change, &mut coordinators);
     let listener = bind(config.http, "http").await?;
     let http = address(&listener)?;
-    let page = http::Page { shown: page, metrics: metrics.clone(), ending: accepting.clone() };
+    let page = http::HttpState { status_view: page, metrics: metrics.clone(), shutdown: accepting.clone() };
     tasks::spawn("http", until(stop.clone(), http::serve(listener, page)));
-    say(&format!("atone-proxy ready{} http={http}", served.addresses(&config.databases)?))
+    print_line(&format!("atone-proxy ready{} http={http}", served.addresses(&config.databases)?))
         .map_err(|e| format!("standard output: {e}"))?;
 
     let failed = loop {
         tokio::select! {
             asked = signals.next() => match asked {
-                Asked::End => break None,
+                Request::Shutdown => break None,
                 // A database that is new may take its time to answer.
-                Asked::Reload => tokio::select! {
-                    () = reload(file, &mut config, &mut served, &mut lines, own.as_deref()) => {}
+                Request::Reload => tokio::select! {
+                    () = reload(file, &mut config, &mut served, &mut coordinators, own.as_deref()) => {}
                     () = signals.end() => break None,
                 },
             },
-            why = embedded.broken() => break Some(why),
+            why = embedded.failure() => break Some(why),
         }
     };
-    let ending = async {
+    let shutdown = async {
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(
             sessions = metrics.open(),
@@ -106,7 +108,7 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
         embedded.stop().await;
     };
     tokio::select! {
-        () = ending => {}
+        () = shutdown => {}
         // Nothing is lost by it: what is not committed the databases roll back, and all else is on some disk.
         () = signals.end() => tracing::warn!(sessions = metrics.open(), "ending at once: asked for a second time"),
     }
@@ -117,8 +119,8 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
 async fn reload(
     file: &Path,
     config: &mut Config,
-    served: &mut Served,
-    lines: &mut Lines,
+    served: &mut Databases,
+    coordinators: &mut Coordinators,
     own: Option<&tls::Own>,
 ) {
     let new = match Config::load(file) {
@@ -128,8 +130,8 @@ async fn reload(
     if let Err(error) = own.map_or(Ok(()), tls::Own::renew) {
         return tracing::error!("nothing is changed: [tls]: {error}");
     }
-    match served.prepare_beside(&new.databases, lines).await {
-        Ok(change) => served.change(change, lines),
+    match served.prepare_reload(&new.databases, coordinators).await {
+        Ok(change) => served.change(change, coordinators),
         Err(error) => return tracing::error!("nothing is changed: {}: {error}", file.display()),
     }
     let fixed = config.fixed(&new);
@@ -150,8 +152,8 @@ pub fn address(listener: &TcpListener) -> Result<SocketAddr, String> {
     listener.local_addr().map_err(|e| e.to_string())
 }
 
-fn say(line: &str) -> io::Result<()> {
+fn print_line(connection: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{line}")?;
+    writeln!(out, "{connection}")?;
     out.flush()
 }

@@ -3,9 +3,9 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// What is asked.
-pub enum Asked {
+pub enum Request {
     /// To end.
-    End,
+    Shutdown,
     /// To read the configuration again.
     Reload,
 }
@@ -26,11 +26,11 @@ impl Signals {
     }
 
     /// Waits until something is asked.
-    pub async fn next(&mut self) -> Asked {
+    pub async fn next(&mut self) -> Request {
         tokio::select! {
-            _ = self.terminate.recv() => Asked::End,
-            _ = self.interrupt.recv() => Asked::End,
-            _ = self.hangup.recv() => Asked::Reload,
+            _ = self.terminate.recv() => Request::Shutdown,
+            _ = self.interrupt.recv() => Request::Shutdown,
+            _ = self.hangup.recv() => Request::Reload,
         }
     }
 

@@ -30,7 +30,7 @@ pub use tx::{Stored, Tx};
 
 use crate::{
     config::{Account, Database, Dialect},
-    metrics::database::Measured,
+    metrics::database::DatabaseMetrics,
 };
 use atone_protocol::{Client, Lineage};
 use primary::Server;
@@ -55,7 +55,7 @@ pub struct Backend {
     account: Account,
     /// Somebody has reason to look again.
     doubted: Notify,
-    measured: Measured,
+    metrics: DatabaseMetrics,
     /// It has not said yet which coordinators decide about it.
     unasked: AtomicBool,
     side: Side,
@@ -78,7 +78,7 @@ impl Backend {
             name: config.name.clone(),
             account,
             doubted: Notify::new(),
-            measured: Measured::default(),
+            metrics: DatabaseMetrics::default(),
             unasked: AtomicBool::new(false),
             side,
         })
@@ -103,8 +103,8 @@ impl Backend {
     }
 
     /// What was measured of it.
-    pub fn measured(&self) -> &Measured {
-        &self.measured
+    pub fn metrics(&self) -> &DatabaseMetrics {
+        &self.metrics
     }
 
     /// PostgreSQL: the database that is protected.

@@ -2,7 +2,7 @@
 //! answers, is decided there.
 
 use super::{Backend, BackendError, Entry, Reference, Side, mysql, postgres};
-use crate::metrics::database::Undo;
+use crate::metrics::database::UndoTableStats;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     reverse::Step,
@@ -245,7 +245,7 @@ impl Backend {
     }
 
     /// What the undo table holds; cheap, whatever it is.
-    pub async fn undo_rows(&self) -> Result<Undo, BackendError> {
+    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.undo_rows().await,
             Side::Postgres(postgres) => postgres.undo_rows().await,

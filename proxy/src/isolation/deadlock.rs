@@ -2,7 +2,7 @@
 //! for, and in which global transactions those are that it asks about, so that it finds circles that no database sees; and
 //! what it chooses of these is interrupted.
 
-use super::interrupt::{Gate, Yielded};
+use super::interrupt::{InterruptGate, InterruptOutcome};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{Bound, Client, Errand, Errands, Stuck, Xid, Yield};
 use std::{
@@ -16,55 +16,55 @@ use tokio::{
 };
 
 /// A statement that has run for so long may be waiting.
-const LONG: Duration = Duration::from_millis(40);
+const WAIT_THRESHOLD: Duration = Duration::from_millis(40);
 /// While the same statements go on running, the database is asked this seldom in the end.
-const SELDOM: Duration = Duration::from_millis(160);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 /// What was told is told again after this, if it still holds: a coordinator that has just come to lead does not know it.
-const AGAIN: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the database may take to say who waits for whom.
-const LOOK: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an interruption may take: the end of the statement waits for it.
-const LIMIT: Duration = Duration::from_secs(2);
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interruptions under way at once; more come again.
-const AT_ONCE: usize = 16;
+const MAX_INTERRUPTS: usize = 16;
 
 /// Those of one database that run now.
-pub struct Statements {
+pub struct DeadlockMonitor {
     resource: String,
     coordinator: Client,
-    known: Mutex<Known>,
+    state: Mutex<State>,
     begun: Notify,
 }
 
 #[derive(Default)]
-struct Known {
+struct State {
     /// By the database's number of the connection.
     running: BTreeMap<u64, Statement>,
     /// What the coordinator was told and must hear the end of.
-    told: BTreeMap<u64, Told>,
+    reported: BTreeMap<u64, Report>,
     /// Sessions that are in a global transaction.
-    members: BTreeMap<u64, Member>,
-    members_so_far: u64,
+    bound: BTreeMap<u64, BoundSession>,
+    registrations: u64,
 }
 
 struct Statement {
     xid: Xid,
     /// None while it asks nothing of its database.
     since: Option<Instant>,
-    gate: Arc<Gate>,
+    gate: Arc<InterruptGate>,
 }
 
-struct Told {
+struct Report {
     waiting: Waiting,
     /// When it is told again.
     due: Instant,
 }
 
-struct Member {
+struct BoundSession {
     xid: Xid,
     number: u64,
     /// The coordinator was told of it, and must hear when it is so no more.
-    told: bool,
+    reported: bool,
 }
 
 /// A connection that waits, in a transaction if we know of one, and for whom.
@@ -76,57 +76,57 @@ struct Waiting {
 
 /// A statement that runs; it is over when this is dropped.
 pub struct Running<'a> {
-    all: &'a Statements,
+    all: &'a DeadlockMonitor,
     connection: u64,
 }
 
 /// A session that is in a global transaction, until this is dropped.
-pub struct Membership {
-    all: Arc<Statements>,
+pub struct Registration {
+    all: Arc<DeadlockMonitor>,
     connection: u64,
     number: u64,
 }
 
-impl Statements {
+impl DeadlockMonitor {
     /// None runs yet.
     pub fn new(resource: &str, coordinator: Client) -> Self {
-        Self { resource: resource.to_owned(), coordinator, known: Mutex::default(), begun: Notify::new() }
+        Self { resource: resource.to_owned(), coordinator, state: Mutex::default(), begun: Notify::new() }
     }
 
     /// A session enters a global transaction: its row locks are held for that.
-    pub fn enter(self: &Arc<Self>, connection: u64, xid: Xid) -> Membership {
-        let mut known = self.known();
-        known.members_so_far += 1;
-        let number = known.members_so_far;
-        known.members.insert(connection, Member { xid, number, told: false });
-        Membership { all: self.clone(), connection, number }
+    pub fn enter(self: &Arc<Self>, connection: u64, xid: Xid) -> Registration {
+        let mut state = self.state();
+        state.registrations += 1;
+        let number = state.registrations;
+        state.bound.insert(connection, BoundSession { xid, number, reported: false });
+        Registration { all: self.clone(), connection, number }
     }
 
     /// A statement begins, which may be interrupted as long as the gate is open.
-    pub fn begin(&self, connection: u64, xid: Xid, gate: Arc<Gate>) -> Running<'_> {
-        let mut known = self.known();
-        known.running.insert(connection, Statement { xid, since: Some(Instant::now()), gate });
-        if known.running.len() == 1 {
+    pub fn begin(&self, connection: u64, xid: Xid, gate: Arc<InterruptGate>) -> Running<'_> {
+        let mut state = self.state();
+        state.running.insert(connection, Statement { xid, since: Some(Instant::now()), gate });
+        if state.running.len() == 1 {
             self.begun.notify_one();
         }
-        if let Some(member) = known.members.get_mut(&connection)
-            && std::mem::take(&mut member.told)
+        if let Some(member) = state.bound.get_mut(&connection)
+            && std::mem::take(&mut member.reported)
         {
             // It goes on: whoever waits for it waits for no more than this does.
-            self.say_bound(connection, None);
+            self.send_binding(connection, None);
         }
         Running { all: self, connection }
     }
 
     /// A statement waits for something else than its database, or does so no more: meanwhile there is nothing to ask that for.
-    pub fn rests(&self, connection: u64, rests: bool) {
-        let mut known = self.known();
-        let Some(statement) = known.running.get_mut(&connection) else { return };
-        statement.since = (!rests).then(Instant::now);
-        if rests && known.told.remove(&connection).is_some() {
-            self.say(connection, None, Vec::new());
+    pub fn set_paused(&self, connection: u64, paused: bool) {
+        let mut state = self.state();
+        let Some(statement) = state.running.get_mut(&connection) else { return };
+        statement.since = (!paused).then(Instant::now);
+        if paused && state.reported.remove(&connection).is_some() {
+            self.send_wait(connection, None, Vec::new());
         }
-        if !rests {
+        if !paused {
             self.begun.notify_one();
         }
     }
@@ -135,88 +135,92 @@ impl Statements {
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
         let (mut before, mut pause) = (BTreeSet::new(), Duration::ZERO);
         loop {
-            if self.known().is_quiet() {
+            if self.state().is_idle() {
                 self.begun.notified().await;
             }
             // Other proxies may ask at the same pace, and MariaDB remembers its answer as long as it is asked.
-            tokio::time::sleep(LONG + pause.mul_f64(rand::random_range(1.0..1.5))).await;
-            let long = self.known().long();
+            tokio::time::sleep(WAIT_THRESHOLD + pause.mul_f64(rand::random_range(1.0..1.5))).await;
+            let long = self.state().long();
             if long.is_empty() {
                 pause = Duration::ZERO;
-                self.tell(&long, BTreeMap::new());
+                self.report_waits(&long, BTreeMap::new());
                 continue;
             }
-            let waits = tokio::time::timeout(LOOK, backend.row_lock_waits()).await;
+            let waits = tokio::time::timeout(QUERY_TIMEOUT, backend.row_lock_waits()).await;
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
-                Ok(waits) => self.tell(&long, reachable(&long, &waits)),
+                Ok(waits) => self.report_waits(&long, reachable(&long, &waits)),
                 Err(error) => {
                     tracing::debug!(resource = self.resource, %error, "cannot see who waits for whom");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
             let same = long.keys().copied().collect::<BTreeSet<_>>();
-            pause = if same == before { (pause * 2).clamp(LONG, SELDOM - LONG) } else { Duration::ZERO };
+            pause = if same == before {
+                (pause * 2).clamp(WAIT_THRESHOLD, MAX_POLL_INTERVAL - WAIT_THRESHOLD)
+            } else {
+                Duration::ZERO
+            };
             before = same;
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tells what is new, or due again. What ended while the database was asked is left out.
-    fn tell(&self, long: &BTreeMap<u64, (Xid, Instant)>, mut waits: BTreeMap<u64, Waiting>) {
-        let mut known = self.known();
+    fn report_waits(&self, long: &BTreeMap<u64, (Xid, Instant)>, mut waits: BTreeMap<u64, Waiting>) {
+        let mut state = self.state();
         waits.retain(|connection, _| match long.get(connection) {
             Some(same) => {
-                known.running.get(connection).is_some_and(|s| (s.xid, s.since) == (same.0, Some(same.1)))
+                state.running.get(connection).is_some_and(|s| (s.xid, s.since) == (same.0, Some(same.1)))
             }
             None => true,
         });
-        let ended = known.told.keys().filter(|connection| !waits.contains_key(connection));
-        ended.for_each(|connection| self.say(*connection, None, Vec::new()));
+        let ended = state.reported.keys().filter(|connection| !waits.contains_key(connection));
+        ended.for_each(|connection| self.send_wait(*connection, None, Vec::new()));
         let now = Instant::now();
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         for (connection, waiting) in waits {
-            let before = known.told.remove(&connection);
-            let known = before.filter(|before| before.waiting == waiting && before.due > now);
-            told.insert(
+            let before = state.reported.remove(&connection);
+            let state = before.filter(|before| before.waiting == waiting && before.due > now);
+            reported.insert(
                 connection,
-                known.unwrap_or_else(|| {
-                    self.say(connection, waiting.xid, waiting.by.clone());
-                    Told { waiting, due: now + AGAIN }
+                state.unwrap_or_else(|| {
+                    self.send_wait(connection, waiting.xid, waiting.by.clone());
+                    Report { waiting, due: now + REPORT_INTERVAL }
                 }),
             );
         }
-        known.told = told;
+        state.reported = reported;
     }
 
-    fn say(&self, session: u64, xid: Option<Xid>, by: Vec<u64>) {
+    fn send_wait(&self, session: u64, xid: Option<Xid>, by: Vec<u64>) {
         self.coordinator.stuck(Stuck { resource: self.resource.clone(), session, xid, by });
     }
 
-    fn say_bound(&self, session: u64, xid: Option<Xid>) {
+    fn send_binding(&self, session: u64, xid: Option<Xid>) {
         self.coordinator.bound(Bound { resource: self.resource.clone(), session, xid });
     }
 
     /// The coordinator asks in which global transactions these are. Of one that runs a statement nothing is said: whether it
     /// waits is told already, and otherwise it may end its local transaction by itself.
-    fn asked(&self, connections: &[u64]) {
-        let mut known = self.known();
+    fn report_bindings(&self, connections: &[u64]) {
+        let mut state = self.state();
         for connection in connections {
-            let runs = known.running.contains_key(connection);
-            if let Some(member) = known.members.get_mut(connection).filter(|_| !runs) {
-                member.told = true;
-                self.say_bound(*connection, Some(member.xid));
+            let runs = state.running.contains_key(connection);
+            if let Some(member) = state.bound.get_mut(connection).filter(|_| !runs) {
+                member.reported = true;
+                self.send_binding(*connection, Some(member.xid));
             }
         }
     }
 
     /// A statement is to be interrupted, if it is the one that is meant and waits as the coordinator believes.
-    async fn yields(&self, told: Yield, backend: &Backend) {
-        let Yield { xid, chain, circle, .. } = told;
+    async fn interrupt_if_waiting(&self, reported: Yield, backend: &Backend) {
+        let Yield { xid, chain, circle: cycle, .. } = reported;
         let Some(connection) = chain.first().copied() else { return };
-        let gate = match self.known().running.get(&connection) {
+        let gate = match self.state().running.get(&connection) {
             Some(statement) if statement.xid == xid => statement.gate.clone(),
             _ => return,
         };
@@ -227,83 +231,86 @@ impl Statements {
                 false
             }
         };
-        let shown = circle.join(" waits for ");
-        let yielded = tokio::time::timeout(LIMIT, gate.yields(circle, waits)).await;
-        match yielded.unwrap_or_else(|_| Yielded::Failed("its database does not answer in time".into())) {
-            Yielded::Interrupted => {
-                tracing::info!(resource = self.resource, %xid, connection, circle = shown, "a statement was interrupted for a deadlock");
+        let shown = cycle.join(" waits for ");
+        let yielded = tokio::time::timeout(INTERRUPT_TIMEOUT, gate.interrupt_if_waiting(cycle, waits)).await;
+        match yielded
+            .unwrap_or_else(|_| InterruptOutcome::Failed("its database does not answer in time".into()))
+        {
+            InterruptOutcome::Interrupted => {
+                tracing::info!(resource = self.resource, %xid, connection, cycle = shown, "a statement was interrupted for a deadlock");
             }
-            Yielded::Over => {}
-            Yielded::Goes => {
+            InterruptOutcome::AlreadyDone => {}
+            InterruptOutcome::NotWaiting => {
                 // If it waits all the same, or for others, that is said now.
-                if let Some(told) = self.known().told.get_mut(&connection) {
-                    told.due = Instant::now();
+                if let Some(reported) = self.state().reported.get_mut(&connection) {
+                    reported.due = Instant::now();
                 }
             }
-            Yielded::Failed(why) => {
-                tracing::warn!(resource = self.resource, %xid, connection, circle = shown, "a statement could not be interrupted for a deadlock: {why}");
+            InterruptOutcome::Failed(why) => {
+                tracing::warn!(resource = self.resource, %xid, connection, cycle = shown, "a statement could not be interrupted for a deadlock: {why}");
             }
         }
     }
 }
 
 /// What runs inside global transactions, by database.
-pub type Watched = BTreeMap<String, (Arc<Statements>, Arc<Backend>)>;
+pub type MonitoredDatabases = BTreeMap<String, (Arc<DeadlockMonitor>, Arc<Backend>)>;
 
 /// Does what the coordinator asks about circles, until its client ends.
-pub async fn run_errands(mut errands: Errands, databases: watch::Receiver<Watched>) {
+pub async fn serve_requests(mut requests: Errands, databases: watch::Receiver<MonitoredDatabases>) {
     let mut interruptions = JoinSet::new();
-    while let Some(errand) = errands.next().await {
+    while let Some(request) = requests.next().await {
         while interruptions.try_join_next().is_some() {}
-        match errand {
+        match request {
             Errand::Whose { resource, sessions } => {
                 if let Some((statements, _)) = databases.borrow().get(&resource) {
-                    statements.asked(&sessions);
+                    statements.report_bindings(&sessions);
                 }
             }
-            Errand::Yield(told) => {
-                let asked = databases.borrow().get(&told.resource).cloned();
-                if let Some((statements, backend)) = asked
-                    && interruptions.len() < AT_ONCE
+            Errand::Yield(reported) => {
+                let report_bindings = databases.borrow().get(&reported.resource).cloned();
+                if let Some((statements, backend)) = report_bindings
+                    && interruptions.len() < MAX_INTERRUPTS
                 {
-                    interruptions.spawn(async move { statements.yields(told, &backend).await });
+                    interruptions
+                        .spawn(async move { statements.interrupt_if_waiting(reported, &backend).await });
                 }
             }
         }
     }
 }
 
-impl Known {
-    fn is_quiet(&self) -> bool {
-        self.running.values().all(|statement| statement.since.is_none()) && self.told.is_empty()
+impl State {
+    fn is_idle(&self) -> bool {
+        self.running.values().all(|statement| statement.since.is_none()) && self.reported.is_empty()
     }
 
     fn long(&self) -> BTreeMap<u64, (Xid, Instant)> {
         let running = self.running.iter();
         let running = running.filter_map(|(connection, s)| Some((*connection, (s.xid, s.since?))));
-        running.filter(|(_, (_, since))| since.elapsed() >= LONG).collect()
+        running.filter(|(_, (_, since))| since.elapsed() >= WAIT_THRESHOLD).collect()
     }
 }
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let mut known = self.all.known();
-        known.running.remove(&self.connection);
-        if known.told.remove(&self.connection).is_some() {
-            self.all.say(self.connection, None, Vec::new());
+        let mut state = self.all.state();
+        state.running.remove(&self.connection);
+        if state.reported.remove(&self.connection).is_some() {
+            self.all.send_wait(self.connection, None, Vec::new());
         }
     }
 }
 
-impl Drop for Membership {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut known = self.all.known();
-        let Some(member) = known.members.get(&self.connection) else { return };
+        let mut state = self.all.state();
+        let Some(member) = state.bound.get(&self.connection) else { return };
         if member.number == self.number {
-            if member.told {
-                self.all.say_bound(self.connection, None);
+            if member.reported {
+                self.all.send_binding(self.connection, None);
             }
-            known.members.remove(&self.connection);
+            state.bound.remove(&self.connection);
         }
     }
 }
@@ -330,11 +337,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_ours_wait_for_is_told() {
+    fn only_waits_reachable_from_global_transactions_are_reported() {
         let long = BTreeMap::from([(1, (Xid::from_u128(7), Instant::now()))]);
-        let told = reachable(&long, &[(1, 2), (1, 3), (3, 4), (4, 1), (8, 9)]);
-        assert_eq!(told.keys().copied().collect::<Vec<_>>(), [1, 3, 4]);
-        assert_eq!((told[&1].xid, told[&1].by.as_slice()), (Some(Xid::from_u128(7)), &[2, 3][..]));
-        assert_eq!((told[&3].xid, told[&3].by.as_slice()), (None, &[4][..]));
+        let reported = reachable(&long, &[(1, 2), (1, 3), (3, 4), (4, 1), (8, 9)]);
+        assert_eq!(reported.keys().copied().collect::<Vec<_>>(), [1, 3, 4]);
+        assert_eq!((reported[&1].xid, reported[&1].by.as_slice()), (Some(Xid::from_u128(7)), &[2, 3][..]));
+        assert_eq!((reported[&3].xid, reported[&3].by.as_slice()), (None, &[4][..]));
     }
 }

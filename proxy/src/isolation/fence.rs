@@ -5,9 +5,9 @@
 //! when its proxy dies it ends by its timeout. Around what runs for long, one such transaction takes over from the other.
 
 use super::{
-    deadlock::Statements,
-    interrupt::{Gate, Interrupt},
-    lock_check::Wanted,
+    deadlock::DeadlockMonitor,
+    interrupt::{Interrupt, InterruptGate},
+    lock_check::LockRequest,
 };
 use crate::{
     backend::{Backend, Reach, Tables},
@@ -34,12 +34,12 @@ pub struct Fence {
 }
 
 /// Where a fence is to stand.
-pub struct Site {
+pub struct FenceSite {
     /// In which database.
     pub backend: Arc<Backend>,
     pub coordinator: Client,
     /// The deadlock monitor of that database.
-    pub running: Arc<Statements>,
+    pub monitor: Arc<DeadlockMonitor>,
     /// Around what.
     pub reach: Reach,
     /// For which connection, by the database's number.
@@ -57,7 +57,7 @@ impl Fence {
     }
 }
 
-impl Site {
+impl FenceSite {
     /// Puts it up, and waits as a writer does until nobody is within. `interrupt` ends the statement, should it have to yield.
     pub async fn fence(self, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
         let deadline = Instant::now() + wait;
@@ -73,7 +73,7 @@ impl Site {
         };
         let ((lift, asked), (done, lifted)) = (oneshot::channel(), oneshot::channel());
         tasks::spawn("fence", async move {
-            self.keep(holder, Arc::new(Gate::new(interrupt)), asked).await;
+            self.keep(holder, Arc::new(InterruptGate::new(interrupt)), asked).await;
             drop(done);
         });
         Ok(Fence { lift, lifted })
@@ -81,15 +81,15 @@ impl Site {
 
     /// Waits until no global transaction holds a key there.
     pub async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
-        let mut wanted = Wanted::default();
+        let mut wanted = LockRequest::default();
         wanted.reach(&self.reach);
         self.coordinator.check(wanted.into_request(self.backend.name(), None, self.session, wait)).await
     }
 
-    async fn keep(&self, mut holder: Holder, gate: Arc<Gate>, mut lift: oneshot::Receiver<()>) {
+    async fn keep(&self, mut holder: Holder, gate: Arc<InterruptGate>, mut lift: oneshot::Receiver<()>) {
         loop {
             // Who waits at the fence holds row locks: if the statement waits for these, that is a circle.
-            let _running = self.running.begin(self.session, holder.0, gate.clone());
+            let _running = self.monitor.begin(self.session, holder.0, gate.clone());
             if timeout(RENEW, &mut lift).await.is_ok() {
                 break;
             }
@@ -101,7 +101,8 @@ impl Site {
                     self.release(former).await;
                     if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
                         // By a person, or by its timeout: anybody may have come in.
-                        let statement = timeout(RENEW, gate.yields(Vec::new(), async || true)).await;
+                        let statement =
+                            timeout(RENEW, gate.interrupt_if_waiting(Vec::new(), async || true)).await;
                         tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement ran");
                         break;
                     }

@@ -9,71 +9,75 @@ use tokio::sync::Mutex;
 pub type Interrupt = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
 /// Lets an interruption in while the client's statement runs, and none of our own that end it.
-pub struct Gate {
+pub struct InterruptGate {
     interrupt: Interrupt,
-    passed: Mutex<Passed>,
+    state: Mutex<GateState>,
 }
 
 #[derive(Default)]
-struct Passed {
+struct GateState {
     closed: bool,
-    circle: Option<Vec<String>>,
+    cycle: Option<Vec<String>>,
     /// The interruption was sent. Otherwise it was given up halfway.
     sent: bool,
 }
 
 /// What came of a request to yield.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Yielded {
+pub enum InterruptOutcome {
     /// The statement was interrupted.
     Interrupted,
     /// It is over, or was interrupted before.
-    Over,
+    AlreadyDone,
     /// It does not wait, as far as its database says.
-    Goes,
+    NotWaiting,
     /// It could not be interrupted, and why.
     Failed(String),
 }
 
-impl Gate {
+impl InterruptGate {
     /// An open one.
     pub fn new(interrupt: Interrupt) -> Self {
-        Self { interrupt, passed: Mutex::default() }
+        Self { interrupt, state: Mutex::default() }
     }
 
     /// Interrupts the statement, if it still waits. Meanwhile the session does not get past its end.
-    pub async fn yields(&self, circle: Vec<String>, waits: impl AsyncFnOnce() -> bool) -> Yielded {
-        let mut passed = self.passed.lock().await;
-        if passed.closed || passed.sent {
-            return Yielded::Over;
+    pub async fn interrupt_if_waiting(
+        &self,
+        cycle: Vec<String>,
+        waits: impl AsyncFnOnce() -> bool,
+    ) -> InterruptOutcome {
+        let mut state = self.state.lock().await;
+        if state.closed || state.sent {
+            return InterruptOutcome::AlreadyDone;
         }
         if !waits().await {
-            return Yielded::Goes;
+            return InterruptOutcome::NotWaiting;
         }
         // If this is given up halfway, the statement may be interrupted all the same.
-        passed.circle = Some(circle);
+        state.cycle = Some(cycle);
         match (self.interrupt)().await {
             Ok(()) => {
-                passed.sent = true;
-                Yielded::Interrupted
+                state.sent = true;
+                InterruptOutcome::Interrupted
             }
             Err(why) => {
-                passed.circle = None;
-                Yielded::Failed(why)
+                state.cycle = None;
+                InterruptOutcome::Failed(why)
             }
         }
     }
 
     /// The statement was interrupted: the circle, if it was for one, and not by a client.
-    pub async fn circle(&self) -> Option<Vec<String>> {
-        self.passed.lock().await.circle.clone()
+    pub async fn cycle(&self) -> Option<Vec<String>> {
+        self.state.lock().await.cycle.clone()
     }
 
     /// From here on nothing is interrupted; true if something was, perhaps too late for the statement.
     pub async fn close(&self) -> bool {
-        let mut passed = self.passed.lock().await;
-        passed.closed = true;
-        passed.circle.is_some()
+        let mut state = self.state.lock().await;
+        state.closed = true;
+        state.cycle.is_some()
     }
 }
 
@@ -88,7 +92,7 @@ mod tests {
         time::Duration,
     };
 
-    fn gate(answer: Result<(), String>) -> (Gate, Arc<AtomicUsize>) {
+    fn gate(answer: Result<(), String>) -> (InterruptGate, Arc<AtomicUsize>) {
         let count = Arc::new(AtomicUsize::new(0));
         let counted = count.clone();
         let interrupt: Interrupt = Box::new(move || {
@@ -96,38 +100,38 @@ mod tests {
             let answer = answer.clone();
             Box::pin(async move { answer })
         });
-        (Gate::new(interrupt), count)
+        (InterruptGate::new(interrupt), count)
     }
 
-    fn circle() -> Vec<String> {
+    fn cycle() -> Vec<String> {
         vec!["a".to_owned(), "b".to_owned()]
     }
 
     #[tokio::test]
     async fn a_statement_is_interrupted_once_and_only_while_it_waits() {
         let (open, count) = gate(Ok(()));
-        assert_eq!(open.yields(circle(), async || false).await, Yielded::Goes);
-        assert_eq!((open.circle().await, count.load(Ordering::Relaxed)), (None, 0));
-        assert_eq!(open.yields(circle(), async || true).await, Yielded::Interrupted);
-        assert_eq!(open.yields(circle(), async || true).await, Yielded::Over);
-        assert_eq!((open.circle().await, count.load(Ordering::Relaxed)), (Some(circle()), 1));
+        assert_eq!(open.interrupt_if_waiting(cycle(), async || false).await, InterruptOutcome::NotWaiting);
+        assert_eq!((open.cycle().await, count.load(Ordering::Relaxed)), (None, 0));
+        assert_eq!(open.interrupt_if_waiting(cycle(), async || true).await, InterruptOutcome::Interrupted);
+        assert_eq!(open.interrupt_if_waiting(cycle(), async || true).await, InterruptOutcome::AlreadyDone);
+        assert_eq!((open.cycle().await, count.load(Ordering::Relaxed)), (Some(cycle()), 1));
         assert!(open.close().await);
     }
 
     #[tokio::test]
-    async fn nothing_is_interrupted_behind_the_end() {
+    async fn a_closed_gate_interrupts_nothing() {
         let (closed, count) = gate(Ok(()));
         assert!(!closed.close().await);
-        assert_eq!(closed.yields(circle(), async || true).await, Yielded::Over);
-        assert_eq!((closed.circle().await, count.load(Ordering::Relaxed)), (None, 0));
+        assert_eq!(closed.interrupt_if_waiting(cycle(), async || true).await, InterruptOutcome::AlreadyDone);
+        assert_eq!((closed.cycle().await, count.load(Ordering::Relaxed)), (None, 0));
     }
 
     #[tokio::test]
-    async fn the_end_waits_for_an_interruption_under_way() {
+    async fn closing_waits_for_an_interrupt_in_progress() {
         let (gate, _) = gate(Ok(()));
         let (asked, answer) = tokio::sync::oneshot::channel();
         let waits = async || answer.await.is_ok();
-        let (yielded, late) = tokio::join!(gate.yields(circle(), waits), async {
+        let (yielded, late) = tokio::join!(gate.interrupt_if_waiting(cycle(), waits), async {
             let close = gate.close();
             tokio::pin!(close);
             tokio::select! {
@@ -138,24 +142,28 @@ mod tests {
             asked.send(()).unwrap();
             close.await
         });
-        assert_eq!((yielded, late), (Yielded::Interrupted, true));
+        assert_eq!((yielded, late), (InterruptOutcome::Interrupted, true));
     }
 
     #[tokio::test]
-    async fn what_was_given_up_halfway_is_done_again() {
+    async fn an_abandoned_interrupt_is_retried() {
         let (gate, _) = gate(Ok(()));
         let hangs: Interrupt = Box::new(|| Box::pin(std::future::pending()));
-        let gate = Gate { interrupt: hangs, ..gate };
-        let given_up = tokio::time::timeout(Duration::ZERO, gate.yields(circle(), async || true)).await;
+        let gate = InterruptGate { interrupt: hangs, ..gate };
+        let given_up =
+            tokio::time::timeout(Duration::ZERO, gate.interrupt_if_waiting(cycle(), async || true)).await;
         assert!(given_up.is_err());
-        let gate = Gate { interrupt: Box::new(|| Box::pin(async { Ok(()) })), ..gate };
-        assert_eq!(gate.yields(circle(), async || true).await, Yielded::Interrupted);
+        let gate = InterruptGate { interrupt: Box::new(|| Box::pin(async { Ok(()) })), ..gate };
+        assert_eq!(gate.interrupt_if_waiting(cycle(), async || true).await, InterruptOutcome::Interrupted);
     }
 
     #[tokio::test]
-    async fn what_could_not_be_interrupted_is_the_clients_own() {
+    async fn a_failed_interrupt_records_no_cycle() {
         let (gate, _) = gate(Err("no".to_owned()));
-        assert_eq!(gate.yields(circle(), async || true).await, Yielded::Failed("no".to_owned()));
-        assert_eq!(gate.circle().await, None);
+        assert_eq!(
+            gate.interrupt_if_waiting(cycle(), async || true).await,
+            InterruptOutcome::Failed("no".to_owned())
+        );
+        assert_eq!(gate.cycle().await, None);
     }
 }

@@ -4,7 +4,7 @@
 
 use super::{
     locks::{CHECK_LIMIT, Locks},
-    read_committed::Marks,
+    read_committed::UndoMarks,
 };
 use crate::{
     backend::{Reach, Tables},
@@ -19,14 +19,14 @@ pub const HELD_ROWS_PER_ATTEMPT: usize = 64;
 
 /// The keys and tables that must be free of global locks.
 #[derive(Debug, Clone, Default)]
-pub struct Wanted {
+pub struct LockRequest {
     pub locks: Locks,
     pub tables: Tables,
     /// Every table of the database.
     pub everything: bool,
 }
 
-impl Wanted {
+impl LockRequest {
     /// Whole tables.
     pub fn tables(tables: Tables) -> Self {
         Self { tables, ..Self::default() }
@@ -57,14 +57,14 @@ impl Wanted {
 
     /// The request to the coordinator. More keys than it accepts are replaced by their tables.
     pub fn into_request(mut self, resource: &str, xid: Option<Xid>, session: u64, wait: Duration) -> Check {
-        if self.locks.alone.len() + self.locks.shared.len() > CHECK_LIMIT {
-            let Locks { alone, shared } = std::mem::take(&mut self.locks);
-            self.tables.written.extend(alone.into_iter().chain(shared).map(|key| key.table));
+        if self.locks.exclusive.len() + self.locks.shared.len() > CHECK_LIMIT {
+            let Locks { exclusive, shared } = std::mem::take(&mut self.locks);
+            self.tables.written.extend(exclusive.into_iter().chain(shared).map(|key| key.table));
         }
         Check {
             xid,
             resource: resource.to_owned(),
-            keys: self.locks.alone.into_iter().collect(),
+            keys: self.locks.exclusive.into_iter().collect(),
             shared: self.locks.shared.into_iter().collect(),
             tables: self.tables.written.into_iter().collect(),
             referred: self.tables.referred.into_iter().collect(),
@@ -115,7 +115,7 @@ impl CheckError {
 pub struct LockCheck<'a> {
     pub coordinator: &'a Client,
     pub resource: &'a str,
-    pub marks: &'a Marks,
+    pub marks: &'a UndoMarks,
     /// The session's global transaction. Its own locks are no conflict.
     pub xid: Option<Xid>,
     /// The database's id of the session's connection, for deadlock detection.
@@ -126,7 +126,7 @@ pub struct LockCheck<'a> {
 
 impl LockCheck<'_> {
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
-    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), CheckError> {
+    pub async fn await_free(&mut self, wanted: LockRequest, wait: Duration) -> Result<(), CheckError> {
         if wanted.is_empty() {
             return Ok(());
         }
@@ -179,7 +179,7 @@ impl LockCheck<'_> {
     /// Finds up to `limit` globally locked rows among `rows`, whose keys are in `wanted`. It does not wait.
     pub async fn held_rows(
         &mut self,
-        mut wanted: Wanted,
+        mut wanted: LockRequest,
         rows: Vec<LockKey>,
         limit: usize,
     ) -> Result<Option<HeldRows>, CheckError> {
@@ -195,7 +195,7 @@ impl LockCheck<'_> {
                 return Err(CheckError::Call(error));
             };
             let Some(at) = positions.remove(key) else { return Err(CheckError::Unskippable(error)) };
-            wanted.locks.alone.remove(key);
+            wanted.locks.exclusive.remove(key);
             wanted.locks.shared.remove(key);
             rows.push(at);
             first.get_or_insert(CheckError::Call(error));
@@ -225,8 +225,8 @@ mod tests {
             key: n.to_be_bytes().into(),
             shown: String::new(),
         };
-        let locks = Locks { alone: (0..keys).map(key).collect(), ..Locks::default() };
-        Wanted { locks, ..Wanted::default() }.into_request("orders", None, 1, Duration::ZERO)
+        let locks = Locks { exclusive: (0..keys).map(key).collect(), ..Locks::default() };
+        LockRequest { locks, ..LockRequest::default() }.into_request("orders", None, 1, Duration::ZERO)
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 /// Below the databases' own wait for row locks: the coordinator waits no longer.
-pub const MOST: Duration = Duration::from_secs(3);
+pub const MAX: Duration = Duration::from_secs(3);
 
 /// The setting's value: milliseconds, or a number with the unit `ms` or `s`. None: it is not set.
 pub fn read(name: &str, text: Option<&str>) -> Result<Option<Duration>, String> {
@@ -16,9 +16,9 @@ pub fn read(name: &str, text: Option<&str>) -> Result<Option<Duration>, String> 
         (Some(s), "s") => s.checked_mul(1000).map(Duration::from_millis),
         _ => None,
     };
-    match wait.filter(|wait| *wait <= MOST) {
+    match wait.filter(|wait| *wait <= MAX) {
         Some(wait) => Ok(Some(wait)),
-        None => Err(format!("{name} is '{text}'; set it to milliseconds from 0 to {}", MOST.as_millis())),
+        None => Err(format!("{name} is '{text}'; set it to milliseconds from 0 to {}", MAX.as_millis())),
     }
 }
 

@@ -14,7 +14,7 @@ const KEY_LIMIT: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub struct Locks {
     /// Those that nobody else may hold.
-    pub alone: BTreeSet<LockKey>,
+    pub exclusive: BTreeSet<LockKey>,
     /// Those that others may hold too.
     pub shared: BTreeSet<LockKey>,
 }
@@ -22,19 +22,19 @@ pub struct Locks {
 impl Locks {
     /// None.
     pub fn is_empty(&self) -> bool {
-        self.alone.is_empty() && self.shared.is_empty()
+        self.exclusive.is_empty() && self.shared.is_empty()
     }
 
     /// These too.
     pub fn extend(&mut self, others: &Self) {
-        self.alone.extend(others.alone.iter().cloned());
+        self.exclusive.extend(others.exclusive.iter().cloned());
         self.shared.extend(others.shared.iter().cloned());
     }
 
     /// The keys of a row.
     pub fn row(&mut self, table: &str, row: &Captured) {
         let keys = std::iter::once(&row.key).chain(&row.uniques);
-        self.alone.extend(keys.map(|key| lock_key(table, key)));
+        self.exclusive.extend(keys.map(|key| lock_key(table, key)));
     }
 
     /// What a row refers to and did not before, or the other way round, and what may refer to it likewise.
@@ -44,7 +44,7 @@ impl Locks {
         let same = |a: &Canonical, b: &Canonical| (&a.index, &a.bytes) == (&b.index, &b.bytes);
         for (one, other) in [(was, is), (is, was)] {
             let stays = |key| other.referenced.iter().any(|kept| same(kept, key));
-            self.alone
+            self.exclusive
                 .extend(one.referenced.iter().filter(|key| !stays(key)).map(|key| lock_key(table, key)));
             let stays = |to, key| other.parents.iter().any(|kept| &kept.0 == to && same(&kept.1, key));
             let parents = one.parents.iter().filter(|(to, key)| !stays(to, key));
@@ -54,7 +54,7 @@ impl Locks {
 
     /// What a row refers to, and what may refer to it.
     pub fn references(&mut self, table: &str, row: &Captured) {
-        self.alone.extend(row.references.referenced.iter().map(|key| lock_key(table, key)));
+        self.exclusive.extend(row.references.referenced.iter().map(|key| lock_key(table, key)));
         self.shared.extend(row.references.parents.iter().map(|(table, key)| lock_key(table, key)));
     }
 }

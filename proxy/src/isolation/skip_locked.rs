@@ -4,29 +4,29 @@ use atone_protocol::LockKey;
 use std::collections::BTreeMap;
 
 /// A read is run so many times at most.
-const RUNS: usize = 256;
+const MAX_RUNS: usize = 256;
 /// Nor does it meet the same row more often. Somebody may have had it locked just when we tried to; or has it locked in a way that
 /// lets the read have it, and not us: the same local transaction, or one that shares it.
-const OF_ONE: usize = 16;
+const MAX_RUNS_PER_ROW: usize = 16;
 
 /// The rows met so far.
 #[derive(Debug, Default)]
-pub struct Encounters {
+pub struct SkipAttempts {
     runs: usize,
     rows: BTreeMap<LockKey, usize>,
 }
 
-impl Encounters {
+impl SkipAttempts {
     /// A run met these. Err: that was once too often, and why.
     pub fn with(&mut self, keys: impl IntoIterator<Item = LockKey>) -> Result<(), String> {
         self.runs += 1;
-        if self.runs >= RUNS {
-            return Err(format!("SKIP LOCKED met such rows {RUNS} times in a row"));
+        if self.runs >= MAX_RUNS {
+            return Err(format!("SKIP LOCKED met such rows {MAX_RUNS} times in a row"));
         }
         for key in keys {
             let times = self.rows.entry(key).or_default();
             *times += 1;
-            if *times > OF_ONE {
+            if *times > MAX_RUNS_PER_ROW {
                 let why = "SKIP LOCKED cannot pass over it: a local transaction has it locked in a way that does not keep \
                     the read from it, this one itself or one that shares it";
                 return Err(why.to_owned());
@@ -46,10 +46,10 @@ mod tests {
     }
 
     #[test]
-    fn other_rows_may_be_met_for_long_and_one_row_a_few_times() {
-        let mut other = Encounters::default();
-        assert_eq!((0..).find(|n| other.with([key(*n)]).is_err()), Some(RUNS - 1));
-        let mut same = Encounters::default();
-        assert_eq!((0..).find(|n| same.with([key(*n), key(1000)]).is_err()), Some(OF_ONE));
+    fn attempts_are_bounded_in_total_and_per_row() {
+        let mut other = SkipAttempts::default();
+        assert_eq!((0..).find(|n| other.with([key(*n)]).is_err()), Some(MAX_RUNS - 1));
+        let mut same = SkipAttempts::default();
+        assert_eq!((0..).find(|n| same.with([key(*n), key(1000)]).is_err()), Some(MAX_RUNS_PER_ROW));
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 /// How the local commit of a branch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum BranchOutcome {
     /// It is there.
     Committed,
     /// A global lock was not free in time.
@@ -22,7 +22,7 @@ pub enum Ended {
     /// It would have waited in a circle.
     Deadlock,
     /// A lock's holder was being rolled back.
-    HolderUndone,
+    HolderRollingBack,
     /// The global transaction was decided already.
     Decided,
     /// Something in it cannot be protected, or was too large.
@@ -39,7 +39,7 @@ pub enum Ended {
 
 /// Why phase two of a branch will be tried again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Again {
+pub enum RetryReason {
     /// The database answered with an error, or not at all.
     Database,
     /// No connection in time.
@@ -50,24 +50,24 @@ pub enum Again {
     Busy,
 }
 
-const ENDED: [(Ended, &str); 10] = [
-    (Ended::Committed, "committed"),
-    (Ended::LockWait, "lock wait"),
-    (Ended::Deadlock, "deadlock"),
-    (Ended::HolderUndone, "holder rolls back"),
-    (Ended::Decided, "already decided"),
-    (Ended::Unprotected, "not protected"),
-    (Ended::Database, "database"),
-    (Ended::NoCoordinator, "no coordinator"),
-    (Ended::Lost, "connection lost"),
-    (Ended::InDoubt, "in doubt"),
+const OUTCOMES: [(BranchOutcome, &str); 10] = [
+    (BranchOutcome::Committed, "committed"),
+    (BranchOutcome::LockWait, "lock wait"),
+    (BranchOutcome::Deadlock, "deadlock"),
+    (BranchOutcome::HolderRollingBack, "holder rolls back"),
+    (BranchOutcome::Decided, "already decided"),
+    (BranchOutcome::Unprotected, "not protected"),
+    (BranchOutcome::Database, "database"),
+    (BranchOutcome::NoCoordinator, "no coordinator"),
+    (BranchOutcome::Lost, "connection lost"),
+    (BranchOutcome::InDoubt, "in doubt"),
 ];
 
-const AGAIN: [(Again, &str); 4] = [
-    (Again::Database, "database"),
-    (Again::NoConnection, "no connection"),
-    (Again::NotPrimary, "not the primary"),
-    (Again::Busy, "busy"),
+const RETRY_REASONS: [(RetryReason, &str); 4] = [
+    (RetryReason::Database, "database"),
+    (RetryReason::NoConnection, "no connection"),
+    (RetryReason::NotPrimary, "not the primary"),
+    (RetryReason::Busy, "busy"),
 ];
 
 /// Kinds of tasks; a look is one whatever it looks at.
@@ -86,51 +86,51 @@ fn kind(task: TaskKind) -> usize {
 
 /// What is in the undo table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Undo {
-    /// Rows, up to [`Undo::COUNTED`].
+pub struct UndoTableStats {
+    /// Rows, up to [`UndoTableStats::MAX_COUNTED`].
     pub rows: u64,
     /// How old the oldest is.
     pub age: Duration,
 }
 
-impl Undo {
+impl UndoTableStats {
     /// More are not counted: it must stay cheap when something is wrong.
-    pub const COUNTED: u64 = 10_000;
+    pub const MAX_COUNTED: u64 = 10_000;
 }
 
 /// The numbers.
 #[derive(Debug, Default)]
-pub struct Measured {
+pub struct DatabaseMetrics {
     /// Until the coordinator has registered a branch, with its wait for locks.
     pub register: Latency,
     /// Until the undo record and the local transaction are committed.
     pub commit: Latency,
     /// The whole local commit.
     pub whole: Latency,
-    ended: [Counter; ENDED.len()],
+    ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
-    again: [Counter; AGAIN.len()],
-    undo: Mutex<Option<Undo>>,
+    again: [Counter; RETRY_REASONS.len()],
+    undo: Mutex<Option<UndoTableStats>>,
     /// The last look at it failed.
-    unreached: AtomicBool,
+    unreachable: AtomicBool,
 }
 
-impl Measured {
+impl DatabaseMetrics {
     /// A look at it has succeeded, or not.
     pub fn reached(&self, reached: bool) {
-        self.unreached.store(!reached, Relaxed);
+        self.unreachable.store(!reached, Relaxed);
     }
 
     /// A local commit has ended.
-    pub fn ended(&self, how: Ended, begun: Instant) {
+    pub fn ended(&self, how: BranchOutcome, begun: Instant) {
         self.ended[how as usize].inc();
-        if how == Ended::Committed {
+        if how == BranchOutcome::Committed {
             self.whole.observe(begun.elapsed());
         }
     }
 
     /// A task of phase two was carried out, or will be again.
-    pub fn task(&self, task: TaskKind, begun: Instant, result: Result<(), Again>) {
+    pub fn task(&self, task: TaskKind, begun: Instant, result: Result<(), RetryReason>) {
         match result {
             Ok(()) => self.tasks[kind(task)].observe(begun.elapsed()),
             Err(why) => drop(self.again[why as usize].inc()),
@@ -138,23 +138,23 @@ impl Measured {
     }
 
     /// What the undo table holds now; None when the database does not say.
-    pub fn undo(&self, undo: Option<Undo>) {
+    pub fn undo(&self, undo: Option<UndoTableStats>) {
         *self.undo.lock().unwrap_or_else(PoisonError::into_inner) = undo;
     }
 
-    fn undo_table(&self) -> Option<Undo> {
+    fn undo_table(&self) -> Option<UndoTableStats> {
         *self.undo.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Adds the metrics of these databases to a scrape.
-pub fn render(scrape: &mut Scrape, all: &[(&str, &Measured)]) {
+pub fn render(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
     let of = |database: &str, name, value: &str| labels(&[("database", database), (name, value)]);
     scrape.counters(
         "atone_proxy_branches_total",
         "Local commits in global transactions, by outcome",
         all.iter().flat_map(|(database, metrics)| {
-            ENDED
+            OUTCOMES
                 .iter()
                 .zip(&metrics.ended)
                 .map(move |((_, outcome), count)| (of(database, "outcome", outcome), count.get()))
@@ -174,20 +174,20 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "atone_proxy_task_retries_total",
         "Phase-two tasks that must be retried, by reason",
         all.iter().flat_map(|(database, metrics)| {
-            AGAIN
+            RETRY_REASONS
                 .iter()
                 .zip(&metrics.again)
                 .map(move |((_, reason), count)| (of(database, "reason", reason), count.get()))
         }),
     );
-    let per_database = |value: fn(&Measured) -> Option<u64>| {
+    let per_database = |value: fn(&DatabaseMetrics) -> Option<u64>| {
         all.iter()
             .filter_map(move |(database, metrics)| Some((labels(&[("database", database)]), value(metrics)?)))
     };
     scrape.gauges(
         "atone_proxy_database_reached",
         "Whether the service account reaches the database",
-        per_database(|metrics| Some(u64::from(!metrics.unreached.load(Relaxed)))),
+        per_database(|metrics| Some(u64::from(!metrics.unreachable.load(Relaxed)))),
     );
     scrape.gauges(
         "atone_proxy_undo_rows",
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn each_word_stands_at_its_own_number() {
-        assert!(ENDED.iter().enumerate().all(|(at, (ended, _))| *ended as usize == at));
-        assert!(AGAIN.iter().enumerate().all(|(at, (again, _))| *again as usize == at));
+        assert!(OUTCOMES.iter().enumerate().all(|(at, (ended, _))| *ended as usize == at));
+        assert!(RETRY_REASONS.iter().enumerate().all(|(at, (again, _))| *again as usize == at));
     }
 }

@@ -1,4 +1,4 @@
-//! Sessions, which are counted for `/metrics` and waited for at the end. What is measured of each database is in `measured`.
+//! Sessions, which are counted for `/metrics` and waited for at the end. What is measured of each database is in `metrics`.
 
 use atone_protocol::metrics::Scrape;
 use std::{
@@ -12,21 +12,21 @@ use tokio::sync::Notify;
 
 /// The counters.
 #[derive(Default)]
-pub struct Metrics {
+pub struct SessionCounter {
     open: AtomicU64,
     total: AtomicU64,
     ended: Notify,
 }
 
 /// An open session, counted until it is dropped.
-pub struct Counted(Arc<Metrics>);
+pub struct SessionGuard(Arc<SessionCounter>);
 
-impl Metrics {
+impl SessionCounter {
     /// A session begins.
-    pub fn session(self: &Arc<Self>) -> Counted {
+    pub fn session(self: &Arc<Self>) -> SessionGuard {
         self.open.fetch_add(1, Relaxed);
         self.total.fetch_add(1, Relaxed);
-        Counted(self.clone())
+        SessionGuard(self.clone())
     }
 
     /// Sessions open now.
@@ -59,7 +59,7 @@ impl Metrics {
     }
 }
 
-impl Drop for Counted {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Relaxed);
         self.0.ended.notify_waiters();

@@ -17,7 +17,7 @@ use crate::{
 use std::io;
 
 /// Both sides while a client signs in, or changes its user.
-pub struct Exchange<'a> {
+pub struct AuthExchange<'a> {
     /// The client.
     pub client: &'a mut Packets,
     /// The number of the next packet to the client.
@@ -34,7 +34,7 @@ pub struct Exchange<'a> {
 
 /// How it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exchanged {
+pub enum AuthOutcome {
     /// The database said OK, with these status flags.
     Accepted(u16),
     /// The database said no; the client was told. Whether the connection goes on is the database's to say.
@@ -52,9 +52,9 @@ pub fn legs(client: &Packets, database: &Packets) -> Legs {
     }
 }
 
-impl Exchange<'_> {
+impl AuthExchange<'_> {
     /// Goes on until the database says yes or no, or we do.
-    pub async fn run(mut self) -> io::Result<Exchanged> {
+    pub async fn run(mut self) -> io::Result<AuthOutcome> {
         let legs = legs(self.client, self.database);
         loop {
             tokio::select! {
@@ -72,25 +72,27 @@ impl Exchange<'_> {
                 let packet = self.database.packet(PACKET_LIMIT).await?;
                 self.to_database = packet.sequence.wrapping_add(1);
                 match self.method.on_database(&packet.payload, legs) {
-                    FromDatabase::Pass => self.tell_client(&packet.payload).await?,
+                    FromDatabase::Pass => self.send_to_client(&packet.payload).await?,
                     FromDatabase::Encrypt(password) => {
                         let Some(hidden) =
                             encrypt(&packet.payload[1..], &mixed(&password, self.method.nonce()))
                         else {
                             return Err(invalid("the database's public key cannot be read"));
                         };
-                        self.tell_database(&hidden).await?;
+                        self.send_to_database(&hidden).await?;
                         continue;
                     }
-                    FromDatabase::Refuse => return self.fail(&ClientError::bare_wire()).await,
+                    FromDatabase::Refuse => {
+                        return self.fail(&ClientError::cleartext_password_refused()).await;
+                    }
                 }
                 match packet.payload.first() {
                     Some(0x00) => {
                         let ok =
                             OkPacket::read(&packet.payload).ok_or_else(|| invalid("a short OK packet"))?;
-                        return Ok(Exchanged::Accepted(ok.status));
+                        return Ok(AuthOutcome::Accepted(ok.status));
                     }
-                    Some(0xff) => return Ok(Exchanged::Refused),
+                    Some(0xff) => return Ok(AuthOutcome::Refused),
                     _ => {}
                 }
             }
@@ -102,40 +104,40 @@ impl Exchange<'_> {
 
     async fn on_client(&mut self, packet: &[u8], legs: Legs) -> io::Result<Option<ClientError>> {
         match self.method.on_client(packet, legs) {
-            FromClient::Pass => self.tell_database(packet).await?,
+            FromClient::Pass => self.send_to_database(packet).await?,
             FromClient::GiveKey => {
-                let mut answer = vec![1];
-                answer.extend(self.key.pem()?.as_bytes());
-                self.tell_client(&answer).await?;
+                let mut result = vec![1];
+                result.extend(self.key.pem()?.as_bytes());
+                self.send_to_client(&result).await?;
             }
             FromClient::Decrypt => match self.key.decrypt(packet)? {
                 Some(hidden) => {
                     let password = mixed(&hidden, self.method.nonce());
-                    self.tell_database(&password).await?;
+                    self.send_to_database(&password).await?;
                 }
-                None => return Ok(Some(ClientError::foreign_key())),
+                None => return Ok(Some(ClientError::wrong_public_key())),
             },
-            FromClient::AskKey(word) => self.tell_database(&[word]).await?,
-            FromClient::Refuse => return Ok(Some(ClientError::bare_wire())),
+            FromClient::AskKey(word) => self.send_to_database(&[word]).await?,
+            FromClient::Refuse => return Ok(Some(ClientError::cleartext_password_refused())),
         }
         Ok(None)
     }
 
-    async fn tell_client(&mut self, payload: &[u8]) -> io::Result<()> {
+    async fn send_to_client(&mut self, payload: &[u8]) -> io::Result<()> {
         self.client.send(payload, self.to_client).await?;
         self.to_client = self.to_client.wrapping_add(1);
         Ok(())
     }
 
-    async fn tell_database(&mut self, payload: &[u8]) -> io::Result<()> {
+    async fn send_to_database(&mut self, payload: &[u8]) -> io::Result<()> {
         self.database.send(payload, self.to_database).await?;
         self.to_database = self.to_database.wrapping_add(1);
         Ok(())
     }
 
-    async fn fail(&mut self, failure: &ClientError) -> io::Result<Exchanged> {
-        self.tell_client(&failure.payload()).await?;
-        Ok(Exchanged::Failed)
+    async fn fail(&mut self, failure: &ClientError) -> io::Result<AuthOutcome> {
+        self.send_to_client(&failure.payload()).await?;
+        Ok(AuthOutcome::Failed)
     }
 }
 

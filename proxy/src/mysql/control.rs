@@ -1,7 +1,7 @@
 //! `SELECT atone_begin()` and its sisters. The proxy acts, and lets the database render the answer, so that it has
 //! the client's own character set, flags and form.
 
-use super::{Answer, Command, End, Session};
+use super::{Command, End, QueryResult, Session};
 use crate::{
     txn::{
         Binding, ClientError,
@@ -68,7 +68,7 @@ pub fn prepared(control: &Control, command: &Command) -> Command {
 impl Session {
     /// COM_STMT_EXECUTE of one of ours.
     pub async fn execute_control(&mut self, control: Control, command: Command) -> Result<(), End> {
-        let attributes = self.backside.capabilities & crate::wire::mysql::capability::QUERY_ATTRIBUTES != 0;
+        let attributes = self.server.capabilities & crate::wire::mysql::capability::QUERY_ATTRIBUTES != 0;
         let Some(params) = self.statements.params(&command.payload, attributes) else {
             return self.fail(&ClientError::misuse("the statement's parameters cannot be read")).await;
         };
@@ -97,35 +97,35 @@ impl Session {
             {
                 self.relay(command.clone()).await.map(drop)
             }
-            (Ok(answer), Reply::Text(_)) => {
-                let query = query(&answer, control.column_name());
-                let payload = self.backside.query_payload(&query);
+            (Ok(result), Reply::Text(_)) => {
+                let query = query(&result, control.column_name());
+                let payload = self.server.query_payload(&query);
                 let frames = packet::frames(&payload, 0).0.into();
                 self.relay(Command { frames, payload: payload.into() }).await.map(drop)
             }
-            (Ok(answer), Reply::Binary(_)) => self.answer_binary(&answer, control.column_name()).await,
+            (Ok(result), Reply::Binary(_)) => self.send_binary_result(&result, control.column_name()).await,
         }
     }
 
     /// Ends the local transaction without the client having said so.
-    pub async fn roll_back_locally(&mut self) -> Result<(), End> {
+    pub async fn roll_back_local(&mut self) -> Result<(), End> {
         self.branch = None;
-        if let Answer::Ok(ok, _) = self.backside.roll_back().await? {
+        if let QueryResult::Ok(ok, _) = self.server.roll_back().await? {
             self.state.status = ok.status;
         }
         Ok(())
     }
 
     /// The text answer of the database, its rows in the binary form.
-    async fn answer_binary(&mut self, answer: &Option<String>, column: &str) -> Result<(), End> {
-        let payload = self.backside.query_payload(&query(answer, column));
-        self.backside.packets.send(&payload, 0).await?;
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+    async fn send_binary_result(&mut self, result: &Option<String>, column: &str) -> Result<(), End> {
+        let payload = self.server.query_payload(&query(result, column));
+        self.server.packets.send(&payload, 0).await?;
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         // Count, definition, perhaps EOF; then the row; then the end.
         let row_at = if deprecate_eof { 2 } else { 3 };
         let mut frames = Vec::new();
         for at in 0..row_at + 2 {
-            let part = self.backside.packets.packet(1 << 20).await?;
+            let part = self.server.packets.packet(1 << 20).await?;
             if at == row_at + 1 {
                 self.note_end(&part.payload, deprecate_eof);
             }
@@ -163,8 +163,8 @@ impl ControlSession for Session {
 
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
         // An ERR packet has no status flags, and without autocommit the failed statement may have opened a transaction.
-        if self.state.doubt.take().is_some() || !self.state.autocommit() {
-            self.ask_status(0).await.map_err(ControlError::End)?;
+        if self.state.unverified_error.take().is_some() || !self.state.autocommit() {
+            self.refresh_status(0).await.map_err(ControlError::End)?;
         }
         if self.state.in_transaction() {
             return Err(ClientError::misuse(ALREADY_OPEN).into());
@@ -174,20 +174,19 @@ impl ControlSession for Session {
             return Err(ClientError::misuse(message).into());
         }
         self.settings.real_tables.clear();
-        self.touched.clear();
+        self.local_writes.clear();
         let account = self.settings().await.map_err(ControlError::End)?.account.clone();
-        control::confirm_primary(&self.resource, self.backside.identity.as_deref().unwrap_or_default())
-            .await?;
+        control::confirm_primary(&self.resource, self.server.identity.as_deref().unwrap_or_default()).await?;
         Ok(self.frontend.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {
-        self.roll_back_locally().await
+        self.roll_back_local().await
     }
 }
 
-fn query(answer: &Option<String>, column: &str) -> String {
-    let value = answer.as_ref().map_or("NULL".to_owned(), |a| format!("'{a}'"));
+fn query(result: &Option<String>, column: &str) -> String {
+    let value = result.as_ref().map_or("NULL".to_owned(), |a| format!("'{a}'"));
     format!("SELECT {value} AS {}", identifier(column))
 }
 

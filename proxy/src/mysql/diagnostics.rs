@@ -2,9 +2,19 @@
 //! alone was followed by our COMMIT or ROLLBACK, which clears both in the database; here they live one statement longer. So
 //! does FOUND_ROWS(), which our own questions change.
 
-use super::{Answer, Backside, Command, End, Session, result_set::{count_in, each_frame, first_rows, rows_in, with_values}};
-use crate::wire::mysql::{capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY}, command, reply::{Expect, OkPacket, Progress, Tracker}};
-use atone_undo_log::{mysql::sql::{SqlMode, tokens}, token::Token};
+use super::{
+    Command, End, QueryResult, ServerConnection, Session,
+    result_set::{count_in, each_frame, first_rows, rows_in, with_values},
+};
+use crate::wire::mysql::{
+    capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
+    command,
+    reply::{Expect, OkPacket, Progress, Tracker},
+};
+use atone_undo_log::{
+    mysql::sql::{SqlMode, tokens},
+    token::Token,
+};
 use std::io;
 
 /// Flags of an execution that asks for a cursor.
@@ -22,33 +32,33 @@ const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count";
 
 /// The leavings of one statement.
 #[derive(Default)]
-pub struct Echo {
+pub struct Diagnostics {
     /// What ROW_COUNT() is; None: what the server says.
     rows: Option<i64>,
     /// What FOUND_ROWS() is; None: what the server says.
     pub found: Option<i64>,
     /// The answers to [`DIAGNOSTICS`], as they came; None when there was nothing to tell.
-    told: Option<[Vec<u8>; 4]>,
+    reply: Option<[Vec<u8>; 4]>,
 }
 
 /// The session's diagnostics area, where the proxy's own statements have overwritten the server's.
 #[derive(Default)]
 pub struct DiagnosticsArea {
     /// What the client's last statement left. `None`: the server still has it.
-    pub saved: Option<Echo>,
+    pub saved: Option<Diagnostics>,
     /// What remains if the proxy refuses the current command.
-    on_refusal: Option<Echo>,
+    on_refusal: Option<Diagnostics>,
 }
 
 impl DiagnosticsArea {
     /// Starts a command, and takes what the previous one left.
-    pub fn begin_command(&mut self) -> Option<Echo> {
+    pub fn begin_command(&mut self) -> Option<Diagnostics> {
         self.on_refusal = None;
         self.saved.take()
     }
 
     /// Keeps the previous diagnostics in case the current command never reaches the server.
-    pub fn keep_for_refusal(&mut self, previous: Echo) {
+    pub fn keep_for_refusal(&mut self, previous: Diagnostics) {
         self.on_refusal = Some(previous);
     }
 
@@ -64,131 +74,135 @@ impl DiagnosticsArea {
 }
 
 /// The answers to [`DIAGNOSTICS`].
-pub struct Told([Vec<u8>; 4]);
+pub struct DiagnosticsReplies([Vec<u8>; 4]);
 
-impl Told {
+impl DiagnosticsReplies {
     /// What the statement leaves, if it `warned`.
-    pub fn left(self, rows: i64, warned: bool) -> Echo {
-        Echo { rows: Some(rows), found: None, told: warned.then_some(self.0) }
+    pub fn left(self, rows: i64, warned: bool) -> Diagnostics {
+        Diagnostics { rows: Some(rows), found: None, reply: warned.then_some(self.0) }
     }
 }
 
 /// What a statement leaves that is committed by us. It may have to be asked for before anything else is.
-pub enum Leavings {
-    Known(Echo),
+pub enum PendingDiagnostics {
+    Known(Diagnostics),
     /// What ROW_COUNT() is of it.
     Unasked(i64),
 }
 
-impl Leavings {
+impl PendingDiagnostics {
     pub fn of(rows: i64, warned: bool) -> Self {
         match warned {
             true => Self::Unasked(rows),
-            false => Self::Known(Echo { rows: Some(rows), ..Echo::default() }),
+            false => Self::Known(Diagnostics { rows: Some(rows), ..Diagnostics::default() }),
         }
     }
 
     /// Nothing.
     pub fn none() -> Self {
-        Self::Known(Echo::default())
+        Self::Known(Diagnostics::default())
     }
 
-    pub fn known(self) -> Option<Echo> {
+    pub fn known(self) -> Option<Diagnostics> {
         match self {
-            Self::Known(echo) => Some(echo),
+            Self::Known(diagnostics) => Some(diagnostics),
             Self::Unasked(_) => None,
         }
     }
 
     /// Asks these at once, and in the same message what is left, if that is not known yet.
-    pub async fn ask<Q: AsRef<str>>(
+    pub async fn query<Q: AsRef<str>>(
         &mut self,
-        backside: &mut Backside,
+        server: &mut ServerConnection,
         queries: &[Q],
-    ) -> io::Result<Vec<Answer>> {
-        let Self::Unasked(rows) = *self else { return backside.ask_at_once(queries).await };
-        let mut all = Echo::questions(backside);
-        all.extend(backside.frames_of(queries));
-        backside.write(&all).await?;
-        *self = Self::Known(Echo::answers(backside).await?.left(rows, true));
-        backside.answers(queries.len()).await
+    ) -> io::Result<Vec<QueryResult>> {
+        let Self::Unasked(rows) = *self else { return server.query_pipelined(queries).await };
+        let mut all = Diagnostics::queries(server);
+        all.extend(server.frames_of(queries));
+        server.write(&all).await?;
+        *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
+        server.results(queries.len()).await
     }
 
     /// The same with statements of which each is run only if those before it succeeded.
-    pub async fn run_together(&mut self, backside: &mut Backside, sql: &str) -> io::Result<Vec<Answer>> {
-        let Self::Unasked(rows) = *self else { return backside.run_together(sql).await };
-        let questions = Echo::questions(backside);
-        backside.send_payload(&questions, &backside.query_payload(sql), &[]).await?;
-        *self = Self::Known(Echo::answers(backside).await?.left(rows, true));
-        backside.answers_to_text(&[]).await
+    pub async fn run_together(
+        &mut self,
+        server: &mut ServerConnection,
+        sql: &str,
+    ) -> io::Result<Vec<QueryResult>> {
+        let Self::Unasked(rows) = *self else { return server.run_together(sql).await };
+        let request = Diagnostics::queries(server);
+        server.send_payload(&request, &server.query_payload(sql), &[]).await?;
+        *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
+        server.multi_results(&[]).await
     }
 }
 
 /// What a question asks for.
 enum Asked {
     /// One of [`DIAGNOSTICS`], and how much of it.
-    Told(usize, Option<usize>),
+    DiagnosticsReplies(usize, Option<usize>),
     /// These columns have these numbers. Some count warnings or errors, if so: to MariaDB such a question leaves them.
     Values(Vec<(usize, i64)>, bool),
 }
 
-impl Echo {
+impl Diagnostics {
     /// Asks for what will be gone after the COMMIT.
-    pub async fn keep(backside: &mut Backside, rows: i64, warned: bool) -> io::Result<Self> {
+    pub async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
         if !warned {
             return Ok(Self { rows: Some(rows), ..Self::default() });
         }
-        let questions = Self::questions(backside);
-        backside.packets.write(&questions).await?;
-        Ok(Self::answers(backside).await?.left(rows, true))
+        let request = Self::queries(server);
+        server.packets.write(&request).await?;
+        Ok(Self::results(server).await?.left(rows, true))
     }
 
     /// The questions, for those who send them along with the statement.
-    pub fn questions(backside: &Backside) -> Vec<u8> {
+    pub fn queries(server: &ServerConnection) -> Vec<u8> {
         let [warnings, errors, counts @ ..] = DIAGNOSTICS;
-        let found = backside.found.is_none().then_some(COUNTED);
+        let found = server.found.is_none().then_some(COUNTED);
         let all: Vec<&str> = [warnings, errors].into_iter().chain(found).chain(counts).collect();
-        backside.frames_of(&all)
+        server.frames_of(&all)
     }
 
-    /// Reads the answers to [`Self::questions`]; nothing may have become known of FOUND_ROWS() in between.
-    pub async fn answers(backside: &mut Backside) -> io::Result<Told> {
-        let found = backside.found.is_none();
-        let mut answers = [const { Vec::new() }; 4];
-        for (at, answer) in answers.iter_mut().enumerate() {
+    /// Reads the answers to [`Self::queries`]; nothing may have become known of FOUND_ROWS() in between.
+    pub async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
+        let found = server.found.is_none();
+        let mut results = [const { Vec::new() }; 4];
+        for (at, result) in results.iter_mut().enumerate() {
             if found && at == 2 {
-                let counted = backside.only_answer().await?;
-                backside.note_found(counted);
+                let counted = server.single_result().await?;
+                server.note_found(counted);
             }
-            *answer = whole_answer(backside, Expect::Results).await?;
+            *result = buffer_reply(server, Expect::Results).await?;
         }
         // MySQL has forgotten how many errors there were, and counts a warning of FOUND_ROWS() in place of the others.
-        let deprecate_eof = backside.capabilities & DEPRECATE_EOF != 0;
+        let deprecate_eof = server.capabilities & DEPRECATE_EOF != 0;
         for at in 0..if found { 2 } else { 0 } {
             let (listed, count) =
-                (rows_in(&answers[at], deprecate_eof), count_in(&answers[at + 2], deprecate_eof));
+                (rows_in(&results[at], deprecate_eof), count_in(&results[at + 2], deprecate_eof));
             let more = listed.filter(|listed| count.is_some_and(|count| count < *listed));
-            let told = more.and_then(|n| with_values(&answers[at + 2], &[(0, n)], false, deprecate_eof));
-            if let Some(told) = told {
-                answers[at + 2] = told;
+            let reply = more.and_then(|n| with_values(&results[at + 2], &[(0, n)], false, deprecate_eof));
+            if let Some(reply) = reply {
+                results[at + 2] = reply;
             }
         }
-        Ok(Told(answers))
+        Ok(DiagnosticsReplies(results))
     }
 
     /// The same, told behind the COMMIT.
     pub fn outside(mut self, deprecate_eof: bool) -> Self {
-        for answer in self.told.iter_mut().flatten() {
-            let _ = each_frame(answer, |frame| {
+        for result in self.reply.iter_mut().flatten() {
+            let _ = each_frame(result, |frame| {
                 let status_at = match frame.first() {
                     Some(0xfe) if deprecate_eof => OkPacket::read(frame).map(|ok| ok.status_at),
                     Some(0xfe) => Some(3),
                     _ => None,
                 };
                 if let Some(status) = status_at.and_then(|at| frame.get_mut(at..at + 2)) {
-                    let told = u16::from_le_bytes([status[0], status[1]]);
-                    let told = told & !(IN_TRANS | IN_TRANS_READONLY);
-                    status.copy_from_slice(&told.to_le_bytes());
+                    let reply = u16::from_le_bytes([status[0], status[1]]);
+                    let reply = reply & !(IN_TRANS | IN_TRANS_READONLY);
+                    status.copy_from_slice(&reply.to_le_bytes());
                 }
                 Some(())
             });
@@ -204,16 +218,16 @@ impl Echo {
         }
         let [first, rest @ ..] = tokens.as_slice() else { return None };
         if first.is_word(text, "SHOW") {
-            self.told.as_ref()?;
-            let words: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            return match words.as_slice() {
-                [b"WARNINGS"] => Some(Asked::Told(0, None)),
-                [b"ERRORS"] => Some(Asked::Told(1, None)),
-                [b"WARNINGS", b"LIMIT", most] => Some(Asked::Told(0, Some(number(most)?))),
-                [b"ERRORS", b"LIMIT", most] => Some(Asked::Told(1, Some(number(most)?))),
-                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(Asked::Told(2, None)),
-                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(Asked::Told(3, None)),
+            self.reply.as_ref()?;
+            let read_kind_of: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
+            let read_kind_of: Vec<&[u8]> = read_kind_of.iter().map(Vec::as_slice).collect();
+            return match read_kind_of.as_slice() {
+                [b"WARNINGS"] => Some(Asked::DiagnosticsReplies(0, None)),
+                [b"ERRORS"] => Some(Asked::DiagnosticsReplies(1, None)),
+                [b"WARNINGS", b"LIMIT", most] => Some(Asked::DiagnosticsReplies(0, Some(number(most)?))),
+                [b"ERRORS", b"LIMIT", most] => Some(Asked::DiagnosticsReplies(1, Some(number(most)?))),
+                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(Asked::DiagnosticsReplies(2, None)),
+                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(Asked::DiagnosticsReplies(3, None)),
                 _ => None,
             };
         }
@@ -223,7 +237,7 @@ impl Echo {
         let items = rest.split(|token| token.is_punct(text, b','));
         let left: Vec<Left> = items.map(|item| left(text, item)).collect::<Option<_>>()?;
         let value = |(at, left): (usize, &Left)| {
-            let count = |which: usize| count_in(self.told.as_ref()?.get(which)?, deprecate_eof);
+            let count = |which: usize| count_in(self.reply.as_ref()?.get(which)?, deprecate_eof);
             let value = match left {
                 Left::Rows => self.rows,
                 Left::Found => self.found,
@@ -280,39 +294,40 @@ fn left(text: &[u8], item: &[Token]) -> Option<Left> {
 
 impl Session {
     /// Answers a command from the echo of the last one; gives both back when it asks for something else.
-    pub async fn answer_from(
+    pub async fn reply_from_diagnostics(
         &mut self,
-        echo: Echo,
+        diagnostics: Diagnostics,
         command: Command,
-    ) -> Result<Option<(Command, Echo)>, End> {
+    ) -> Result<Option<(Command, Diagnostics)>, End> {
         if command.code() == command::PING {
-            return self.ping(echo, command).await.map(|()| None);
+            return self.ping(diagnostics, command).await.map(|()| None);
         }
         let prepared = command.code() == command::STMT_EXECUTE;
         let cursor = prepared && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0);
         if !(command.code() == command::QUERY || prepared) || cursor {
-            return Ok(Some((command, echo)));
+            return Ok(Some((command, diagnostics)));
         }
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let text = self.text_of(&command);
-        match text.and_then(|text| echo.asked(&text, deprecate_eof)) {
-            None => return Ok(Some((command, echo))),
-            Some(Asked::Told(..)) if prepared => return Ok(Some((command, echo))),
-            Some(Asked::Told(which, most)) => {
-                let Some(told) = &echo.told else { return Ok(Some((command, echo))) };
-                let cut = most.and_then(|most| first_rows(&told[which], most, deprecate_eof));
-                self.client.write(cut.as_ref().unwrap_or(&told[which])).await?;
+        match text.and_then(|text| diagnostics.asked(&text, deprecate_eof)) {
+            None => return Ok(Some((command, diagnostics))),
+            Some(Asked::DiagnosticsReplies(..)) if prepared => return Ok(Some((command, diagnostics))),
+            Some(Asked::DiagnosticsReplies(which, most)) => {
+                let Some(reply) = &diagnostics.reply else { return Ok(Some((command, diagnostics))) };
+                let cut = most.and_then(|most| first_rows(&reply[which], most, deprecate_eof));
+                self.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
                 // They may be asked again and again.
-                self.diagnostics.saved = Some(Echo { rows: Some(NO_ROWS), ..echo });
+                self.diagnostics.saved = Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics });
             }
             Some(Asked::Values(values, counts)) => {
-                self.backside.restore_multi_statements(&command.payload).await?;
-                self.backside.send(&command.frames).await?;
-                let answer = whole_answer(&mut self.backside, Expect::Results).await?;
-                let told = with_values(&answer, &values, prepared, deprecate_eof).unwrap_or(answer);
-                self.client.write(&told).await?;
+                self.server.restore_multi_statements(&command.payload).await?;
+                self.server.send(&command.frames).await?;
+                let result = buffer_reply(&mut self.server, Expect::Results).await?;
+                let reply = with_values(&result, &values, prepared, deprecate_eof).unwrap_or(result);
+                self.client.write(&reply).await?;
                 if counts && self.frontend.mysql.is_mariadb() {
-                    self.diagnostics.saved = Some(Echo { rows: Some(NO_ROWS), found: None, ..echo });
+                    self.diagnostics.saved =
+                        Some(Diagnostics { rows: Some(NO_ROWS), found: None, ..diagnostics });
                 }
             }
         }
@@ -322,41 +337,41 @@ impl Session {
 
 impl Session {
     /// The answer to a ping leaves warnings as they are; MySQL's counts them.
-    async fn ping(&mut self, echo: Echo, command: Command) -> Result<(), End> {
-        let Answer::Ok(ok, payload) = self.backside.run_raw(&command.frames).await? else {
+    async fn ping(&mut self, diagnostics: Diagnostics, command: Command) -> Result<(), End> {
+        let QueryResult::Ok(ok, payload) = self.server.run_raw(&command.frames).await? else {
             return Err(End::Done);
         };
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-        let told = echo.told.as_ref().filter(|_| !self.frontend.mysql.is_mariadb());
-        let warnings = told.and_then(|told| count_in(&told[2], deprecate_eof));
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
+        let reply = diagnostics.reply.as_ref().filter(|_| !self.frontend.mysql.is_mariadb());
+        let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
         let mut payload = payload.to_vec();
         if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
             payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
         }
         self.state.status = ok.status;
-        self.diagnostics.saved = Some(echo);
-        self.tell(&payload).await
+        self.diagnostics.saved = Some(diagnostics);
+        self.send_reply(&payload).await
     }
 }
 
 /// Keeps an answer as it comes.
-pub async fn whole_answer(backside: &mut Backside, expect: Expect) -> io::Result<Vec<u8>> {
+pub async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::Result<Vec<u8>> {
     let malformed = |what| io::Error::new(io::ErrorKind::InvalidData, what);
-    let mut tracker = Tracker::new(expect, backside.capabilities);
-    let mut answer = Vec::new();
+    let mut tracker = Tracker::new(expect, server.capabilities);
+    let mut result = Vec::new();
     loop {
-        let progress = tracker.advance(backside.packets.arrived());
+        let progress = tracker.advance(server.packets.arrived());
         let (count, ended) = match progress {
             Progress::End(count) => (count, true),
             Progress::More(count) => (count, false),
             Progress::File(_) => return Err(malformed("a file is asked for")),
             Progress::Malformed(what) => return Err(malformed(what)),
         };
-        answer.extend(backside.packets.take(count));
+        result.extend(server.packets.take(count));
         if ended {
-            return Ok(answer);
+            return Ok(result);
         }
-        if !backside.packets.fill().await? {
+        if !server.packets.fill().await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }

@@ -53,11 +53,11 @@ impl ClientError {
         Self::new(ErrorKind::Unsupported, message)
     }
 
-    pub fn private() -> Self {
+    pub fn reserved_schema() -> Self {
         Self::new(ErrorKind::AccessDenied, "access denied: the schema atone is reserved for the proxy")
     }
 
-    pub fn bare_wire() -> Self {
+    pub fn cleartext_password_refused() -> Self {
         let message = "only one of the client and database connections uses TLS, and this authentication method would send the \
              password in clear text on the other. Use TLS on both or on neither, or use the account's default plugin";
         Self::new(ErrorKind::Authentication, message)
@@ -70,14 +70,14 @@ impl ClientError {
         Self::new(ErrorKind::Unsupported, message)
     }
 
-    pub fn foreign_key() -> Self {
+    pub fn wrong_public_key() -> Self {
         let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
              the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";
         Self::new(ErrorKind::Authentication, message)
     }
 
     /// The statement wrote other rows than its before image holds.
-    pub fn moved(table: &str, captured: u64, written: u64) -> Self {
+    pub fn rows_changed(table: &str, captured: u64, written: u64) -> Self {
         let message = format!(
             "{written} rows of {table} were written but {captured} were captured: another session changed which rows the \
              statement matches. The local transaction was rolled back; retry it"
@@ -94,7 +94,7 @@ impl ClientError {
     }
 
     /// Rows were not found under the keys that an UPDATE assigned.
-    pub fn not_at_its_key(table: &str, moved: usize, found: usize) -> Self {
+    pub fn moved_rows_not_found(table: &str, moved: usize, found: usize) -> Self {
         let message = format!(
             "{moved} rows of {table} were given new keys, but {found} were found by the assigned values. \
              Assign keys exactly as the column stores them. The local transaction was rolled back"
@@ -102,7 +102,7 @@ impl ClientError {
         Self::new(ErrorKind::Unsupported, message)
     }
 
-    pub fn numbers_in_doubt(table: &str) -> Self {
+    pub fn ambiguous_generated_keys(table: &str) -> Self {
         let message = format!(
             "the INSERT into {table} mixes given and generated keys, and the generated keys cannot be distinguished from \
              those of concurrent inserts. The local transaction was rolled back; retry it, or give all keys or none"
@@ -111,7 +111,7 @@ impl ClientError {
     }
 
     /// The local transaction was rolled back without a request from the client.
-    pub fn dead(cause: &str) -> Self {
+    pub fn rolled_back(cause: &str) -> Self {
         Self::new(
             ErrorKind::Retry,
             format!("the local transaction was rolled back ({cause}); send ROLLBACK and retry it"),
@@ -127,7 +127,7 @@ mod tests {
     fn a_lock_timeout_that_ends_the_transaction_is_reported_as_a_deadlock() {
         let timeout = ClientError::new(ErrorKind::LockTimeout, "x");
         assert_eq!(timeout.payload(), b"\xff\xb5\x04#HY000atone: x");
-        assert_eq!(timeout.of_all().payload(), b"\xff\xbd\x04#40001atone: x");
-        assert_eq!(ClientError::private().of_all().code(), 1142);
+        assert_eq!(timeout.for_whole_transaction().payload(), b"\xff\xbd\x04#40001atone: x");
+        assert_eq!(ClientError::reserved_schema().for_whole_transaction().code(), 1142);
     }
 }

@@ -1,7 +1,7 @@
 //! Passing a client's commands on, and what the answers say of its local transaction.
 
 use super::{
-    Answer, Command, End, Session,
+    Command, End, QueryResult, Session,
     relay::{self, Relayed},
     tracking,
 };
@@ -16,16 +16,16 @@ const LONG_DATA: usize = 7;
 impl Session {
     /// Passes a command on and its reply back.
     pub async fn relay(&mut self, command: Command) -> Result<Relayed, End> {
-        self.backside.restore_multi_statements(&command.payload).await?;
-        self.backside.send(&command.frames).await?;
-        self.relay_answer(command).await
+        self.server.restore_multi_statements(&command.payload).await?;
+        self.server.send(&command.frames).await?;
+        self.relay_reply(command).await
     }
 
     /// Passes on what answers a command that was sent.
-    pub async fn relay_answer(&mut self, command: Command) -> Result<Relayed, End> {
-        let relayed = relay::answer(&mut self.client, &mut self.backside, &command).await?;
+    pub async fn relay_reply(&mut self, command: Command) -> Result<Relayed, End> {
+        let relayed = relay::relay_reply(&mut self.client, &mut self.server, &command).await?;
         self.note_counts(&command, relayed.outcome.error.is_some());
-        self.heard(&relayed).await?;
+        self.observe_reply(&relayed).await?;
         if relayed.outcome.error.is_none() {
             self.note_opened(&command);
         }
@@ -34,7 +34,7 @@ impl Session {
 
     /// After a command of the client's FOUND_ROWS() is what the server says again, unless it left it as it was.
     pub fn note_counts(&mut self, command: &Command, failed: bool) {
-        if self.backside.found.is_none() || failed {
+        if self.server.found.is_none() || failed {
             return;
         }
         let keeps = match command.code() {
@@ -44,17 +44,17 @@ impl Session {
             code => matches!(code, command::PING | command::INIT_DB | command::STMT_RESET),
         };
         if !keeps {
-            self.backside.found = None;
+            self.server.found = None;
         }
     }
 
     /// What a reply said.
-    pub async fn heard(&mut self, relayed: &Relayed) -> Result<(), End> {
+    pub async fn observe_reply(&mut self, relayed: &Relayed) -> Result<(), End> {
         // That nothing is open is told by MySQL after a deadlock to everybody.
         self.state.tracked |= relayed.outcome.transaction.is_some_and(|state| state != tracking::NONE);
         if let Some(status) = relayed.outcome.status {
             self.state.status = status;
-            self.state.doubt = None;
+            self.state.unverified_error = None;
         }
         match relayed.outcome.error {
             Some(code) => self.check_local_transaction(code).await,
@@ -66,36 +66,37 @@ impl Session {
     /// whole local transaction, and the next write would then commit by itself, unprotected. ERR packets carry no
     /// status; the answer to a ping does, and leaves the diagnostics alone.
     pub async fn check_local_transaction(&mut self, code: u16) -> Result<(), End> {
-        let yielded = self.backside.yielded.take();
+        let deadlock_error = self.server.deadlock_error.take();
         let open = self.state.in_transaction();
         // Without autocommit the first statement has opened one, which an error does not tell.
-        if let Some(failure) = yielded.filter(|_| open || !self.state.autocommit()) {
-            return self.end_yielded(failure).await;
+        if let Some(failure) = deadlock_error.filter(|_| open || !self.state.autocommit()) {
+            return self.abort_deadlock_victim(failure).await;
         }
         if !open {
             return Ok(());
         }
         if !self.binding.is_bound() {
             // Asked for when it matters.
-            self.state.doubt = self.resource.guards.then_some(code);
+            self.state.unverified_error = self.resource.checks_writes.then_some(code);
             return Ok(());
         }
-        self.ask_status(code).await
+        self.refresh_status(code).await
     }
 
     /// Is the local transaction still open?
-    pub async fn ask_status(&mut self, code: u16) -> Result<(), End> {
+    pub async fn refresh_status(&mut self, code: u16) -> Result<(), End> {
         let ping = packet::frames(&[command::PING], 0).0;
-        let Answer::Ok(ok, payload) = self.backside.run_raw(&ping).await? else {
+        let QueryResult::Ok(ok, payload) = self.server.run_raw(&ping).await? else {
             return Err(End::Done);
         };
         // The client's next answer would have said it.
-        self.backside.tracked.owed |= changes::transaction(&payload, &ok).is_some();
+        self.server.tracked.must_report |= changes::transaction(&payload, &ok).is_some();
         if ok.status & capability::IN_TRANS == 0 {
             self.branch = None;
-            self.touched.clear();
+            self.local_writes.clear();
             if self.binding.is_bound() {
-                self.state.dead = Some(ClientError::dead(&format!("the database did it with error {code}")));
+                self.state.aborted =
+                    Some(ClientError::rolled_back(&format!("the database did it with error {code}")));
             }
         }
         self.state.status = ok.status;
@@ -116,9 +117,9 @@ impl Session {
             self.settings.note_effect(scan::Effect::Everything, None);
             self.statements.by_name.clear();
             self.statements.forget_types();
-            self.backside.found = None;
+            self.server.found = None;
         }
-        let relayed = relay::relay_large(&mut self.client, &mut self.backside, length).await?;
-        self.heard(&relayed).await
+        let relayed = relay::relay_large(&mut self.client, &mut self.server, length).await?;
+        self.observe_reply(&relayed).await
     }
 }

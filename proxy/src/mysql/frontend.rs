@@ -1,6 +1,9 @@
 //! The MySQL side of a listener: accepts clients, and holds what their sessions share.
 
-use super::{Session, capture::analysis_cache::Analyses, error, handshake::Door, settings_cache::Outcomes};
+use super::{
+    Session, capture::analysis_cache::AnalysisCache, error, handshake::Handshake,
+    settings_cache::SettingsCache,
+};
 use crate::{
     backend::MySql,
     net::{HANDSHAKE_TIMEOUT, Packets, Stream, password_key::PasswordKey},
@@ -18,8 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Frontend {
     pub resource: Arc<Resource>,
     pub mysql: Arc<MySql>,
-    pub analyses: Analyses,
-    pub outcomes: Outcomes,
+    pub analyses: AnalysisCache,
+    pub settings_cache: SettingsCache,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
     acceptor: Option<TlsAcceptor>,
@@ -34,8 +37,8 @@ impl Frontend {
         acceptor: Option<TlsAcceptor>,
         connector: TlsConnector,
     ) -> Self {
-        let (analyses, outcomes) = Default::default();
-        Self { resource, mysql, analyses, outcomes, password_key, acceptor, connector }
+        let (analyses, settings_cache) = Default::default();
+        Self { resource, mysql, analyses, settings_cache, password_key, acceptor, connector }
     }
 
     /// Connects a client to the database and relays its authentication.
@@ -49,13 +52,13 @@ impl Frontend {
                 Err(_) => return refuse(client, name, "connection timed out").await,
             };
         socket::set(&server);
-        let door = Door {
+        let handshake = Handshake {
             acceptor: self.acceptor.as_ref(),
             connector: &self.connector,
             key: &self.password_key,
             host: &account.host,
         };
-        match timeout(HANDSHAKE_TIMEOUT, door.sign_in(client, server)).await {
+        match timeout(HANDSHAKE_TIMEOUT, handshake.authenticate(client, server)).await {
             Ok(Ok(Some(connected))) => return Some(Session::new(self.clone(), connected)),
             Ok(Ok(None)) => {}
             Ok(Err(error)) => tracing::debug!(resource = name, %error, "client handshake failed"),

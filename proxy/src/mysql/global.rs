@@ -5,10 +5,10 @@ use super::{
     capture::{commit::LocalTransaction, plan::Planner, write::Execution},
     control::Reply,
     isolation::locking_reads::may_lock,
-    multi_statement::{SYNTAX, code_of, may_be_several, parts},
+    multi_statement::{SYNTAX, code_of, may_be_multi_statement, parts},
 };
 use crate::{
-    txn::{ClientError, Settlement, Settler},
+    txn::{ClientError, CommitOutcome, PhaseOne},
     wire::{
         mysql::{capability, command, packet, scan},
         text,
@@ -29,7 +29,7 @@ const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
 impl Session {
-    pub async fn dispatch_bound(&mut self, command: Command) -> Result<(), End> {
+    pub async fn dispatch_global(&mut self, command: Command) -> Result<(), End> {
         match command.code() {
             command::QUERY => match self.text_at(&command) {
                 Some(at) => {
@@ -59,18 +59,18 @@ impl Session {
     async fn execute(&mut self, command: Command) -> Result<(), End> {
         if let Some(control) = self.statements.control(&command.payload) {
             let harmless = matches!(control.function, Function::Rollback | Function::Leave | Function::Xid);
-            return match &self.state.dead {
+            return match &self.state.aborted {
                 Some(why) if !harmless => self.fail(&why.clone()).await,
                 _ => {
                     // Asking is not ending.
                     if control.function != Function::Xid {
-                        self.state.dead = None;
+                        self.state.aborted = None;
                     }
                     self.execute_control(control, command).await
                 }
             };
         }
-        let attributes = self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0;
+        let attributes = self.server.capabilities & capability::QUERY_ATTRIBUTES != 0;
         let params = self.statements.params(&command.payload, attributes);
         match (self.statements.text(&command.payload), params) {
             (Some(text), Some(params)) => self.statement(text, command, Execution::Prepared(params)).await,
@@ -88,25 +88,25 @@ impl Session {
             return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         let class = classify(&text, settings.mode);
-        if let Some(why) = self.state.dead.clone() {
-            return self.statement_when_dead(class, command, &why).await;
+        if let Some(why) = self.state.aborted.clone() {
+            return self.statement_when_aborted(class, command, &why).await;
         }
         if text::mentions_atone(&text) {
-            if let Err(failure) = self.hear_of_settings(&text) {
+            if let Err(failure) = self.inspect_settings(&text) {
                 return self.fail(&failure).await;
             }
             if scan::names_schema(&text) {
-                return self.fail(&ClientError::private()).await;
+                return self.fail(&ClientError::reserved_schema()).await;
             }
         }
         self.note_prepared(&text).await?;
         if matches!(execution, Execution::Text)
-            && may_be_several(&text)
-            && self.backside.multi_statements
+            && may_be_multi_statement(&text)
+            && self.server.multi_statements
             && !self.only_reads(&text, settings.mode)
             && let Some(parts) = parts(&text, settings.mode)
         {
-            return self.several(&text, parts, command).await;
+            return self.run_multi_statement(&text, parts, command).await;
         }
         let quotes = text.iter().any(|b| matches!(b, b'"' | b'\\'));
         if quotes
@@ -122,9 +122,9 @@ impl Session {
                 let (text, command) =
                     if prepared { (text, command) } else { trimmed(text, command, settings.mode) };
                 let mysql = self.frontend.mysql.clone();
-                let planner = Planner { mysql: &mysql, settings: &settings, only_keys: None };
+                let planner = Planner { mysql: &mysql, settings: &settings, keys_only_mode: None };
                 match planner.refuse_writers(&text).await {
-                    Ok(()) => self.bound_read(&text, command, execution, &settings).await,
+                    Ok(()) => self.run_global_locking_read(&text, command, execution, &settings).await,
                     Err(no) => self.fail(&super::capture::write::failure(no)).await,
                 }
             }
@@ -199,10 +199,11 @@ impl Session {
     /// What cannot be read is no statement to the server either, perhaps: then it says so itself.
     pub async fn refuse(&mut self, text: &Bytes, command: &Command, what: &Unsupported) -> Result<(), End> {
         let mode = self.settings.mode();
-        let several = may_be_several(text);
+        let run_multi_statement = may_be_multi_statement(text);
         if command.code() == command::QUERY
-            && (several && !self.backside.multi_statements || !several && analyze::may_be_wrong(text, mode))
-            && let Some(error) = self.mistake(text).await?
+            && (run_multi_statement && !self.server.multi_statements
+                || !run_multi_statement && analyze::may_be_wrong(text, mode))
+            && let Some(error) = self.syntax_error(text).await?
             && code_of(&error) == Some(SYNTAX)
         {
             return Ok(self.client.write(&error).await?);
@@ -223,7 +224,7 @@ impl Session {
     }
 
     /// After the server rolled back on its own, everything is an error until the client ends the transaction.
-    async fn statement_when_dead(
+    async fn statement_when_aborted(
         &mut self,
         class: Class,
         command: Command,
@@ -231,11 +232,11 @@ impl Session {
     ) -> Result<(), End> {
         match class {
             Class::Rollback(_) | Class::Begin => {
-                self.state.dead = None;
+                self.state.aborted = None;
                 self.relay(command).await.map(drop)
             }
             Class::Commit(_) => {
-                self.state.dead = None;
+                self.state.aborted = None;
                 self.fail(why).await
             }
             Class::Control(control)
@@ -243,7 +244,7 @@ impl Session {
             {
                 // Asking is not ending.
                 if control.function != Function::Xid {
-                    self.state.dead = None;
+                    self.state.aborted = None;
                 }
                 self.control(Ok(control), &[], Reply::Text(&command)).await
             }
@@ -254,7 +255,7 @@ impl Session {
     /// A read passes, unless a function in it may write.
     async fn read(&mut self, text: &[u8], settings: &Settings, command: Command) -> Result<(), End> {
         let mysql = self.frontend.mysql.clone();
-        let planner = Planner { mysql: &mysql, settings, only_keys: None };
+        let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
         match planner.refuse_writers(text).await {
             Ok(()) => self.relay(command).await.map(drop),
             Err(no) => self.fail(&super::capture::write::failure(no)).await,
@@ -271,16 +272,16 @@ impl Session {
                 .fail(&ClientError::unsupported(&Unsupported::new("a COMMIT that is not UTF-8")))
                 .await;
         };
-        match self.settle(branch, commit).await? {
+        match self.commit_branch(branch, commit).await? {
             Ok(Some(payload)) => {
                 if let Some(ok) = crate::wire::mysql::reply::OkPacket::read(&payload) {
                     self.state.status = ok.status;
                 }
-                self.tell(&payload).await
+                self.send_reply(&payload).await
             }
             // Committed, but the connection is gone: the client hears the truth before it ends.
             Ok(None) => {
-                self.tell(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?;
+                self.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?;
                 Err(End::Done)
             }
             Err((failure, lost)) => {
@@ -293,25 +294,25 @@ impl Session {
 
     /// Settles a branch. Ok: the answer to the commit, None if it was lost. Err: what to tell, and whether the
     /// database connection is gone.
-    pub async fn settle(
+    pub async fn commit_branch(
         &mut self,
         branch: crate::txn::Branch,
         commit: &str,
     ) -> Result<Result<Option<Bytes>, (ClientError, bool)>, End> {
         let Some(xid) = self.binding.xid() else { return Err(End::Done) };
         self.binding.start_phase_one();
-        self.backside.close_gate().await?;
+        self.server.close_gate().await?;
         let settings = self.settings().await?;
         let max_allowed_packet = settings.max_allowed_packet;
-        let primary = self.backside.identity.clone().unwrap_or_default();
-        let (resource, lock_wait, session) = (self.resource.clone(), self.lock_wait(), self.backside.id);
+        let primary = self.server.identity.clone().unwrap_or_default();
+        let (resource, lock_wait, session) = (self.resource.clone(), self.lock_wait(), self.server.id);
         let mut local = LocalTransaction {
-            backside: &mut self.backside,
+            server: &mut self.server,
             client: &mut self.client,
             commit,
             max_allowed_packet,
         };
-        let mut settler = Settler {
+        let mut phase_one = PhaseOne {
             local: &mut local,
             backend: &resource.backend,
             coordinator: &resource.coordinator,
@@ -320,10 +321,10 @@ impl Session {
             lock_wait,
             session,
         };
-        let settled = Box::pin(settler.settle(branch)).await;
+        let settled = Box::pin(phase_one.commit_branch(branch)).await;
         Ok(match settled {
-            Ok(Settlement::Committed(payload)) => Ok(Some(payload)),
-            Ok(Settlement::CommittedUnheard) => Ok(None),
+            Ok(CommitOutcome::Committed(payload)) => Ok(Some(payload)),
+            Ok(CommitOutcome::CommittedWithoutReply) => Ok(None),
             Err(error) => Err((ClientError::commit_failed(Some(xid), &error), error.ends_session())),
         })
     }

@@ -1,7 +1,7 @@
 //! Signing in. The database's greeting and the client's answer pass through, so that the database alone decides
 //! who gets in; only TLS and compression are ours to settle.
 
-use super::auth::{Exchange, Exchanged, legs};
+use super::auth::{AuthExchange, AuthOutcome, legs};
 use crate::{
     net::{Packets, Stream, password_key::PasswordKey, tls},
     txn::ClientError,
@@ -35,7 +35,7 @@ pub struct Connected {
 }
 
 /// What signing in needs.
-pub struct Door<'a> {
+pub struct Handshake<'a> {
     /// Our certificate, if we have one.
     pub acceptor: Option<&'a TlsAcceptor>,
     /// For the database.
@@ -46,9 +46,13 @@ pub struct Door<'a> {
     pub host: &'a str,
 }
 
-impl Door<'_> {
+impl Handshake<'_> {
     /// Takes both through the handshake; None when the database did not let the client in (it was told so).
-    pub async fn sign_in(&self, client: TcpStream, database: TcpStream) -> io::Result<Option<Connected>> {
+    pub async fn authenticate(
+        &self,
+        client: TcpStream,
+        database: TcpStream,
+    ) -> io::Result<Option<Connected>> {
         let (mut client, mut database) =
             (Packets::new(Stream::Plain(client)), Packets::new(Stream::Plain(database)));
         let first = database.packet(PACKET_LIMIT).await?;
@@ -68,7 +72,7 @@ impl Door<'_> {
                 Answer::read(&reply.payload).ok_or_else(|| malformed("not an answer of the 4.1 protocol"))?;
         }
         if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
-            client.send(&ClientError::private().payload(), reply.sequence.wrapping_add(1)).await?;
+            client.send(&ClientError::reserved_schema().payload(), reply.sequence.wrapping_add(1)).await?;
             return Ok(None);
         }
         if answer.capabilities & NOT_RELAYED != 0 {
@@ -88,11 +92,13 @@ impl Door<'_> {
         let plugin = answer.plugin.as_deref().unwrap_or(greeting.plugin());
         let mut method = Method::new(plugin, greeting.nonce());
         if !method.first_may_pass(legs(&client, &database)) {
-            client.send(&ClientError::bare_wire().payload(), reply.sequence.wrapping_add(1)).await?;
+            client
+                .send(&ClientError::cleartext_password_refused().payload(), reply.sequence.wrapping_add(1))
+                .await?;
             return Ok(None);
         }
         database.send(&own, sequence).await?;
-        let exchange = Exchange {
+        let exchange = AuthExchange {
             client: &mut client,
             to_client: reply.sequence.wrapping_add(1),
             database: &mut database,
@@ -101,11 +107,11 @@ impl Door<'_> {
             method: &mut method,
         };
         match exchange.run().await? {
-            Exchanged::Accepted(status) => {
+            AuthOutcome::Accepted(status) => {
                 let number = greeting.connection.into();
                 Ok(Some(Connected { client, database, answer, method, status, number }))
             }
-            Exchanged::Refused | Exchanged::Failed => Ok(None),
+            AuthOutcome::Refused | AuthOutcome::Failed => Ok(None),
         }
     }
 

@@ -1,9 +1,9 @@
 //! A command inside a global transaction, which may have to yield: the server's word that it was interrupted becomes ours that
 //! there was a deadlock.
 
-use super::{Backside, Command, End, Session};
+use super::{Command, End, ServerConnection, Session};
 use crate::{
-    isolation::interrupt::{Gate, Interrupt},
+    isolation::interrupt::{Interrupt, InterruptGate},
     txn::{ClientError, ServerError},
     wire::mysql::{command, packet},
 };
@@ -18,48 +18,48 @@ const PING_LIMIT: usize = 1 << 20;
 
 impl Session {
     /// Runs a command inside a global transaction: as long as it does, it may be interrupted.
-    pub async fn dispatch_inside(&mut self, xid: Xid, command: Command) -> Result<(), End> {
+    pub async fn dispatch_interruptible(&mut self, xid: Xid, command: Command) -> Result<(), End> {
         // A statement among several of one text has its own.
-        self.backside.close_gate().await?;
-        let gate = Arc::new(Gate::new(self.interrupt()));
+        self.server.close_gate().await?;
+        let gate = Arc::new(InterruptGate::new(self.interrupt()));
         let resource = self.resource.clone();
-        let running = resource.running.begin(self.backside.id, xid, gate.clone());
-        self.backside.gate = Some(gate);
-        self.dispatch_bound(command).await?;
-        self.backside.close_gate().await?;
+        let running = resource.monitor.begin(self.server.id, xid, gate.clone());
+        self.server.gate = Some(gate);
+        self.dispatch_global(command).await?;
+        self.server.close_gate().await?;
         drop(running);
         Ok(())
     }
 
     pub fn interrupt(&self) -> Interrupt {
         // It is known since the session has entered.
-        let server = self.backside.identity.clone().unwrap_or_default();
-        let (mysql, number) = (self.frontend.mysql.clone(), self.backside.id);
+        let server_identity = self.server.identity.clone().unwrap_or_default();
+        let (mysql, number) = (self.frontend.mysql.clone(), self.server.id);
         Box::new(move || {
-            let (mysql, server) = (mysql.clone(), server.clone());
-            Box::pin(async move { mysql.interrupt(number, &server).await })
+            let (mysql, server_identity) = (mysql.clone(), server_identity.clone());
+            Box::pin(async move { mysql.interrupt(number, &server_identity).await })
         })
     }
 
     /// The statement had to yield: the server has only undone that, and the rest of the local transaction goes as after a
     /// deadlock of its own.
-    pub async fn end_yielded(&mut self, failure: ClientError) -> Result<(), End> {
-        self.roll_back_locally().await?;
-        self.state.dead = Some(failure);
+    pub async fn abort_deadlock_victim(&mut self, failure: ClientError) -> Result<(), End> {
+        self.roll_back_local().await?;
+        self.state.aborted = Some(failure);
         Ok(())
     }
 }
 
-impl Backside {
+impl ServerConnection {
     /// What the server says of an error; of an interruption for a circle we say what it is.
-    pub async fn spoken(&mut self, code: u16, payload: Bytes) -> ServerError {
+    pub async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
         if code == INTERRUPTED
             && let Some(gate) = &self.gate
-            && let Some(circle) = gate.circle().await
+            && let Some(cycle) = gate.cycle().await
         {
-            let failure = ClientError::deadlock(&circle);
+            let failure = ClientError::deadlock(&cycle);
             let (code, payload) = (failure.code(), failure.payload().into());
-            self.yielded = Some(failure);
+            self.deadlock_error = Some(failure);
             return ServerError { code, payload };
         }
         ServerError { code, payload }
@@ -68,7 +68,7 @@ impl Backside {
     /// From here on nothing interrupts it.
     pub async fn close_gate(&mut self) -> io::Result<()> {
         let Some(gate) = self.gate.take() else { return Ok(()) };
-        let met = self.yielded.take().is_some();
+        let met = self.deadlock_error.take().is_some();
         if gate.close().await && !met {
             // It may have come too late for the statement, and is not to hit the next: whatever it hits is over then.
             self.packets.write(&packet::frames(&[command::PING], 0).0).await?;

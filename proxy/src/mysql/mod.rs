@@ -29,7 +29,7 @@ mod tracking;
 
 pub use frontend::Frontend;
 
-use diagnostics::Echo;
-use server::{Answer, Backside, TextRow};
+use diagnostics::Diagnostics;
+use server::{QueryResult, ServerConnection, TextRow};
 use session::{Command, End, STATEMENT_LIMIT, Session};
 use settings::Settings;

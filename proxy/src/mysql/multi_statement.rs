@@ -1,7 +1,7 @@
 //! Several statements in one text, of which some write: each is run by itself, and their answers are put together as the
 //! server would have given them.
 
-use super::{Command, End, Session, diagnostics::whole_answer};
+use super::{Command, End, Session, diagnostics::buffer_reply};
 use crate::wire::mysql::{
     capability::{AUTOCOMMIT, DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY, MORE_RESULTS},
     command,
@@ -27,7 +27,7 @@ pub struct Parts {
 }
 
 /// Is there a semicolon in it that does not end it?
-pub fn may_be_several(text: &[u8]) -> bool {
+pub fn may_be_multi_statement(text: &[u8]) -> bool {
     text.strip_suffix(b";").unwrap_or(text).contains(&b';')
 }
 
@@ -56,8 +56,9 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         let defines = ["CREATE", "ALTER"].iter().any(|word| begins(part, word)) && ROUTINES.iter().any(has);
         all.first().is_some_and(|t| t.kind == TokenKind::Word) && !compound && !defines
     };
-    let several = ranges.len() > 1 || empty;
-    (several && apart && ends.len() <= 1 && ranges.iter().all(whole)).then_some(Parts { ranges, empty })
+    let run_multi_statement = ranges.len() > 1 || empty;
+    (run_multi_statement && apart && ends.len() <= 1 && ranges.iter().all(whole))
+        .then_some(Parts { ranges, empty })
 }
 
 /// What is defined by a text that may hold several statements.
@@ -70,34 +71,39 @@ const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "
 pub const SYNTAX: u16 = 1064;
 
 impl Session {
-    pub async fn several(&mut self, text: &Bytes, parts: Parts, command: Command) -> Result<(), End> {
-        if !self.backside.multi_statements && parts.ranges.len() > 1 {
+    pub async fn run_multi_statement(
+        &mut self,
+        text: &Bytes,
+        parts: Parts,
+        command: Command,
+    ) -> Result<(), End> {
+        if !self.server.multi_statements && parts.ranges.len() > 1 {
             // The server does not take it, and says so.
             return self.relay(command).await.map(drop);
         }
         // Without them the comment is a part of the one statement.
-        let empty = parts.empty && self.backside.multi_statements;
+        let empty = parts.empty && self.server.multi_statements;
         let head = command.payload.slice(..command.payload.len() - text.len());
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let mut number = self.state.reply_sequence;
         for (at, part) in parts.ranges.iter().enumerate() {
             let last = at + 1 == parts.ranges.len() && !empty;
-            let alone = self.part(&head, text.slice(part.clone())).await?;
-            let mut stitch = Stitch { told: Vec::new(), number, error: None };
-            if stitch.add(&alone, !last, deprecate_eof).is_none() {
+            let autocommit = self.part(&head, text.slice(part.clone())).await?;
+            let mut merged = MergedResults { reply: Vec::new(), number, error: None };
+            if merged.add(&autocommit, !last, deprecate_eof).is_none() {
                 return Err(End::Done);
             }
-            if stitch.error == Some(SYNTAX) {
+            if merged.error == Some(SYNTAX) {
                 // It says what stands behind the mistake.
-                let rest = self.mistake(&text[part.start..]).await?.unwrap_or(alone);
-                stitch = Stitch { told: Vec::new(), number, error: Some(SYNTAX) };
-                if stitch.add(&rest, false, deprecate_eof).is_none() {
+                let rest = self.syntax_error(&text[part.start..]).await?.unwrap_or(autocommit);
+                merged = MergedResults { reply: Vec::new(), number, error: Some(SYNTAX) };
+                if merged.add(&rest, false, deprecate_eof).is_none() {
                     return Err(End::Done);
                 }
             }
-            self.client.write(&stitch.told).await?;
-            number = stitch.number;
-            if stitch.error.is_some() {
+            self.client.write(&merged.reply).await?;
+            number = merged.number;
+            if merged.error.is_some() {
                 return Ok(());
             }
         }
@@ -115,43 +121,43 @@ impl Session {
         let command = Command { frames, payload: payload.into() };
         self.client.hold();
         let done = Box::pin(self.dispatch(command)).await;
-        let told = self.client.release();
-        done.map(|()| told)
+        let reply = self.client.release();
+        done.map(|()| reply)
     }
 
     /// The error that the server meets in a text, without running it.
-    pub async fn mistake(&mut self, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
+    pub async fn syntax_error(&mut self, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
         let prepare = [&[command::STMT_PREPARE], text].concat();
-        self.backside.packets.write(&packet::frames(&prepare, 0).0).await?;
-        let answer = whole_answer(&mut self.backside, Expect::Prepared).await?;
-        if answer.get(HEADER) == Some(&0xff) {
-            return Ok(Some(answer));
+        self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
+        let result = buffer_reply(&mut self.server, Expect::Prepared).await?;
+        if result.get(HEADER) == Some(&0xff) {
+            return Ok(Some(result));
         }
-        if let Some(number) = answer.get(HEADER + 1..HEADER + 5) {
+        if let Some(number) = result.get(HEADER + 1..HEADER + 5) {
             let close = [&[command::STMT_CLOSE], number].concat();
-            self.backside.packets.write(&packet::frames(&close, 0).0).await?;
+            self.server.packets.write(&packet::frames(&close, 0).0).await?;
         }
         Ok(None)
     }
 }
 
 /// The number of the error that an answer is.
-pub fn code_of(answer: &[u8]) -> Option<u16> {
-    let error = answer.get(HEADER..)?.strip_prefix(&[0xff])?;
+pub fn code_of(result: &[u8]) -> Option<u16> {
+    let error = result.get(HEADER..)?.strip_prefix(&[0xff])?;
     error.first_chunk().map(|code| u16::from_le_bytes(*code))
 }
 
 /// Answers put together.
-struct Stitch {
-    told: Vec<u8>,
+struct MergedResults {
+    reply: Vec<u8>,
     number: u8,
     error: Option<u16>,
 }
 
-impl Stitch {
+impl MergedResults {
     /// Adds the answer of one statement, with `more` behind it.
-    fn add(&mut self, answer: &[u8], more: bool, deprecate_eof: bool) -> Option<()> {
-        let mut rest = answer;
+    fn add(&mut self, result: &[u8], more: bool, deprecate_eof: bool) -> Option<()> {
+        let mut rest = result;
         // Definitions and the EOF behind them, then rows.
         let (mut definitions, mut rows, mut continued) = (0_u64, false, false);
         while !rest.is_empty() {
@@ -192,10 +198,10 @@ impl Stitch {
             };
             if let (Some(at), true) = (status_at, more) {
                 let status = frame.get_mut(HEADER + at..HEADER + at + 2)?;
-                let told = u16::from_le_bytes([status[0], status[1]]) | MORE_RESULTS;
-                status.copy_from_slice(&told.to_le_bytes());
+                let reply = u16::from_le_bytes([status[0], status[1]]) | MORE_RESULTS;
+                status.copy_from_slice(&reply.to_le_bytes());
             }
-            self.told.extend(frame);
+            self.reply.extend(frame);
         }
         Some(())
     }
@@ -207,7 +213,7 @@ mod tests {
     use atone_undo_log::mysql::sql::SqlMode;
 
     #[test]
-    fn texts_are_cut_only_where_it_is_sure() {
+    fn only_unambiguous_queries_are_split() {
         let cut = |sql: &str| parts(sql.as_bytes(), SqlMode::default()).map(|p| (p.ranges.len(), p.empty));
         assert_eq!(cut("UPDATE t SET v = ';'; SELECT 1;"), Some((2, false)));
         assert_eq!(cut("BEGIN; UPDATE t SET v = 1; COMMIT"), Some((3, false)));

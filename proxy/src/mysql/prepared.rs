@@ -22,7 +22,7 @@ pub struct Statements {
     /// The one that was prepared last, unless that failed.
     last: Option<u32>,
     /// One was prepared whose text was too large to be held.
-    pub overlooked: bool,
+    pub has_oversized: bool,
     /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
     pub by_name: BTreeMap<String, (u64, Bytes)>,
 }
@@ -33,7 +33,7 @@ struct Prepared {
     control: Option<Control>,
     types: Vec<ParamType>,
     /// The server has not seen them: the execution that bound them was refused before.
-    unseen: bool,
+    uncaptured: bool,
     long: Vec<Option<Vec<u8>>>,
     too_long: bool,
     reading: Epochs,
@@ -53,7 +53,7 @@ impl Statements {
                 params,
                 control,
                 types: Vec::new(),
-                unseen: false,
+                uncaptured: false,
                 long,
                 too_long: false,
                 reading,
@@ -170,13 +170,14 @@ impl Statements {
     /// Was an execution sent to the server? If not, the next one must bring the types that it brought.
     pub fn executed(&mut self, payload: &[u8], sent: bool) {
         if let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) {
-            prepared.unseen = !sent;
+            prepared.uncaptured = !sent;
         }
     }
 
     /// An execution as the server needs it, if that is not as it came.
     pub fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
-        let prepared = self.known.get(&params::statement_id(payload)?).filter(|prepared| prepared.unseen)?;
+        let prepared =
+            self.known.get(&params::statement_id(payload)?).filter(|prepared| prepared.uncaptured)?;
         params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
     }
 
@@ -200,20 +201,20 @@ impl Session {
     /// An execution may be refused before the server has seen it. It would have remembered the types of parameters, which
     /// clients send once, and forgotten what was sent ahead.
     pub async fn dispatch_execution(&mut self, mut command: Command) -> Result<(), End> {
-        let attributes = self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0;
+        let attributes = self.server.capabilities & capability::QUERY_ATTRIBUTES != 0;
         if let Some(payload) = self.statements.with_unseen_types(&command.payload, attributes) {
             let frames = packet::frames(&payload, 0).0.into();
             command = Command { frames, payload: payload.into() };
         }
         let payload = command.payload.clone();
         let ahead = self.statements.sent_ahead(&payload);
-        self.backside.executed = false;
-        self.dispatch_where_it_belongs(command).await?;
-        let sent = self.backside.executed;
+        self.server.executed = false;
+        self.dispatch_by_binding(command).await?;
+        let sent = self.server.executed;
         self.statements.executed(&payload, sent);
         if !sent && ahead {
             let reset = [&[command::STMT_RESET], &payload[1..5]].concat();
-            self.backside.run_raw(&packet::frames(&reset, 0).0).await?;
+            self.server.run_raw(&packet::frames(&reset, 0).0).await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Passing a command on and its reply back, byte for byte.
 
-use super::{Backside, Command, End, interrupt::INTERRUPTED, isolation::local_writes::outside};
+use super::{Command, End, ServerConnection, interrupt::INTERRUPTED, isolation::local_writes::outside};
 use crate::{
     net::{Packet, Packets},
     wire::mysql::{
@@ -17,7 +17,7 @@ const END_LIMIT: usize = 1 << 20;
 pub const LARGE: &[u8] = b"\x03;;";
 
 /// Commands whose answers tell how the local transaction fares.
-const TOLD: [u8; 5] =
+const TRACKED_COMMANDS: [u8; 5] =
     [command::QUERY, command::STMT_EXECUTE, command::PING, command::INIT_DB, command::STMT_RESET];
 
 /// What was relayed.
@@ -29,29 +29,29 @@ pub struct Relayed {
 }
 
 /// Relays the reply to a whole command.
-pub async fn answer(
+pub async fn relay_reply(
     client: &mut Packets,
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     command: &Command,
 ) -> Result<Relayed, End> {
     let code = command.code();
-    let Some(expect) = expect(code) else { return Err(blindly(client, backside).await) };
-    if TOLD.contains(&code) && !backside.tracked.is_quiet() {
-        let (relayed, end) = reply_but_end(client, backside, expect, false).await?;
+    let Some(expect) = expect(code) else { return Err(copy_both_ways(client, server).await) };
+    if TRACKED_COMMANDS.contains(&code) && !server.tracked.is_quiet() {
+        let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
-            backside.tracked.read();
+            server.tracked.read();
         }
-        let told = backside.tracked.tell(&end.payload);
-        client.send(&told, end.sequence).await?;
+        let reply = server.tracked.send_reply(&end.payload);
+        client.send(&reply, end.sequence).await?;
         return Ok(relayed);
     }
-    let relayed = reply(client, backside, expect).await?;
+    let relayed = reply(client, server, expect).await?;
     if let Some(state) = relayed.outcome.transaction {
-        backside.tracked.relayed(state);
+        server.tracked.relayed(state);
     }
     if code == command::SET_OPTION && relayed.outcome.error.is_none() {
-        backside.multi_statements = command.payload.get(1..3) == Some(&[0, 0]);
-        backside.server_multi = Some(backside.multi_statements);
+        server.multi_statements = command.payload.get(1..3) == Some(&[0, 0]);
+        server.server_multi = Some(server.multi_statements);
     }
     Ok(relayed)
 }
@@ -60,31 +60,31 @@ pub async fn answer(
 /// back: the payload and its number. What is `ours` is told as if no local transaction were open.
 pub async fn relay_but_end(
     client: &mut Packets,
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     command: &Command,
     ours: bool,
 ) -> Result<(Relayed, Packet), End> {
-    backside.restore_multi_statements(&command.payload).await?;
-    backside.send(&command.frames).await?;
-    reply_but_end(client, backside, Expect::Results, ours).await
+    server.restore_multi_statements(&command.payload).await?;
+    server.send(&command.frames).await?;
+    reply_but_end(client, server, Expect::Results, ours).await
 }
 
 /// The same of what was sent already.
 pub async fn reply_but_end(
     client: &mut Packets,
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     expect: Expect,
     ours: bool,
 ) -> Result<(Relayed, Packet), End> {
-    let mut tracker = Tracker::new(expect, backside.capabilities);
+    let mut tracker = Tracker::new(expect, server.capabilities);
     loop {
-        let progress = tracker.advance(backside.packets.arrived());
+        let progress = tracker.advance(server.packets.arrived());
         let count = match progress {
             Progress::End(_) => tracker.last,
             Progress::More(count) | Progress::File(count) => count,
             Progress::Malformed(_) => 0,
         };
-        let mut bytes = backside.packets.take(count).to_vec();
+        let mut bytes = server.packets.take(count).to_vec();
         for at in tracker.statuses.iter().filter(|at| ours && **at + 2 <= count) {
             let status = outside(u16::from_le_bytes([bytes[*at], bytes[*at + 1]]));
             bytes[*at..*at + 2].copy_from_slice(&status.to_le_bytes());
@@ -92,25 +92,25 @@ pub async fn reply_but_end(
         client.write(&bytes).await?;
         match progress {
             Progress::End(_) => {
-                let end = end(backside, &mut tracker).await?;
+                let end = end(server, &mut tracker).await?;
                 if let Some(ok) = OkPacket::read(&end.payload).filter(|_| end.payload.first() != Some(&0xff))
                 {
-                    backside.tracked.heard(&end.payload, &ok, false);
+                    server.tracked.observe_reply(&end.payload, &ok, false);
                 }
                 return Ok((Relayed { rows: tracker.rows, outcome: tracker.outcome }, end));
             }
-            Progress::File(_) => progressed(Progress::File(0), &mut tracker, client, backside).await?,
-            Progress::More(_) => progressed(Progress::More(0), &mut tracker, client, backside).await?,
-            wrong @ Progress::Malformed(_) => progressed(wrong, &mut tracker, client, backside).await?,
+            Progress::File(_) => progressed(Progress::File(0), &mut tracker, client, server).await?,
+            Progress::More(_) => progressed(Progress::More(0), &mut tracker, client, server).await?,
+            wrong @ Progress::Malformed(_) => progressed(wrong, &mut tracker, client, server).await?,
         }
     }
 }
 
 /// The last packet of a reply.
-async fn end(backside: &mut Backside, tracker: &mut Tracker) -> io::Result<Packet> {
-    let mut end = backside.packets.packet(END_LIMIT).await?;
+async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
+    let mut end = server.packets.packet(END_LIMIT).await?;
     if let Some(code) = tracker.outcome.error {
-        let error = backside.spoken(code, end.payload).await;
+        let error = server.translate_error(code, end.payload).await;
         (tracker.outcome.error, end.payload) = (Some(error.code), error.payload);
     }
     Ok(end)
@@ -119,24 +119,28 @@ async fn end(backside: &mut Backside, tracker: &mut Tracker) -> io::Result<Packe
 /// Relays a command whose first frame is announced but not read yet.
 pub async fn relay_large(
     client: &mut Packets,
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     first: usize,
 ) -> Result<Relayed, End> {
     client.fill_to(HEADER + 1).await?;
     let expect = expect(client.arrived()[HEADER]);
-    pass_frames(client, backside, first).await?;
+    pass_frames(client, server, first).await?;
     match expect {
-        Some(expect) => reply(client, backside, expect).await,
-        None => Err(blindly(client, backside).await),
+        Some(expect) => reply(client, server, expect).await,
+        None => Err(copy_both_ways(client, server).await),
     }
 }
 
 /// Moves a large command from the client to the server.
-pub async fn pass_frames(client: &mut Packets, backside: &mut Backside, first: usize) -> io::Result<()> {
-    backside.restore_multi_statements(LARGE).await?;
+pub async fn pass_frames(
+    client: &mut Packets,
+    server: &mut ServerConnection,
+    first: usize,
+) -> io::Result<()> {
+    server.restore_multi_statements(LARGE).await?;
     let mut length = first;
     loop {
-        pass_frame(client, &mut backside.packets, length).await?;
+        pass_frame(client, &mut server.packets, length).await?;
         if length < MAX_PAYLOAD {
             return Ok(());
         }
@@ -159,21 +163,21 @@ async fn pass_frame(from: &mut Packets, to: &mut Packets, length: usize) -> io::
     Ok(())
 }
 
-async fn reply(client: &mut Packets, backside: &mut Backside, expect: Expect) -> Result<Relayed, End> {
-    let mut tracker = Tracker::new(expect, backside.capabilities);
+async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expect) -> Result<Relayed, End> {
+    let mut tracker = Tracker::new(expect, server.capabilities);
     loop {
-        match tracker.advance(backside.packets.arrived()) {
+        match tracker.advance(server.packets.arrived()) {
             Progress::End(count) => {
-                if tracker.outcome.error == Some(INTERRUPTED) && backside.gate.is_some() {
-                    backside.packets.pass_on(tracker.last, client).await?;
-                    let end = end(backside, &mut tracker).await?;
+                if tracker.outcome.error == Some(INTERRUPTED) && server.gate.is_some() {
+                    server.packets.pass_on(tracker.last, client).await?;
+                    let end = end(server, &mut tracker).await?;
                     client.send(&end.payload, end.sequence).await?;
                 } else {
-                    backside.packets.pass_on(count, client).await?;
+                    server.packets.pass_on(count, client).await?;
                 }
                 return Ok(Relayed { rows: tracker.rows, outcome: tracker.outcome });
             }
-            progress => progressed(progress, &mut tracker, client, backside).await?,
+            progress => progressed(progress, &mut tracker, client, server).await?,
         }
     }
 }
@@ -183,20 +187,20 @@ async fn progressed(
     progress: Progress,
     tracker: &mut Tracker,
     client: &mut Packets,
-    backside: &mut Backside,
+    server: &mut ServerConnection,
 ) -> Result<(), End> {
     match progress {
         Progress::More(count) | Progress::End(count) => {
-            backside.packets.pass_on(count, client).await?;
-            if !backside.packets.fill().await? {
-                let rest = backside.packets.arrived().len();
-                backside.packets.pass_on(rest, client).await?;
+            server.packets.pass_on(count, client).await?;
+            if !server.packets.fill().await? {
+                let rest = server.packets.arrived().len();
+                server.packets.pass_on(rest, client).await?;
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
         }
         Progress::File(count) => {
-            backside.packets.pass_on(count, client).await?;
-            send_file(client, backside).await?;
+            server.packets.pass_on(count, client).await?;
+            send_file(client, server).await?;
             tracker.file_sent();
         }
         Progress::Malformed(what) => return Err(io::Error::new(io::ErrorKind::InvalidData, what).into()),
@@ -205,11 +209,11 @@ async fn progressed(
 }
 
 /// LOCAL INFILE: the client's frames up to an empty one.
-async fn send_file(client: &mut Packets, backside: &mut Backside) -> io::Result<()> {
+async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::Result<()> {
     loop {
         client.fill_to(HEADER).await?;
         let length = header(client.arrived()).map_or(0, |h| h.0);
-        pass_frame(client, &mut backside.packets, length).await?;
+        pass_frame(client, &mut server.packets, length).await?;
         if length == 0 {
             return Ok(());
         }
@@ -217,15 +221,15 @@ async fn send_file(client: &mut Packets, backside: &mut Backside) -> io::Result<
 }
 
 /// After a command we do not know (replication, cloning) both directions are copied until one side ends.
-async fn blindly(client: &mut Packets, backside: &mut Backside) -> End {
+async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
     loop {
-        let (waiting, said) = (client.arrived().len(), backside.packets.arrived().len());
+        let (waiting, statement_text) = (client.arrived().len(), server.packets.arrived().len());
         let passed = async {
-            client.pass_on(waiting, &mut backside.packets).await?;
-            backside.packets.pass_on(said, client).await?;
+            client.pass_on(waiting, &mut server.packets).await?;
+            server.packets.pass_on(statement_text, client).await?;
             tokio::select! {
                 more = client.fill() => more,
-                more = backside.packets.fill() => more,
+                more = server.packets.fill() => more,
             }
         };
         match passed.await {

@@ -16,8 +16,8 @@ pub fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()
 }
 
 /// Takes an answer apart: how many columns it has, and its frames, each with its number.
-fn frames_of(answer: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
-    let mut rest = answer;
+fn frames_of(result: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
+    let mut rest = result;
     let mut frames = Vec::new();
     while let Some((length, _)) = packet::header(rest) {
         let (frame, more) = rest.split_at_checked(HEADER + length)?;
@@ -30,13 +30,13 @@ fn frames_of(answer: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
 
 /// An answer of one row in which these columns have these numbers.
 pub fn with_values(
-    answer: &[u8],
+    result: &[u8],
     values: &[(usize, i64)],
     binary: bool,
     deprecate_eof: bool,
 ) -> Option<Vec<u8>> {
-    let (columns, frames) = frames_of(answer)?;
-    let mut told = Vec::with_capacity(answer.len() + 16);
+    let (columns, frames) = frames_of(result)?;
+    let mut reply = Vec::with_capacity(result.len() + 16);
     for (number, frame) in frames.into_iter().enumerate() {
         if number == columns + 1 + usize::from(!deprecate_eof) {
             let row = match binary {
@@ -49,12 +49,12 @@ pub fn with_values(
                     packet::text_row(&row)
                 }
             };
-            told.extend(packet::frames(&row, frame[HEADER - 1]).0);
+            reply.extend(packet::frames(&row, frame[HEADER - 1]).0);
         } else {
-            told.extend(frame);
+            reply.extend(frame);
         }
     }
-    Some(told)
+    Some(reply)
 }
 
 /// A binary row of numbers of eight bytes, some of them replaced.
@@ -71,26 +71,26 @@ fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Ve
 }
 
 /// How many rows an answer has.
-pub fn rows_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
-    let (columns, frames) = frames_of(answer)?;
+pub fn rows_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
+    let (columns, frames) = frames_of(result)?;
     i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
 }
 
 /// The number in an answer of one row and column.
-pub fn count_in(answer: &[u8], deprecate_eof: bool) -> Option<i64> {
-    let (columns, frames) = frames_of(answer)?;
+pub fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
+    let (columns, frames) = frames_of(result)?;
     let frame = frames.get(columns + 1 + usize::from(!deprecate_eof))?;
     let row = text_row(&frame[HEADER..], columns)?;
     std::str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok()
 }
 
 /// An answer without the rows behind the first so many.
-pub fn first_rows(answer: &[u8], most: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
-    let (columns, mut frames) = frames_of(answer)?;
+pub fn first_rows(result: &[u8], most: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
+    let (columns, mut frames) = frames_of(result)?;
     let end = frames.pop()?;
     frames.truncate(columns + 1 + usize::from(!deprecate_eof) + most);
     let number = frames.last()?[HEADER - 1].wrapping_add(1);
-    let mut told = frames.concat();
-    told.extend(packet::frames(&end[HEADER..], number).0);
-    Some(told)
+    let mut reply = frames.concat();
+    reply.extend(packet::frames(&end[HEADER..], number).0);
+    Some(reply)
 }

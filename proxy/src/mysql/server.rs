@@ -1,9 +1,9 @@
 //! Our own questions on the application's database connection: sent between its statements, read to the end, and
 //! never seen by it.
 
-use super::tracking::Tracked;
+use super::tracking::StateTracker;
 use crate::{
-    isolation::interrupt::Gate,
+    isolation::interrupt::InterruptGate,
     net::Packets,
     txn::{ClientError, ServerError},
     wire::mysql::{
@@ -36,7 +36,7 @@ const KILLED: &[u8] = b"\xff\x25\x05#70100Query execution was interrupted";
 /// Errors of a statement that was killed, and of one that took too long.
 pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
 /// So often a ROLLBACK is tried.
-const ROLLBACKS: usize = 50;
+const MAX_ROLLBACKS: usize = 50;
 
 /// Asks what FOUND_ROWS() is.
 pub const FOUND_ROWS: &str = "SELECT FOUND_ROWS()";
@@ -46,7 +46,7 @@ pub type TextRow = Vec<Option<Vec<u8>>>;
 
 /// One result.
 #[derive(Debug)]
-pub enum Answer {
+pub enum QueryResult {
     /// No rows.
     Ok(OkPacket, Bytes),
     /// Rows.
@@ -58,7 +58,7 @@ pub enum Answer {
 }
 
 /// The application's database connection.
-pub struct Backside {
+pub struct ServerConnection {
     /// Its packets.
     pub packets: Packets,
     /// What client and server agreed on.
@@ -78,7 +78,7 @@ pub struct Backside {
     /// What FOUND_ROWS() is to the application, where our own questions may have changed it.
     pub found: Option<i64>,
     /// How the local transaction fares.
-    pub tracked: Tracked,
+    pub tracked: StateTracker,
     /// Rows that one answer may hold.
     pub row_limit: usize,
 
@@ -87,12 +87,12 @@ pub struct Backside {
     /// The number of the last packet of an answer to us.
     sequence: u8,
     /// What may interrupt the statement that runs.
-    pub gate: Option<Arc<Gate>>,
+    pub gate: Option<Arc<InterruptGate>>,
     /// It was interrupted for a circle, and what the client is told.
-    pub yielded: Option<ClientError>,
+    pub deadlock_error: Option<ClientError>,
 }
 
-impl Backside {
+impl ServerConnection {
     /// A connection that has been signed in.
     pub fn new(packets: Packets, capabilities: u32, id: u64, auth_method: Method, row_limit: usize) -> Self {
         let multi_statements = capabilities & MULTI_STATEMENTS != 0;
@@ -109,10 +109,10 @@ impl Backside {
             found: None,
             executed: false,
             sequence: 0,
-            tracked: Tracked::default(),
+            tracked: StateTracker::default(),
             row_limit,
             gate: None,
-            yielded: None,
+            deadlock_error: None,
         }
     }
 
@@ -133,29 +133,33 @@ impl Backside {
 
     /// Asks several questions, each with one answer; in one go when they are small. What FOUND_ROWS() was before them is
     /// kept.
-    pub async fn ask<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<Answer>> {
+    pub async fn query<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
         let small = queries.iter().map(|q| q.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT;
-        self.ask_in(queries, small).await
+        self.query_with(queries, small).await
     }
 
     /// The same in one go, however long they are. Their answers must not be large.
-    pub async fn ask_at_once<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<Answer>> {
-        self.ask_in(queries, true).await
+    pub async fn query_pipelined<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
+        self.query_with(queries, true).await
     }
 
-    async fn ask_in<Q: AsRef<str>>(&mut self, queries: &[Q], at_once: bool) -> io::Result<Vec<Answer>> {
+    async fn query_with<Q: AsRef<str>>(
+        &mut self,
+        queries: &[Q],
+        at_once: bool,
+    ) -> io::Result<Vec<QueryResult>> {
         let mut all: Vec<&str> = queries.iter().map(AsRef::as_ref).collect();
         let found = with_found(&mut all, self.found);
-        let mut answers = self.ask_all(&all, at_once).await?;
+        let mut results = self.send_queries(&all, at_once).await?;
         if let Some(at) = found {
-            self.note_found(answers.remove(at));
+            self.note_found(results.remove(at));
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// The answer to [`FOUND_ROWS`]. If it followed others of our questions, it is known already.
-    pub fn note_found(&mut self, answer: Answer) {
-        if let (None, Answer::Rows(rows)) = (self.found, answer) {
+    pub fn note_found(&mut self, result: QueryResult) {
+        if let (None, QueryResult::Rows(rows)) = (self.found, result) {
             let text = rows.into_iter().next().and_then(|row| row.into_iter().next()).flatten();
             self.found = text.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());
         }
@@ -169,35 +173,37 @@ impl Backside {
         }
     }
 
-    async fn ask_all(&mut self, queries: &[&str], at_once: bool) -> io::Result<Vec<Answer>> {
+    async fn send_queries(&mut self, queries: &[&str], at_once: bool) -> io::Result<Vec<QueryResult>> {
         if at_once {
             self.write(&self.frames_of(queries)).await?;
-            return self.answers(queries.len()).await;
+            return self.results(queries.len()).await;
         }
-        let mut answers = Vec::with_capacity(queries.len());
+        let mut results = Vec::with_capacity(queries.len());
         for query in queries {
             self.packets.send(&self.query_payload(query), 0).await?;
-            answers.push(self.only_answer().await?);
+            results.push(self.single_result().await?);
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// Asks one question.
-    pub async fn ask_one(&mut self, sql: &str) -> io::Result<Answer> {
-        Ok(self.ask(&[sql]).await?.remove(0))
+    pub async fn query_one(&mut self, sql: &str) -> io::Result<QueryResult> {
+        Ok(self.query(&[sql]).await?.remove(0))
     }
 
     /// Rolls the local transaction back. A ROLLBACK that is killed may leave it open (on MariaDB), and the next BEGIN would commit
     /// it: then it is said again, and in the end the connection is given up.
-    pub async fn roll_back(&mut self) -> io::Result<Answer> {
+    pub async fn roll_back(&mut self) -> io::Result<QueryResult> {
         let ping = packet::frames(&[command::PING], 0).0;
-        for _ in 0..ROLLBACKS {
-            match self.ask_one("ROLLBACK AND NO CHAIN NO RELEASE").await? {
-                Answer::Error(error) if STOPPED.contains(&error.code) => {}
-                answer => return Ok(answer),
+        for _ in 0..MAX_ROLLBACKS {
+            match self.query_one("ROLLBACK AND NO CHAIN NO RELEASE").await? {
+                QueryResult::Error(error) if STOPPED.contains(&error.code) => {}
+                result => return Ok(result),
             }
             match self.run_raw(&ping).await? {
-                Answer::Ok(ok, payload) if ok.status & IN_TRANS == 0 => return Ok(Answer::Ok(ok, payload)),
+                QueryResult::Ok(ok, payload) if ok.status & IN_TRANS == 0 => {
+                    return Ok(QueryResult::Ok(ok, payload));
+                }
                 _ => {}
             }
         }
@@ -207,15 +213,15 @@ impl Backside {
 
     /// Runs statements in one message, of which each is run only if those before it succeeded; their answers, up to
     /// the first error.
-    pub async fn run_together(&mut self, sql: &str) -> io::Result<Vec<Answer>> {
+    pub async fn run_together(&mut self, sql: &str) -> io::Result<Vec<QueryResult>> {
         let payload = self.query_payload(sql);
         self.run_payload(&payload, &[]).await
     }
 
     /// The same with the whole COM_QUERY, and `behind` it other commands, whose answers are still to be read.
-    pub async fn run_payload(&mut self, payload: &[u8], behind: &[u8]) -> io::Result<Vec<Answer>> {
+    pub async fn run_payload(&mut self, payload: &[u8], behind: &[u8]) -> io::Result<Vec<QueryResult>> {
         self.send_payload(&[], payload, behind).await?;
-        self.answers_to_text(behind).await
+        self.multi_results(behind).await
     }
 
     /// Sends a COM_QUERY of several statements, and commands before it and behind it.
@@ -226,15 +232,15 @@ impl Backside {
     }
 
     /// The answers to its text, when those to what was before it are read.
-    pub async fn answers_to_text(&mut self, behind: &[u8]) -> io::Result<Vec<Answer>> {
+    pub async fn multi_results(&mut self, behind: &[u8]) -> io::Result<Vec<QueryResult>> {
         if std::mem::take(&mut self.turns_on) {
             self.packets.packet(PACKET_LIMIT).await?;
             self.server_multi = Some(true);
         }
-        let (mut answers, mut asked) = (Vec::new(), false);
+        let (mut results, mut asked) = (Vec::new(), false);
         loop {
-            let (answer, more) = self.answer().await?;
-            answers.push(answer);
+            let (result, more) = self.result().await?;
+            results.push(result);
             if !more {
                 break;
             }
@@ -246,14 +252,14 @@ impl Backside {
             }
             self.packets.fill_to(packet::HEADER).await?;
             if self.packets.arrived()[packet::HEADER - 1] != self.sequence.wrapping_add(1) {
-                answers.push(Answer::Error(self.error(Bytes::from_static(KILLED)).await));
+                results.push(QueryResult::Error(self.error(Bytes::from_static(KILLED)).await));
                 break;
             }
         }
         if asked {
             self.next().await?;
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// Does the server say nothing for a while?
@@ -274,8 +280,8 @@ impl Backside {
             return Ok(());
         }
         let text = payload.strip_suffix(b";").unwrap_or(payload);
-        let several = payload.first() == Some(&command::QUERY) && text.contains(&b';');
-        if several { self.give_back_multi_statements().await } else { Ok(()) }
+        let run_multi_statement = payload.first() == Some(&command::QUERY) && text.contains(&b';');
+        if run_multi_statement { self.give_back_multi_statements().await } else { Ok(()) }
     }
 
     /// Turns several statements in one query off again, if we turned them on.
@@ -289,10 +295,10 @@ impl Backside {
     }
 
     /// Sends a command's frames as the application made them, and reads its one answer.
-    pub async fn run_raw(&mut self, frames: &[u8]) -> io::Result<Answer> {
+    pub async fn run_raw(&mut self, frames: &[u8]) -> io::Result<QueryResult> {
         self.restore_multi_statements(frames.get(packet::HEADER..).unwrap_or_default()).await?;
         self.send(frames).await?;
-        self.only_answer().await
+        self.single_result().await
     }
 
     /// Sends what came from the client, perhaps with more behind it.
@@ -302,34 +308,34 @@ impl Backside {
     }
 
     /// An answer that no other follows. If one did, every later answer would be taken for another question's.
-    pub async fn only_answer(&mut self) -> io::Result<Answer> {
-        match self.answer().await? {
-            (answer, false) => Ok(answer),
+    pub async fn single_result(&mut self) -> io::Result<QueryResult> {
+        match self.result().await? {
+            (result, false) => Ok(result),
             (_, true) => Err(io::Error::new(io::ErrorKind::InvalidData, "a second answer to one question")),
         }
     }
 
     /// So many answers to as many questions.
-    pub async fn answers(&mut self, count: usize) -> io::Result<Vec<Answer>> {
-        let mut answers = Vec::with_capacity(count);
+    pub async fn results(&mut self, count: usize) -> io::Result<Vec<QueryResult>> {
+        let mut results = Vec::with_capacity(count);
         for _ in 0..count {
-            answers.push(self.only_answer().await?);
+            results.push(self.single_result().await?);
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// One answer, and whether another follows.
-    async fn answer(&mut self) -> io::Result<(Answer, bool)> {
+    async fn result(&mut self) -> io::Result<(QueryResult, bool)> {
         let malformed = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let first = self.next().await?;
         match first.first() {
             Some(0x00) => {
                 let ok = OkPacket::read(&first).ok_or_else(|| malformed("a short OK packet"))?;
                 let more = ok.status & MORE_RESULTS != 0;
-                self.tracked.heard(&first, &ok, true);
-                Ok((Answer::Ok(ok, first), more))
+                self.tracked.observe_reply(&first, &ok, true);
+                Ok((QueryResult::Ok(ok, first), more))
             }
-            Some(0xff) => Ok((Answer::Error(self.error(first).await), false)),
+            Some(0xff) => Ok((QueryResult::Error(self.error(first).await), false)),
             _ => {
                 let columns = Reader(&first).lenenc().filter(|c| (1..=65535).contains(c));
                 self.rows(columns.ok_or_else(|| malformed("a result without columns"))? as usize).await
@@ -339,10 +345,10 @@ impl Backside {
 
     async fn error(&mut self, payload: Bytes) -> ServerError {
         let code = payload.get(1..3).map_or(0, |c| u16::from_le_bytes([c[0], c[1]]));
-        self.spoken(code, payload).await
+        self.translate_error(code, payload).await
     }
 
-    async fn rows(&mut self, columns: usize) -> io::Result<(Answer, bool)> {
+    async fn rows(&mut self, columns: usize) -> io::Result<(QueryResult, bool)> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "a malformed row");
         let deprecate_eof = self.capabilities & DEPRECATE_EOF != 0;
         for _ in 0..columns + usize::from(!deprecate_eof) {
@@ -352,17 +358,17 @@ impl Backside {
         loop {
             let payload = self.next().await?;
             match payload.first() {
-                Some(0xff) => return Ok((Answer::Error(self.error(payload).await), false)),
+                Some(0xff) => return Ok((QueryResult::Error(self.error(payload).await), false)),
                 Some(0xfe) if payload.len() < if deprecate_eof { packet::MAX_PAYLOAD } else { 9 } => {
                     let status = if deprecate_eof {
                         let ok = OkPacket::read(&payload);
-                        ok.iter().for_each(|ok| self.tracked.heard(&payload, ok, true));
+                        ok.iter().for_each(|ok| self.tracked.observe_reply(&payload, ok, true));
                         ok.map(|ok| ok.status)
                     } else {
                         payload.get(3..5).map(|s| u16::from_le_bytes([s[0], s[1]]))
                     };
                     let more = status.ok_or_else(malformed)? & MORE_RESULTS != 0;
-                    return Ok((if too_many { Answer::TooMany } else { Answer::Rows(rows) }, more));
+                    return Ok((if too_many { QueryResult::TooMany } else { QueryResult::Rows(rows) }, more));
                 }
                 _ => {}
             }

@@ -7,11 +7,11 @@ use super::{
     diagnostics::DiagnosticsArea,
     handshake::Connected,
     isolation::{
-        local_writes::{Large, Touched},
+        local_writes::{Large, WriteSet},
         read_committed, skip_locked,
     },
     prepared::Statements,
-    server::Backside,
+    server::ServerConnection,
     session_settings::SessionSettings,
     state::ProtocolState,
 };
@@ -68,7 +68,7 @@ pub struct Session {
     pub resource: Arc<Resource>,
     pub frontend: Arc<Frontend>,
     pub client: Packets,
-    pub backside: Backside,
+    pub server: ServerConnection,
     pub state: ProtocolState,
     pub settings: SessionSettings,
     pub statements: Statements,
@@ -77,9 +77,9 @@ pub struct Session {
     /// In a global transaction: what the open local transaction has written.
     pub branch: Option<Branch>,
     /// Outside a global transaction: what the open local transaction has written.
-    pub touched: Touched,
+    pub local_writes: WriteSet,
     /// How the local transaction began, for SKIP LOCKED.
-    pub opened: skip_locked::Opened,
+    pub transaction_start: skip_locked::TransactionStart,
     pub reads: read_committed::Reads,
 }
 
@@ -90,15 +90,15 @@ impl Session {
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
             client,
-            backside: Backside::new(database, answer.capabilities, number, method, resource.max_rows),
+            server: ServerConnection::new(database, answer.capabilities, number, method, resource.max_rows),
             state: ProtocolState::new(status),
             settings: SessionSettings::new(schema, answer.account),
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             binding: Binding::new(resource.clone(), number),
             branch: None,
-            touched: Touched::default(),
-            opened: skip_locked::Opened::default(),
+            local_writes: WriteSet::default(),
+            transaction_start: skip_locked::TransactionStart::default(),
             reads: read_committed::Reads::default(),
             resource,
             frontend,
@@ -122,17 +122,17 @@ impl Session {
         }
         // A branch that was not settled is rolled back by the server when its connection ends.
         self.client.close().await;
-        self.backside.packets.close().await;
+        self.server.packets.close().await;
     }
 
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
         self.wait_for_command(stop).await?;
         let Some((length, _)) = packet::header(self.client.arrived()) else { return Ok(()) };
-        if length >= WHOLE_COMMAND && !self.binding.is_bound() && !self.reads.watched {
-            self.opened.forget();
-            match self.look_at_large(length).await? {
+        if length >= WHOLE_COMMAND && !self.binding.is_bound() && !self.reads.enabled {
+            self.transaction_start.forget();
+            match self.classify_large(length).await? {
                 Large::Passed => return self.relay_large(length).await,
-                Large::Guarded => return self.guard_large(length).await,
+                Large::Guarded => return self.run_large_checked(length).await,
                 Large::Fenced => return Box::pin(self.fence_large(length)).await,
                 Large::Held => {}
             }
@@ -156,10 +156,10 @@ impl Session {
             let idle = !self.state.in_transaction() && self.branch.is_none();
             tokio::select! {
                 more = self.client.fill() => if !more? { return Err(End::Done) },
-                more = self.backside.packets.fill() => {
+                more = self.server.packets.fill() => {
                     let last = !more?;
-                    let said = self.backside.packets.arrived().len();
-                    self.backside.packets.pass_on(said, &mut self.client).await?;
+                    let statement_text = self.server.packets.arrived().len();
+                    self.server.packets.pass_on(statement_text, &mut self.client).await?;
                     if last {
                         self.resource.backend.doubt();
                         return Err(End::Done)
@@ -168,8 +168,8 @@ impl Session {
                 // As a server that shuts down: it says nothing to whom it owes no answer.
                 () = stop.cancelled(), if idle => return Err(End::Done),
                 () = self.binding.rolled_back(), if !idle && self.binding.is_bound() => {
-                    self.roll_back_locally().await?;
-                    self.state.dead = self.binding.acknowledge_rollback();
+                    self.roll_back_local().await?;
+                    self.state.aborted = self.binding.acknowledge_rollback();
                 }
             }
         }
@@ -184,43 +184,43 @@ impl Session {
         self.note_command(&command);
         match command.code() {
             command::QUIT => {
-                self.backside.send(&command.frames).await?;
+                self.server.send(&command.frames).await?;
                 return Err(End::Done);
             }
             command::RESET_CONNECTION => return self.reset(command).await,
             command::CHANGE_USER => return self.change_user(command).await,
             command::STMT_PREPARE => return self.prepare(command).await,
             // Which leaves what could be asked for, and is not answered.
-            command::STMT_CLOSE => return Ok(self.backside.send(&command.frames).await?),
+            command::STMT_CLOSE => return Ok(self.server.send(&command.frames).await?),
             command::INIT_DB => {
                 self.settings.note_effect(scan::Effect::Reading, Some(&command.payload));
                 if command.payload[1..].eq_ignore_ascii_case(b"atone") {
-                    return self.fail(&ClientError::private()).await;
+                    return self.fail(&ClientError::reserved_schema()).await;
                 }
             }
             _ => {}
         }
         let saved = self.diagnostics.begin_command();
-        self.backside.found = saved.as_ref().and_then(|echo| echo.found);
+        self.server.found = saved.as_ref().and_then(|diagnostics| diagnostics.found);
         let command = match saved {
-            Some(echo) => match self.answer_from(echo, command).await? {
-                Some((command, echo)) => {
-                    self.diagnostics.keep_for_refusal(echo);
+            Some(diagnostics) => match self.reply_from_diagnostics(diagnostics, command).await? {
+                Some((command, diagnostics)) => {
+                    self.diagnostics.keep_for_refusal(diagnostics);
                     command
                 }
                 None => return Ok(()),
             },
             None => command,
         };
-        self.reads.watched |= self.sets_before_others(&command);
-        match self.reads.watched {
-            true => self.dispatch_watched(command).await?,
+        self.reads.enabled |= self.sets_before_others(&command);
+        match self.reads.enabled {
+            true => self.dispatch_checking_reads(command).await?,
             false => {
                 self.note_mark();
                 self.dispatch_plain(command).await?;
             }
         }
-        if let Some(found) = self.backside.found {
+        if let Some(found) = self.server.found {
             self.diagnostics.save_found_rows(found);
         }
         Ok(())
@@ -229,7 +229,7 @@ impl Session {
     pub async fn dispatch_plain(&mut self, command: Command) -> Result<(), End> {
         let done = match command.code() {
             command::STMT_EXECUTE => self.dispatch_execution(command).await,
-            _ => self.dispatch_where_it_belongs(command).await,
+            _ => self.dispatch_by_binding(command).await,
         };
         if std::mem::take(&mut self.reads.named) {
             self.settings.current = None;
@@ -237,29 +237,29 @@ impl Session {
         done
     }
 
-    pub async fn dispatch_where_it_belongs(&mut self, command: Command) -> Result<(), End> {
+    pub async fn dispatch_by_binding(&mut self, command: Command) -> Result<(), End> {
         match self.binding.xid() {
-            Some(xid) => self.dispatch_inside(xid, command).await,
-            None => self.dispatch_free(command).await,
+            Some(xid) => self.dispatch_interruptible(xid, command).await,
+            None => self.dispatch_local(command).await,
         }
     }
 
     /// Outside a global transaction: only our own functions and our own schema are not simply relayed.
-    async fn dispatch_free(&mut self, mut command: Command) -> Result<(), End> {
+    async fn dispatch_local(&mut self, mut command: Command) -> Result<(), End> {
         let mut effect = scan::Effect::None;
         match command.code() {
             command::QUERY => {
                 let Some(at) = self.text_at(&command) else { return self.relay(command).await.map(drop) };
                 let text = command.payload.slice(at..);
                 if text::mentions_atone(&text) {
-                    if let Err(failure) = self.hear_of_settings(&text) {
+                    if let Err(failure) = self.inspect_settings(&text) {
                         return self.fail(&failure).await;
                     }
                     if let Some(control) = control::read(&text) {
                         return self.control(control, &[], control::Reply::Text(&command)).await;
                     }
                     if scan::names_schema(&text) {
-                        return self.fail(&ClientError::private()).await;
+                        return self.fail(&ClientError::reserved_schema()).await;
                     }
                 }
                 let quiet = |text| scan::effect(text) == scan::Effect::None;
@@ -267,8 +267,8 @@ impl Session {
                     effect = scan::effect(&text);
                 }
                 self.settings.note_effect(effect, Some(&text));
-                if self.guarding() {
-                    match self.guard(&text, command, Some(Execution::Text)).await? {
+                if self.checks_local_writes() {
+                    match self.run_local(&text, command, Some(Execution::Text)).await? {
                         Some(left) => command = left,
                         None => return Ok(()),
                     }
@@ -284,15 +284,16 @@ impl Session {
                 effect = text.as_ref().map_or(scan::Effect::None, |text| scan::effect(text));
                 // With its parameters, behind the statement's number.
                 let sets = text.as_ref().filter(|_| effect != scan::Effect::None);
-                let said = sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
-                self.settings.note_effect(effect, said.as_deref());
-                if self.guarding() {
-                    match self.guard_prepared(text, command).await? {
+                let statement_text =
+                    sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
+                self.settings.note_effect(effect, statement_text.as_deref());
+                if self.checks_local_writes() {
+                    match self.run_local_prepared(text, command).await? {
                         Some(left) => command = left,
                         None => return Ok(()),
                     }
                 } else {
-                    let attributes = self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0;
+                    let attributes = self.server.capabilities & capability::QUERY_ATTRIBUTES != 0;
                     self.statements.note_types(&command.payload, attributes);
                     if let Some(text) = text {
                         self.state.note_lock(&text);
@@ -315,7 +316,7 @@ impl Session {
 
     /// Where the text of a COM_QUERY begins.
     pub fn text_at(&self, command: &Command) -> Option<usize> {
-        params::query_text(&command.payload, self.backside.capabilities & capability::QUERY_ATTRIBUTES != 0)
+        params::query_text(&command.payload, self.server.capabilities & capability::QUERY_ATTRIBUTES != 0)
     }
 
     /// COM_STMT_PREPARE: the text is remembered under the id that the server gives.
@@ -324,14 +325,14 @@ impl Session {
         let mut sent = command;
         let mut control = None;
         if text::mentions_atone(&text) {
-            if let Err(failure) = self.hear_of_settings(&text) {
+            if let Err(failure) = self.inspect_settings(&text) {
                 self.statements.refused();
                 return self.fail(&failure).await;
             }
             control = control::read(&text);
             let refusal = match &control {
                 Some(Err(what)) => Some(ClientError::unsupported(what)),
-                None if scan::names_schema(&text) => Some(ClientError::private()),
+                None if scan::names_schema(&text) => Some(ClientError::reserved_schema()),
                 Some(Ok(_)) | None => None,
             };
             if let Some(failure) = refusal {
@@ -354,17 +355,17 @@ impl Session {
         let xid = self.binding.xid().map(tracing::field::display);
         tracing::debug!(xid, resource = self.resource.backend.name(), %failure, "refused");
         self.diagnostics.command_refused();
-        self.tell(&failure.payload()).await
+        self.send_reply(&failure.payload()).await
     }
 
     /// Answers the client with one packet, an OK or an error.
-    pub async fn tell(&mut self, payload: &[u8]) -> Result<(), End> {
-        self.tell_end(payload, self.state.reply_sequence).await
+    pub async fn send_reply(&mut self, payload: &[u8]) -> Result<(), End> {
+        self.send_last_packet(payload, self.state.reply_sequence).await
     }
 
     /// The last packet of an answer, which has this number.
-    pub async fn tell_end(&mut self, payload: &[u8], number: u8) -> Result<(), End> {
-        let payload = self.backside.tracked.tell(payload);
+    pub async fn send_last_packet(&mut self, payload: &[u8], number: u8) -> Result<(), End> {
+        let payload = self.server.tracked.send_reply(payload);
         Ok(self.client.send(&payload, number).await?)
     }
 }

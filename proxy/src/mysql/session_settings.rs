@@ -2,7 +2,7 @@
 
 use super::{
     End, Session, Settings,
-    settings_cache::{Outcomes, Since, joined},
+    settings_cache::{ChangeLog, SettingsCache, joined},
 };
 use crate::wire::{
     mysql::scan::{Effect, first_word},
@@ -46,7 +46,7 @@ pub struct SessionSettings {
     pending: Effect,
     /// The text of that statement, if it is known.
     pending_sql: Option<Vec<u8>>,
-    since: Since,
+    since: ChangeLog,
     epochs: Epochs,
     /// The parse context of each context epoch at which the settings were queried.
     contexts: BTreeMap<u64, ParseContext>,
@@ -64,7 +64,7 @@ impl SessionSettings {
             real_tables: BTreeSet::new(),
             pending: Effect::None,
             pending_sql: Some(Vec::new()),
-            since: Since::signed_in(account),
+            since: ChangeLog::for_account(account),
             epochs: Epochs::default(),
             contexts: [(0, context)].into(),
         }
@@ -120,10 +120,10 @@ impl SessionSettings {
         let effect = std::mem::replace(&mut self.pending, Effect::None);
         if effect != Effect::None {
             if let Some(known) = self.current.take() {
-                self.since = Since::known(known);
+                self.since = ChangeLog::known(known);
             }
             let sql = self.pending_sql.replace(Vec::new());
-            self.since.say(sql.as_deref());
+            self.since.record(sql.as_deref());
         }
         if matches!(effect, Effect::Reading | Effect::Everything) {
             self.epochs.context += 1;
@@ -131,7 +131,7 @@ impl SessionSettings {
     }
 
     /// Stores the settings that the server reported.
-    pub fn confirm(&mut self, settings: Settings, cache: &Outcomes) -> Arc<Settings> {
+    pub fn confirm(&mut self, settings: Settings, cache: &SettingsCache) -> Arc<Settings> {
         let settings = Arc::new(settings);
         (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
         self.since.end(&settings, cache);
@@ -146,16 +146,16 @@ impl SessionSettings {
     }
 
     /// The cache's prediction, while the settings are unknown.
-    pub fn presumed(&self, cache: &Outcomes) -> Option<Arc<Settings>> {
+    pub fn predicted(&self, cache: &SettingsCache) -> Option<Arc<Settings>> {
         if self.current.is_some() {
             return None;
         }
-        self.since.presumed(cache).filter(|presumed| presumed.unreadable.is_none())
+        self.since.predicted(cache).filter(|predicted| predicted.unreadable.is_none())
     }
 
     /// Discards the settings and the basis of predictions, after COM_CHANGE_USER.
     pub fn forget(&mut self) {
-        (self.current, self.since) = (None, Since::default());
+        (self.current, self.since) = (None, ChangeLog::default());
     }
 
     /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
@@ -176,16 +176,16 @@ impl Session {
         if let Some(known) = &self.settings.current {
             return Ok(known.clone());
         }
-        let settings = match self.backside.identity {
-            Some(_) => Settings::read(&mut self.backside).await?,
+        let settings = match self.server.identity {
+            Some(_) => Settings::read(&mut self.server).await?,
             None => {
                 let (settings, identity) =
-                    Settings::read_first(&mut self.backside, self.resource.backend.identity()).await?;
-                self.backside.identity = Some(identity);
+                    Settings::read_first(&mut self.server, self.resource.backend.identity()).await?;
+                self.server.identity = Some(identity);
                 settings
             }
         };
-        Ok(self.settings.confirm(settings, &self.frontend.outcomes))
+        Ok(self.settings.confirm(settings, &self.frontend.settings_cache))
     }
 
     /// How long the session waits for global locks.
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn a_set_invalidates_the_settings_only_after_it_has_run() {
         let mut session = SessionSettings::new(None, Vec::new());
-        session.confirm(sample("ANSI_QUOTES"), &Outcomes::default());
+        session.confirm(sample("ANSI_QUOTES"), &SettingsCache::default());
         run(&mut session, "SELECT 1");
         session.note_effect(Effect::Reading, Some(b"SET sql_mode = ''"));
         assert!(session.mode().ansi_quotes && session.may_have_changed());
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_prepared_statement_is_trusted_while_its_context_is_the_same() {
-        let (mut session, cache) = (SessionSettings::new(None, Vec::new()), Outcomes::default());
+        let (mut session, cache) = (SessionSettings::new(None, Vec::new()), SettingsCache::default());
         session.confirm(sample(""), &cache);
         let then = session.epochs();
         run(&mut session, "SET sql_mode = 'ANSI_QUOTES'");

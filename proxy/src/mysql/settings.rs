@@ -3,7 +3,7 @@
 
 use super::{
     isolation::read_kind::WAIT,
-    server::{Answer, Backside, STOPPED},
+    server::{QueryResult, STOPPED, ServerConnection},
 };
 use crate::isolation::lock_wait;
 use atone_undo_log::{
@@ -51,7 +51,7 @@ pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set
     CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY)";
 
 /// So often they are asked again.
-const ATTEMPTS: usize = 50;
+const MAX_ATTEMPTS: usize = 50;
 
 /// A quote or backslash may be the second byte of a character in these.
 const UNREADABLE: [&str; 5] = ["big5", "cp932", "gbk", "sjis", "gb18030"];
@@ -61,7 +61,7 @@ impl Settings {
     pub const COLUMNS: usize = 10;
 
     /// All that decides how statements are read and what they do, as the server tells it.
-    pub fn told(&self) -> Vec<u8> {
+    pub fn fingerprint(&self) -> Vec<u8> {
         let numbers = (self.auto_increment_increment, self.max_allowed_packet);
         let schema = self.schema.as_deref().unwrap_or_default();
         let (modes, charset, connection) = (&self.sql_mode, &self.charset, &self.connection);
@@ -94,27 +94,27 @@ impl Settings {
     }
 
     /// Asks the server.
-    pub async fn read(backside: &mut Backside) -> io::Result<Self> {
-        Self::understand(ask(backside, &[QUERY]).await?.remove(0))
+    pub async fn read(server: &mut ServerConnection) -> io::Result<Self> {
+        Self::parse(query(server, &[QUERY]).await?.remove(0))
     }
 
     /// Asks the server, and in the same message which one it is; that is empty when it is of another kind than `identity`
     /// is for.
-    pub async fn read_first(backside: &mut Backside, identity: &str) -> io::Result<(Self, Arc<str>)> {
-        let mut answers = ask(backside, &[QUERY, identity]).await?;
-        let server = match answers.pop() {
-            Some(Answer::Rows(rows)) => rows.into_iter().flatten().next().flatten().unwrap_or_default(),
+    pub async fn read_first(server: &mut ServerConnection, identity: &str) -> io::Result<(Self, Arc<str>)> {
+        let mut results = query(server, &[QUERY, identity]).await?;
+        let server_identity = match results.pop() {
+            Some(QueryResult::Rows(rows)) => rows.into_iter().flatten().next().flatten().unwrap_or_default(),
             _ => Vec::new(),
         };
-        let settings = Self::understand(answers.remove(0))?;
-        Ok((settings, String::from_utf8_lossy(&server).as_ref().into()))
+        let settings = Self::parse(results.remove(0))?;
+        Ok((settings, String::from_utf8_lossy(&server_identity).as_ref().into()))
     }
 
     /// The answer to [`QUERY`].
-    pub fn understand(answer: Answer) -> io::Result<Self> {
+    pub fn parse(result: QueryResult) -> io::Result<Self> {
         let malformed =
             || io::Error::new(io::ErrorKind::InvalidData, "the server does not tell its settings");
-        let Answer::Rows(rows) = answer else { return Err(malformed()) };
+        let QueryResult::Rows(rows) = result else { return Err(malformed()) };
         let row = rows.into_iter().next().ok_or_else(malformed)?;
         let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
         let known = |at: usize| text(at).ok_or_else(malformed);
@@ -149,23 +149,24 @@ impl Settings {
 }
 
 /// A client's KILL QUERY may hit these questions, which have nothing to do with what it means.
-async fn ask(backside: &mut Backside, queries: &[&str]) -> io::Result<Vec<Answer>> {
-    let stopped = |answer: &Answer| matches!(answer, Answer::Error(error) if STOPPED.contains(&error.code));
-    let mut answers = backside.ask(queries).await?;
-    for _ in 0..ATTEMPTS {
-        if !answers.iter().any(stopped) {
+async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Vec<QueryResult>> {
+    let stopped =
+        |result: &QueryResult| matches!(result, QueryResult::Error(error) if STOPPED.contains(&error.code));
+    let mut results = server.query(queries).await?;
+    for _ in 0..MAX_ATTEMPTS {
+        if !results.iter().any(stopped) {
             break;
         }
-        answers = backside.ask(queries).await?;
+        results = server.query(queries).await?;
     }
-    Ok(answers)
+    Ok(results)
 }
 
 /// Settings under which our own queries would not mean what they say.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
-    let said = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));
-    if let Some(charset) = said.or(wide(results).then_some(results)) {
+    let statement_text = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));
+    if let Some(charset) = statement_text.or(wide(results).then_some(results)) {
         return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
     }
     if let Some(mode) = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL")) {
@@ -180,5 +181,5 @@ fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &st
 pub fn sample(sql_mode: &str) -> Settings {
     let values = [sql_mode, "utf8mb4", "utf8mb4", "1", "67108864", "18446744073709551615", "app@%", "shop"];
     let row = values.into_iter().map(|value| Some(value.as_bytes().to_vec())).chain([None, None]).collect();
-    Settings::understand(Answer::Rows(vec![row])).unwrap()
+    Settings::parse(QueryResult::Rows(vec![row])).unwrap()
 }

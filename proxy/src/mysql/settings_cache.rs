@@ -4,7 +4,7 @@
 //! round trip. Pools say the same in each session, and what it led to the last time is remembered. Nothing else trusts it.
 
 use super::{
-    Answer, Command, End, Session, Settings,
+    Command, End, QueryResult, Session, Settings,
     server::{FOUND_ROWS, with_found},
     settings::QUERY,
 };
@@ -14,18 +14,18 @@ use quick_cache::sync::Cache;
 use std::sync::Arc;
 
 /// More than this is not remembered.
-const LONGEST: usize = 1 << 10;
+const MAX_LENGTH: usize = 1 << 10;
 /// So much is remembered; then all is forgotten, and what is busy is soon back.
 const CAPACITY: usize = 1_000;
 
 /// The settings as the server compares them with what was presumed.
-const TOLD: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
+const FINGERPRINT_SQL: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
     IFNULL(@@character_set_results, ''), @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)";
 
 /// What sessions found, by what was so before and what was said since.
-pub struct Outcomes(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
+pub struct SettingsCache(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
 
-impl Default for Outcomes {
+impl Default for SettingsCache {
     fn default() -> Self {
         Self(Cache::new(CAPACITY))
     }
@@ -33,96 +33,102 @@ impl Default for Outcomes {
 
 /// What is known since the settings are not.
 #[derive(Default)]
-pub struct Since {
+pub struct ChangeLog {
     /// What they were.
     before: Option<Arc<Settings>>,
     /// What was said that may have changed them. None: that is not known.
-    said: Option<Vec<u8>>,
+    statement_text: Option<Vec<u8>>,
 }
 
-impl Since {
+impl ChangeLog {
     /// A session that signed in like this.
-    pub fn signed_in(answer: Vec<u8>) -> Self {
-        Self { before: None, said: Some(answer) }
+    pub fn for_account(result: Vec<u8>) -> Self {
+        Self { before: None, statement_text: Some(result) }
     }
 
     /// They were these.
     pub fn known(before: Arc<Settings>) -> Self {
-        Self { before: Some(before), said: Some(Vec::new()) }
+        Self { before: Some(before), statement_text: Some(Vec::new()) }
     }
 
     /// This was said. None: something that is not known.
-    pub fn say(&mut self, text: Option<&[u8]>) {
-        self.said = joined(self.said.take(), text);
+    pub fn record(&mut self, text: Option<&[u8]>) {
+        self.statement_text = joined(self.statement_text.take(), text);
     }
 
     fn key(&self) -> Option<(Vec<u8>, Vec<u8>)> {
-        Some((self.before.as_ref().map(|before| before.told()).unwrap_or_default(), self.said.clone()?))
+        Some((
+            self.before.as_ref().map(|before| before.fingerprint()).unwrap_or_default(),
+            self.statement_text.clone()?,
+        ))
     }
 
-    pub fn presumed(&self, outcomes: &Outcomes) -> Option<Arc<Settings>> {
-        let found = self.key().and_then(|key| outcomes.0.get(&key));
+    pub fn predicted(&self, settings_cache: &SettingsCache) -> Option<Arc<Settings>> {
+        let found = self.key().and_then(|key| settings_cache.0.get(&key));
         found.or_else(|| self.before.clone())
     }
 
     /// They are known again: whoever comes here next presumes them.
-    pub fn end(&mut self, now: &Arc<Settings>, outcomes: &Outcomes) {
-        let right = self.presumed(outcomes).is_some_and(|presumed| presumed.told() == now.told());
+    pub fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
+        let right = self
+            .predicted(settings_cache)
+            .is_some_and(|predicted| predicted.fingerprint() == now.fingerprint());
         if let Some(key) = self.key().filter(|_| !right) {
-            outcomes.0.insert(key, now.clone());
+            settings_cache.0.insert(key, now.clone());
         }
         *self = Self::default();
     }
 }
 
 /// What was said, and more. None: it is not known, or too much.
-pub fn joined(said: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
-    let (mut said, more) = (said?, more?);
-    said.extend(more);
-    said.push(0);
-    (said.len() <= LONGEST).then_some(said)
+pub fn joined(statement_text: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
+    let (mut statement_text, more) = (statement_text?, more?);
+    statement_text.extend(more);
+    statement_text.push(0);
+    (statement_text.len() <= MAX_LENGTH).then_some(statement_text)
 }
 
 impl Session {
     /// The settings as they presumably are. None: they are known, or must be asked for first.
-    pub fn presumed(&self) -> Option<Arc<Settings>> {
+    pub fn predicted(&self) -> Option<Arc<Settings>> {
         if self.state.tracked || self.state.tables_locked {
             return None;
         }
-        self.settings.presumed(&self.frontend.outcomes)
+        self.settings.predicted(&self.frontend.settings_cache)
     }
 
-    /// Asks for them, and on which server this is if that is not known. With `presumed` it fails unless they are so.
-    pub fn question(&self, presumed: Option<&Settings>) -> String {
+    /// Asks for them, and on which server this is if that is not known. With `predicted` it fails unless they are so.
+    pub fn settings_query(&self, predicted: Option<&Settings>) -> String {
         let mut question = QUERY.to_owned();
-        if self.backside.identity.is_none() {
+        if self.server.identity.is_none() {
             question += &format!(", ({})", self.resource.backend.identity());
         }
-        if let Some(presumed) = presumed {
-            question += &format!(", {} + ({TOLD} <> {})", i64::MAX, hex(&presumed.told()));
+        if let Some(predicted) = predicted {
+            question += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
         }
         question
     }
 
-    /// The answer to [`Self::question`]. Of an error nothing is learnt.
-    pub fn hear_settings(&mut self, answer: Answer) {
-        if let (None, Answer::Rows(rows)) = (&self.backside.identity, &answer) {
-            let server = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
-            self.backside.identity = server.map(|server| String::from_utf8_lossy(&server).as_ref().into());
+    /// The answer to [`Self::settings_query`]. Of an error nothing is learnt.
+    pub fn store_settings(&mut self, result: QueryResult) {
+        if let (None, QueryResult::Rows(rows)) = (&self.server.identity, &result) {
+            let server_identity = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
+            self.server.identity = server_identity
+                .map(|server_identity| String::from_utf8_lossy(&server_identity).as_ref().into());
         }
-        if let Ok(settings) = Settings::understand(answer) {
-            self.settings.confirm(settings, &self.frontend.outcomes);
+        if let Ok(settings) = Settings::parse(result) {
+            self.settings.confirm(settings, &self.frontend.settings_cache);
         }
     }
 
     /// Sends a command, and in the same message `before` it what is to be said or asked first, the settings too if it `asks`. The
     /// answers to `before`.
-    pub async fn send_behind(
+    pub async fn send_after(
         &mut self,
         before: &[&str],
         asks: bool,
         command: &Command,
-    ) -> Result<Vec<Answer>, End> {
+    ) -> Result<Vec<QueryResult>, End> {
         self.send_between(before, asks, command, &[]).await
     }
 
@@ -133,60 +139,60 @@ impl Session {
         asks: bool,
         command: &Command,
         behind: &[&str],
-    ) -> Result<Vec<Answer>, End> {
-        self.backside.restore_multi_statements(&command.payload).await?;
-        let question = asks.then(|| self.question(None));
+    ) -> Result<Vec<QueryResult>, End> {
+        self.server.restore_multi_statements(&command.payload).await?;
+        let question = asks.then(|| self.settings_query(None));
         let mut all: Vec<&str> = question.as_deref().into_iter().chain(before.iter().copied()).collect();
-        let mut found = with_found(&mut all, self.backside.found);
-        if found.is_none() && self.backside.found.is_none() && !behind.is_empty() {
+        let mut found = with_found(&mut all, self.server.found);
+        if found.is_none() && self.server.found.is_none() && !behind.is_empty() {
             found = Some(all.len());
             all.push(FOUND_ROWS);
         }
-        let mut frames = self.backside.frames_of(&all);
+        let mut frames = self.server.frames_of(&all);
         frames.extend(&command.frames[..]);
-        frames.extend(self.backside.frames_of(behind));
-        self.backside.executed |= command.code() == command::STMT_EXECUTE;
-        self.backside.packets.write(&frames).await?;
-        let mut answers = self.backside.answers(all.len()).await?;
+        frames.extend(self.server.frames_of(behind));
+        self.server.executed |= command.code() == command::STMT_EXECUTE;
+        self.server.packets.write(&frames).await?;
+        let mut results = self.server.results(all.len()).await?;
         if let Some(at) = found {
-            self.backside.note_found(answers.remove(at));
+            self.server.note_found(results.remove(at));
         }
         if asks {
-            self.hear_settings(answers.remove(0));
+            self.store_settings(results.remove(0));
         }
-        Ok(answers)
+        Ok(results)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Outcomes, Since};
+    use super::{ChangeLog, SettingsCache};
     use crate::mysql::settings::sample;
     use std::sync::Arc;
 
     #[test]
-    fn the_same_words_are_presumed_to_do_the_same() {
-        let (outcomes, plain, ansi) =
-            (Outcomes::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
-        let behind = |since: Since, said: Option<&str>| {
+    fn the_same_statement_predicts_the_same_settings() {
+        let (settings_cache, plain, ansi) =
+            (SettingsCache::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
+        let behind = |since: ChangeLog, statement_text: Option<&str>| {
             let mut since = since;
-            since.say(said.map(str::as_bytes));
-            let presumed = since.presumed(&outcomes).map(|presumed| presumed.sql_mode.clone());
-            (since, presumed)
+            since.record(statement_text.map(str::as_bytes));
+            let predicted = since.predicted(&settings_cache).map(|predicted| predicted.sql_mode.clone());
+            (since, predicted)
         };
         let set = Some("SET sql_mode = 'ANSI_QUOTES'");
-        let (mut since, presumed) = behind(Since::known(plain.clone()), set);
-        assert_eq!(presumed.as_deref(), Some(""));
-        since.end(&ansi, &outcomes);
-        assert_eq!(behind(Since::known(plain.clone()), set).1.as_deref(), Some("ANSI_QUOTES"));
+        let (mut since, predicted) = behind(ChangeLog::known(plain.clone()), set);
+        assert_eq!(predicted.as_deref(), Some(""));
+        since.end(&ansi, &settings_cache);
+        assert_eq!(behind(ChangeLog::known(plain.clone()), set).1.as_deref(), Some("ANSI_QUOTES"));
         // Other words, and what nobody has heard.
-        assert_eq!(behind(Since::known(plain.clone()), Some("SET @a = 1")).1.as_deref(), Some(""));
-        assert_eq!(behind(Since::known(plain), None).1.as_deref(), Some(""));
+        assert_eq!(behind(ChangeLog::known(plain.clone()), Some("SET @a = 1")).1.as_deref(), Some(""));
+        assert_eq!(behind(ChangeLog::known(plain), None).1.as_deref(), Some(""));
         // Of a new session nothing is presumed before one like it was there.
-        let new = || Since::signed_in(b"app".to_vec());
-        assert!(new().presumed(&outcomes).is_none());
-        new().end(&ansi, &outcomes);
-        assert!(new().presumed(&outcomes).is_some());
-        assert!(Since::signed_in(b"other".to_vec()).presumed(&outcomes).is_none());
+        let new = || ChangeLog::for_account(b"app".to_vec());
+        assert!(new().predicted(&settings_cache).is_none());
+        new().end(&ansi, &settings_cache);
+        assert!(new().predicted(&settings_cache).is_some());
+        assert!(ChangeLog::for_account(b"other".to_vec()).predicted(&settings_cache).is_none());
     }
 }

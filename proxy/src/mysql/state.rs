@@ -21,9 +21,9 @@ pub struct ProtocolState {
     /// The last statement that was relayed unchanged succeeded.
     pub last_relayed: bool,
     /// Outside a global transaction: an error that may have ended the local transaction. ERR packets carry no status flags.
-    pub doubt: Option<u16>,
+    pub unverified_error: Option<u16>,
     /// The local transaction was rolled back without the client's request. Every statement gets this error until the client ends it.
-    pub dead: Option<ClientError>,
+    pub aborted: Option<ClientError>,
 }
 
 impl ProtocolState {
@@ -34,8 +34,8 @@ impl ProtocolState {
             tables_locked: false,
             tracked: false,
             last_relayed: false,
-            doubt: None,
-            dead: None,
+            unverified_error: None,
+            aborted: None,
         }
     }
 

@@ -18,26 +18,26 @@ const UNSAFE: u8 = 1 << 5;
 const SENT: u8 = 1 << 6;
 
 /// What was told to whom.
-pub struct Tracked {
+pub struct StateTracker {
     /// By the server.
     real: State,
     /// To the client.
-    told: State,
+    reply: State,
     /// Letters that only our own questions have set.
     ours: u8,
     /// The client is to hear it even if it is nothing new: so the server would say it.
-    pub owed: bool,
+    pub must_report: bool,
 }
 
-impl Default for Tracked {
+impl Default for StateTracker {
     fn default() -> Self {
-        Self { real: NONE, told: NONE, ours: 0, owed: false }
+        Self { real: NONE, reply: NONE, ours: 0, must_report: false }
     }
 }
 
-impl Tracked {
+impl StateTracker {
     /// An OK packet that only we hear, with `ours`: the answer to a question of ours.
-    pub fn heard(&mut self, payload: &[u8], ok: &OkPacket, ours: bool) {
+    pub fn observe_reply(&mut self, payload: &[u8], ok: &OkPacket, ours: bool) {
         let Some(state) = changes::transaction(payload, ok) else { return };
         for (at, (now, before)) in state.iter().zip(self.real).enumerate() {
             if ours && before == b'_' && *now != b'_' {
@@ -52,7 +52,7 @@ impl Tracked {
 
     /// What the client heard as the server said it.
     pub fn relayed(&mut self, state: State) {
-        (self.real, self.told, self.owed) = (state, state, false);
+        (self.real, self.reply, self.must_report) = (state, state, false);
     }
 
     /// The client has written what we asked about: it has done all that our questions did, but for sending rows.
@@ -67,11 +67,11 @@ impl Tracked {
 
     /// Is there nothing that the client is to hear otherwise than as the server says it?
     pub fn is_quiet(&self) -> bool {
-        self.ours == 0 && !self.owed && self.real == self.told
+        self.ours == 0 && !self.must_report && self.real == self.reply
     }
 
     /// An OK packet for the client, with what it is to hear.
-    pub fn tell<'a>(&mut self, payload: &'a [u8]) -> Cow<'a, [u8]> {
+    pub fn send_reply<'a>(&mut self, payload: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(ok) = OkPacket::read(payload).filter(|_| payload[0] != 0xff) else {
             return Cow::Borrowed(payload);
         };
@@ -82,21 +82,21 @@ impl Tracked {
                 *letter = b'_';
             }
         }
-        let told = (state != self.told || self.owed).then_some(state);
-        (self.told, self.owed) = (state, false);
-        if own == told {
+        let reply = (state != self.reply || self.must_report).then_some(state);
+        (self.reply, self.must_report) = (state, false);
+        if own == reply {
             return Cow::Borrowed(payload);
         }
         let mut all = changes::of(payload, &ok);
         all.retain(|(kind, _)| *kind != TRANSACTION);
-        all.extend(told.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
+        all.extend(reply.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
         Cow::Owned(changes::replaced(payload, &ok, &all))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NONE, Tracked};
+    use super::{NONE, StateTracker};
     use crate::wire::mysql::{
         changes::{TRANSACTION, replaced, transaction},
         reply::OkPacket,
@@ -108,47 +108,47 @@ mod tests {
         replaced(OK, &OkPacket::read(OK).unwrap(), &[(TRANSACTION, [&[8], &state[..]].concat())])
     }
 
-    fn heard(tracked: &mut Tracked, state: &[u8; 8]) {
+    fn observe_reply(tracked: &mut StateTracker, state: &[u8; 8]) {
         let payload = saying(state);
-        tracked.heard(&payload, &OkPacket::read(&payload).unwrap(), true);
+        tracked.observe_reply(&payload, &OkPacket::read(&payload).unwrap(), true);
     }
 
-    fn told(tracked: &mut Tracked, payload: &[u8]) -> Option<[u8; 8]> {
-        let told = tracked.tell(payload).into_owned();
-        transaction(&told, &OkPacket::read(&told).unwrap())
+    fn reply(tracked: &mut StateTracker, payload: &[u8]) -> Option<[u8; 8]> {
+        let reply = tracked.send_reply(payload).into_owned();
+        transaction(&reply, &OkPacket::read(&reply).unwrap())
     }
 
     #[test]
-    fn rows_sent_to_us_are_not_told_before_the_client_reads() {
-        let mut tracked = Tracked::default();
-        heard(&mut tracked, b"I___W_S_");
+    fn internal_result_sets_are_not_reported() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, b"I___W_S_");
         tracked.wrote();
-        assert_eq!(told(&mut tracked, OK), Some(*b"I___W___"));
-        assert_eq!(told(&mut tracked, OK), None);
+        assert_eq!(reply(&mut tracked, OK), Some(*b"I___W___"));
+        assert_eq!(reply(&mut tracked, OK), None);
         assert!(!tracked.is_quiet());
         tracked.read();
-        assert_eq!(told(&mut tracked, OK), Some(*b"I___W_S_"));
+        assert_eq!(reply(&mut tracked, OK), Some(*b"I___W_S_"));
         assert!(tracked.is_quiet());
-        heard(&mut tracked, &NONE);
-        assert_eq!(told(&mut tracked, &saying(&NONE)), Some(NONE));
+        observe_reply(&mut tracked, &NONE);
+        assert_eq!(reply(&mut tracked, &saying(&NONE)), Some(NONE));
     }
 
     #[test]
-    fn a_local_transaction_of_ours_is_not_told() {
-        let mut tracked = Tracked::default();
-        heard(&mut tracked, b"T_______");
-        heard(&mut tracked, b"T___W_S_");
-        heard(&mut tracked, &NONE);
-        assert_eq!(told(&mut tracked, &saying(b"T___W_S_")), None);
+    fn an_internal_transaction_is_not_reported() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, b"T_______");
+        observe_reply(&mut tracked, b"T___W_S_");
+        observe_reply(&mut tracked, &NONE);
+        assert_eq!(reply(&mut tracked, &saying(b"T___W_S_")), None);
         assert!(tracked.is_quiet());
     }
 
     #[test]
-    fn what_is_owed_is_told_though_it_is_not_new() {
-        let mut tracked = Tracked::default();
-        heard(&mut tracked, &NONE);
-        tracked.owed = true;
-        assert_eq!(told(&mut tracked, OK), Some(NONE));
-        assert_eq!(told(&mut tracked, OK), None);
+    fn a_due_report_is_sent_even_if_unchanged() {
+        let mut tracked = StateTracker::default();
+        observe_reply(&mut tracked, &NONE);
+        tracked.must_report = true;
+        assert_eq!(reply(&mut tracked, OK), Some(NONE));
+        assert_eq!(reply(&mut tracked, OK), None);
     }
 }

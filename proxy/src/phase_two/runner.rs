@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     backend::{Backend, BackendError},
-    metrics::database::Again,
+    metrics::database::RetryReason,
 };
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -74,7 +74,7 @@ impl Runner {
             let backend = upkeep.backend.clone();
             if task.kind == TaskKind::Forget {
                 if !upkeep.forget(&task) {
-                    backend.measured().task(task.kind, Instant::now(), Err(Again::Busy));
+                    backend.metrics().task(task.kind, Instant::now(), Err(RetryReason::Busy));
                     let why = TaskOutcome::Retry("too many deletions are waiting".into());
                     self.coordinator.report(task.id, why, "");
                 }
@@ -107,12 +107,12 @@ impl Runner {
             let perform = async move {
                 let done = on_this_primary(&backend, Box::pin(perform(&backend, &task))).await;
                 done.unwrap_or_else(|| {
-                    backend.measured().task(kind, begun, Err(Again::NotPrimary));
+                    backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
                     (TaskOutcome::Retry("the primary has changed meanwhile".into()), "".into())
                 })
             };
             if !upkeep.under_way.begin(&mut running, named, perform, report) {
-                upkeep.backend.measured().task(kind, Instant::now(), Err(Again::Busy));
+                upkeep.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
                 let why = TaskOutcome::Retry("too many rollbacks are waiting".into());
                 self.coordinator.report(id, why, "");
             }
@@ -150,7 +150,7 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }
     };
-    backend.measured().task(task.kind, begun, result.as_ref().map(drop).map_err(again));
+    backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(again));
     result.unwrap_or_else(|error| {
         tracing::warn!(%xid, %branch, resource = backend.name(), %error, "phase two will be tried again");
         (TaskOutcome::Retry(error.to_string()), "".into())
@@ -158,10 +158,10 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
 }
 
 /// Why a task will be tried again, in the few words by which it is counted.
-pub(super) fn again(error: &BackendError) -> Again {
+pub(super) fn again(error: &BackendError) -> RetryReason {
     match error {
-        BackendError::Database { .. } | BackendError::Uncomputed(..) => Again::Database,
-        BackendError::Timeout(_) => Again::NoConnection,
-        BackendError::Elsewhere(_) | BackendError::Unfit { .. } => Again::NotPrimary,
+        BackendError::Database { .. } | BackendError::Uncomputed(..) => RetryReason::Database,
+        BackendError::Timeout(_) => RetryReason::NoConnection,
+        BackendError::Elsewhere(_) | BackendError::Unfit { .. } => RetryReason::NotPrimary,
     }
 }

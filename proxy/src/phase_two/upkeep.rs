@@ -67,7 +67,7 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
         let begun = Instant::now();
         let forgotten = on_this_primary(&backend, forget::forget(&backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
-        backend.measured().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(again));
+        backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(again));
         for (task, _, _) in batch.drain(..) {
             match &result {
                 Ok(primary) => coordinator.report(task, TaskOutcome::Done, primary),
@@ -83,7 +83,7 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
 
 async fn count_for_ever(backend: Arc<Backend>) {
     loop {
-        backend.measured().undo(backend.undo_rows().await.ok());
+        backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Requests to cancel: passed on to the session they name, but never while a statement of our own runs in it. Statements that
 //! are to yield are interrupted by the same request.
 
-use super::connector::Reach;
+use super::connector::Connector;
 use crate::wire::postgres::startup::cancel_request;
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 pub struct Cancels {
     sessions: DashMap<Vec<u8>, Arc<Mutex<()>>>,
     /// Where the server is.
-    pub reach: Reach,
+    pub connector: Connector,
 }
 
 /// One session's entry; it ends with the session.
@@ -26,8 +26,8 @@ pub struct Cancellable {
 
 impl Cancels {
     /// Of one server.
-    pub fn new(reach: Reach) -> Self {
-        Self { sessions: DashMap::new(), reach }
+    pub fn new(connector: Connector) -> Self {
+        Self { sessions: DashMap::new(), connector }
     }
 
     /// A session has begun.
@@ -52,7 +52,7 @@ impl Cancels {
             Some(busy) => Some(busy.try_lock().map_err(|_| io::Error::other("the session is at our own"))?),
         };
         let send = async {
-            let mut database = self.reach.connect(true).await?;
+            let mut database = self.connector.connect(true).await?;
             database.write(&cancel_request(key)).await?;
             // The server closes once it has sent the signal.
             while database.fill().await? {}

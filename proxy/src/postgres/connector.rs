@@ -10,16 +10,16 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// Where the database is.
-pub struct Reach {
+pub struct Connector {
     /// For TLS.
-    pub connector: TlsConnector,
+    pub tls: TlsConnector,
     /// Its host name.
     pub host: String,
     /// Its port.
     pub port: u16,
 }
 
-impl Reach {
+impl Connector {
     /// A new connection to the server, with TLS if it offers it.
     pub async fn connect(&self, encrypt: bool) -> io::Result<Packets> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
@@ -35,7 +35,7 @@ impl Reach {
                 let stream =
                     database.into_stream().ok_or_else(|| invalid("bytes before the TLS handshake"))?;
                 let Stream::Plain(stream) = stream else { return Err(invalid("TLS inside TLS")) };
-                let stream = self.connector.connect(tls::server_name(&self.host), stream).await?;
+                let stream = self.tls.connect(tls::server_name(&self.host), stream).await?;
                 Ok(Packets::new(Stream::Database(Box::new(stream))))
             }
             b'N' => Ok(database),

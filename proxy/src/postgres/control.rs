@@ -23,7 +23,7 @@ const INTEGERS: [u32; 3] = [20, 21, 23];
 
 /// What is prepared in the database in place of one of ours: as many parameters, one column of type text. Parameters are
 /// text too, but for a number that the client gave a type.
-pub fn stand_in(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
+pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let params = control.arguments.iter().filter_map(|a| match a {
         Argument::Param(at) => Some(at + 1),
         Argument::Text(_) | Argument::Null => None,
@@ -72,7 +72,7 @@ impl Session {
             Err(ControlError::Refused(failure)) => self.refuse(&failure).await,
             // The setting is set in the database too, so that reading it back works.
             Ok(_) if control.function == Function::SetXid => {
-                let ran = self.ask_alone(&prepared.text).await?;
+                let ran = self.query_alone(&prepared.text).await?;
                 match ran.error {
                     Some((error, _)) => {
                         self.reply.bytes.extend(&error.frame);
@@ -150,7 +150,7 @@ impl ControlSession for Session {
         self.may_enter()?;
         // A connection never changes its server, so this is queried once.
         if self.server.identity.is_empty() {
-            let ran = self.ask_alone(self.resource.backend.identity()).await.map_err(ControlError::End)?;
+            let ran = self.query_alone(self.resource.backend.identity()).await.map_err(ControlError::End)?;
             let identity = ran.kept.into_iter().flatten().flatten().flatten().next();
             self.server.identity = String::from_utf8_lossy(&identity.unwrap_or_default()).as_ref().into();
         }

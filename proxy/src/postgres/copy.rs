@@ -22,7 +22,7 @@ pub async fn rows(database: &mut Packets, client: &mut Packets) -> io::Result<Op
         }
         tokio::select! {
             biased;
-            said = database.message(LIMIT) => return said.map(Some),
+            messages = database.message(LIMIT) => return messages.map(Some),
             message = client.message(LIMIT) => {
                 let message = message?;
                 match message.tag {

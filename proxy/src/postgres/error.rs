@@ -50,7 +50,7 @@ impl ClientError {
     }
 
     /// A local write that cannot be checked for global locks.
-    pub fn unguarded(construct: &Unsupported) -> Self {
+    pub fn unchecked_write(construct: &Unsupported) -> Self {
         let message = format!(
             "{construct} cannot be checked for global locks; it was not executed. Send the SET as a separate query"
         );
@@ -58,7 +58,7 @@ impl ClientError {
     }
 
     /// A function called by a read changed rows.
-    pub fn unseen_by_read(table: &str) -> Self {
+    pub fn written_by_read(table: &str) -> Self {
         let message = format!(
             "rows of {table} were changed by a function that a read called; such changes are not captured and cannot be \
              undone. The local transaction was rolled back"

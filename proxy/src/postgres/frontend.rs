@@ -1,6 +1,8 @@
 //! The PostgreSQL side of a listener: accepts clients, and holds what their sessions share.
 
-use super::{Session, cancel::Cancels, connector::Reach, handshake::Door, isolation::name_cache::Meanings};
+use super::{
+    Session, cancel::Cancels, connector::Connector, handshake::Handshake, isolation::name_cache::NameCache,
+};
 use crate::{net::HANDSHAKE_TIMEOUT, resource::Resource};
 use std::sync::Arc;
 use tokio::{net::TcpStream, time::timeout};
@@ -10,24 +12,30 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 pub struct Frontend {
     pub resource: Arc<Resource>,
     pub cancels: Arc<Cancels>,
-    pub meanings: Arc<Meanings>,
+    pub name_cache: Arc<NameCache>,
     acceptor: Option<TlsAcceptor>,
 }
 
 impl Frontend {
     pub fn new(resource: Arc<Resource>, acceptor: Option<TlsAcceptor>, connector: TlsConnector) -> Self {
         let account = resource.backend.account();
-        let cancels =
-            Arc::new(Cancels::new(Reach { connector, host: account.host.clone(), port: account.port }));
-        Self { resource, cancels, meanings: Arc::default(), acceptor }
+        let cancels = Arc::new(Cancels::new(Connector {
+            tls: connector,
+            host: account.host.clone(),
+            port: account.port,
+        }));
+        Self { resource, cancels, name_cache: Arc::default(), acceptor }
     }
 
     /// Connects a client to the database and relays its authentication, or its cancel request.
     pub async fn accept(&self, client: TcpStream) -> Option<Session> {
         let backend = &self.resource.backend;
-        let door =
-            Door { acceptor: self.acceptor.as_ref(), cancels: &self.cancels, database: backend.database() };
-        match timeout(HANDSHAKE_TIMEOUT, Box::pin(door.sign_in(client))).await {
+        let handshake = Handshake {
+            acceptor: self.acceptor.as_ref(),
+            cancels: &self.cancels,
+            database: backend.database(),
+        };
+        match timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake.authenticate(client))).await {
             Ok(Ok(connected)) => return connected.map(|connected| Session::new(self, connected)),
             Ok(Err(error)) => tracing::debug!(resource = backend.name(), %error, "client handshake failed"),
             Err(_) => tracing::debug!(resource = backend.name(), "client handshake timed out"),

@@ -3,7 +3,7 @@
 
 use super::{
     cancel::Cancels,
-    initial_settings::{self, Given},
+    initial_settings::{self, InitialSettings},
 };
 use crate::{
     net::{Packets, Stream},
@@ -38,11 +38,11 @@ pub struct Connected {
     /// The server's transaction status.
     pub status: u8,
     /// What the server has made of our settings, by its own configuration, ALTER ROLE or ALTER DATABASE.
-    pub given: Given,
+    pub given: InitialSettings,
 }
 
 /// What signing in needs.
-pub struct Door<'a> {
+pub struct Handshake<'a> {
     /// Our certificate, if we have one.
     pub acceptor: Option<&'a TlsAcceptor>,
     /// Running sessions, for requests to cancel; and where the database is.
@@ -51,12 +51,12 @@ pub struct Door<'a> {
     pub database: &'a str,
 }
 
-impl Door<'_> {
+impl Handshake<'_> {
     /// Takes both through the handshake; None when no session came of it (the client was told).
-    pub async fn sign_in(&self, client: TcpStream) -> io::Result<Option<Connected>> {
+    pub async fn authenticate(&self, client: TcpStream) -> io::Result<Option<Connected>> {
         let near = client.peer_addr().is_ok_and(|from| from.ip().to_canonical().is_loopback());
         let Some((mut client, packet, startup)) = self.first(client).await? else { return Ok(None) };
-        let mut database = match self.cancels.reach.connect(true).await {
+        let mut database = match self.cancels.connector.connect(true).await {
             Ok(database) => database,
             Err(error) => {
                 client.write(&ClientError::unreachable(&error.to_string()).fatal_response()).await?;
@@ -120,7 +120,7 @@ impl Door<'_> {
                     let status = message.body().first().copied().unwrap_or(b'I');
                     let given = match super::settings::fit(self.database, &startup).is_ok() {
                         true => initial_settings::ask(&mut database, &mut client).await?,
-                        false => Given::default(),
+                        false => InitialSettings::default(),
                     };
                     client.write(&message.frame).await?;
                     return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));
@@ -171,7 +171,7 @@ impl Door<'_> {
                     {
                         let why =
                             "atone.xid binds no session where it signs in: use SELECT atone_join('…') then";
-                        client.write(&ClientError::wrong_value(why).fatal_response()).await?;
+                        client.write(&ClientError::invalid_value(why).fatal_response()).await?;
                         return Ok(None);
                     }
                     return Ok(Some((client, packet, startup)));
@@ -188,7 +188,7 @@ impl Door<'_> {
     /// The client would have bound SCRAM to the TLS channel, had it been offered; it says so, signed. A server on TLS
     /// takes that for an attack, one without does not mind. SCRAM shows nobody the password.
     async fn again_without_tls(&self, packet: &[u8]) -> io::Result<Packets> {
-        let mut database = self.cancels.reach.connect(false).await?;
+        let mut database = self.cancels.connector.connect(false).await?;
         database.write(packet).await?;
         let message = database.message(MESSAGE_LIMIT).await?;
         if message.tag == b'R' && Reader(message.body()).int() == Some(10) {

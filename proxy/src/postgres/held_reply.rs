@@ -1,6 +1,6 @@
 //! An answer that is held back until it is known what becomes of it.
 
-use crate::isolation::read_committed::HOLD_LIMIT;
+use crate::isolation::read_committed::BUFFER_LIMIT;
 
 /// An answer that the client gets later, or never.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub struct Held {
 impl Held {
     /// More of it.
     pub fn extend(&mut self, frames: &[u8]) {
-        self.overflow |= self.frames.len() + frames.len() > HOLD_LIMIT;
+        self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
         if self.overflow {
             self.frames = Vec::new();
         } else {

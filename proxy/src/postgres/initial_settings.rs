@@ -16,7 +16,7 @@ const QUERY: &[u8] =
 
 /// What they are.
 #[derive(Default)]
-pub struct Given {
+pub struct InitialSettings {
     /// Reads may have to be checked: the setting says so, makes no sense, or was not told.
     pub isolated: bool,
     /// How long it queues for global locks.
@@ -24,9 +24,9 @@ pub struct Given {
 }
 
 /// Asks a server that is ready for the first time.
-pub async fn ask(database: &mut Packets, client: &mut Packets) -> io::Result<Given> {
+pub async fn ask(database: &mut Packets, client: &mut Packets) -> io::Result<InitialSettings> {
     database.write(&framed(b'Q', QUERY)).await?;
-    let mut given = Given { isolated: true, lock_wait: None };
+    let mut given = InitialSettings { isolated: true, lock_wait: None };
     loop {
         let message = database.message(MESSAGE_LIMIT).await?;
         match message.tag {

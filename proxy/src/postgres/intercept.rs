@@ -6,8 +6,8 @@
 
 use super::{
     End, Session,
-    isolation::name_cache::Again,
-    pipeline::{Ask, Fate, Ran},
+    isolation::name_cache::Retry,
+    pipeline::{Expected, ReplyAction, RunResult},
     prepared::Prepared,
     scan,
     statements::{ENCODING, keeps},
@@ -33,29 +33,29 @@ const UNCLEAR: &str = "a read that locks rows (FOR UPDATE, FOR SHARE) of other t
 /// A message inside a global transaction may not be larger.
 const MESSAGE_LIMIT: usize = 64 << 20;
 /// Messages gathered are run when they are so many bytes, though the client goes on.
-const GATHER_LIMIT: usize = 4 << 20;
+const QUEUE_LIMIT: usize = 4 << 20;
 
 impl Session {
     /// Serves the client message by message until it is in no global transaction and between local ones.
-    pub async fn attend(&mut self, stop: &CancellationToken) -> Result<(), End> {
+    pub async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
         loop {
             let message = self.next_message(stop).await?;
             let Some(message) = message else { continue };
             let ends = matches!(message.tag, b'S' | b'Q' | b'F');
             match self.binding.xid() {
-                Some(xid) => self.on_message_inside(xid, message).await?,
+                Some(xid) => self.on_global_message(xid, message).await?,
                 None => self.on_message(message).await?,
             }
             if ends {
                 self.lift_fences().await;
-                self.heed_definitions().await;
+                self.refresh_catalog().await;
             }
             // What is relayed runs portals as the server knows them.
             let portals = self.state.block
                 && self.captures()
                 && (self.statements.has_open_portal() || self.statements.cursor_locks);
             let between = self.pipeline.is_empty()
-                && !self.writes.guard_is_up()
+                && !self.writes.may_have_written()
                 && !self.state.skipping
                 && self.state.due.is_none()
                 && self.fences.standing.is_empty()
@@ -69,7 +69,7 @@ impl Session {
     /// The client's next message; None when something else happened, which has been seen to.
     async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
         if !self.reply.bytes.is_empty() && self.client.arrived().is_empty() {
-            self.hand_over().await?;
+            self.flush_reply().await?;
         }
         let open = self.state.block || self.writes.branch.is_some();
         let quiet = !open && self.pipeline.is_empty() && !self.state.skipping;
@@ -92,19 +92,19 @@ impl Session {
                     self.server.packets.pass_on(said, &mut self.client).await?;
                     return Err(End::Done);
                 }
-                self.unasked().await?;
+                self.forward_async_messages().await?;
                 Ok(None)
             }
             () = stop.cancelled(), if quiet => Err(End::Stopping),
             () = self.binding.rolled_back(), if open && self.state.ended.is_none() => {
-                self.end_behind_back().await?;
+                self.abort_for_global_rollback().await?;
                 Ok(None)
             }
         }
     }
 
     /// What the server says unasked: notices, notifications, settings; or that it is closing.
-    async fn unasked(&mut self) -> Result<(), End> {
+    async fn forward_async_messages(&mut self) -> Result<(), End> {
         while let Some(head) = crate::wire::postgres::header(self.server.packets.arrived()) {
             let (tag, length) = head.map_err(super::invalid)?;
             if self.server.packets.arrived().len() < length {
@@ -121,7 +121,7 @@ impl Session {
     }
 
     /// Gives the client what waits for it.
-    pub async fn hand_over(&mut self) -> Result<(), End> {
+    pub async fn flush_reply(&mut self) -> Result<(), End> {
         let bytes = self.reply.take();
         if !bytes.is_empty() {
             self.client.write(&bytes).await?;
@@ -130,8 +130,8 @@ impl Session {
     }
 
     pub async fn on_message(&mut self, message: Message) -> Result<(), End> {
-        if self.pipeline.size() > GATHER_LIMIT || self.targets.presumed.is_some() && message.tag != b'S' {
-            self.disappointed().await?;
+        if self.pipeline.size() > QUEUE_LIMIT || self.targets.speculative.is_some() && message.tag != b'S' {
+            self.flush_speculation().await?;
         }
         if self.state.skipping && !matches!(message.tag, b'S' | b'X') {
             return Ok(());
@@ -143,7 +143,7 @@ impl Session {
             self.writes.counters.forget_statement();
             self.statements.forget_own();
         }
-        if self.attend_to_fences(&message).await? || self.attend_to_settings(&message).await? {
+        if self.raise_fences(&message).await? || self.inspect_settings(&message).await? {
             return Ok(());
         }
         self.state.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
@@ -158,17 +158,17 @@ impl Session {
             b'P' => self.on_parse(&message).await,
             b'B' => {
                 let Some(bind) = Bind::read(message.body()) else { return self.malformed().await };
-                self.unmask_bound(&bind.statement);
+                self.resolve_bound_side_effects(&bind.statement);
                 self.count_planning(self.statements.statement(&bind.statement).as_deref());
                 self.statements.bind(bind, self.resource.marks.known());
-                self.pipeline.pass(&message.frame, Ask::Bind);
+                self.pipeline.pass(&message.frame, Expected::Bind);
                 Ok(())
             }
             b'D' => {
                 let ask = if message.body().first() == Some(&b'S') {
-                    Ask::DescribeStatement
+                    Expected::DescribeStatement
                 } else {
-                    Ask::DescribePortal
+                    Expected::DescribePortal
                 };
                 self.pipeline.pass(&message.frame, ask);
                 Ok(())
@@ -182,7 +182,7 @@ impl Session {
                     self.statements.close(kind, name);
                 }
                 self.statements.close_sent((kind == b'S').then_some(name));
-                self.pipeline.pass(&message.frame, Ask::Close);
+                self.pipeline.pass(&message.frame, Expected::Close);
                 Ok(())
             }
             b'E' => {
@@ -195,7 +195,7 @@ impl Session {
             }
             b'H' => {
                 self.send().await?;
-                self.hand_over().await
+                self.flush_reply().await
             }
             b'S' => self.on_sync().await,
             b'Q' => self.on_query(&message).await,
@@ -212,7 +212,7 @@ impl Session {
                 self.on_sync().await
             }
             b'F' if !self.captures()
-                || self.guarding() && (self.state.block || !self.writes.guard_is_up()) =>
+                || self.checks_local_writes() && (self.state.block || !self.writes.may_have_written()) =>
             {
                 self.relay(&message).await
             }
@@ -241,14 +241,14 @@ impl Session {
         let given = prepared.as_deref().map_or(&[][..], |p| &p.types);
         match prepared.as_deref().map(Prepared::class) {
             Some(Class::Control(control)) if control.function != Function::SetXid => {
-                let (text, types) = super::control::stand_in(control, given);
-                self.pipeline.parse(&name, &text, &types, Fate::Pass);
+                let (text, types) = super::control::placeholder(control, given);
+                self.pipeline.parse(&name, &text, &types, ReplyAction::Pass);
             }
             Some(Class::Unsupported(what @ Unsupported::Control(_))) => {
                 let failure = ClientError::unsupported(&what.clone());
                 return self.refuse(&failure).await;
             }
-            _ => self.pipeline.pass(&message.frame, Ask::Parse),
+            _ => self.pipeline.pass(&message.frame, Expected::Parse),
         }
         Ok(())
     }
@@ -262,7 +262,7 @@ impl Session {
             self.statements.portal(portal).map(|p| (p.prepared.clone(), p.bind.clone(), p.done.is_some()));
         let Some((prepared, bind, done)) = found else {
             self.state.unsynced = true;
-            if bound && self.statements.forgetful {
+            if bound && self.statements.incomplete {
                 // The server knows it or does not; what it does cannot be told here.
                 let what = Unsupported::new("a portal whose statement the proxy has not seen");
                 return self.refuse(&ClientError::unsupported(&what)).await;
@@ -272,11 +272,11 @@ impl Session {
                 self.begin_counting();
                 self.writes.counters.rely();
             }
-            let locks = self.statements.cursor_locks && self.guarding();
-            if (self.reads.watched || locks) && !self.state.failed() {
+            let locks = self.statements.cursor_locks && self.checks_local_writes();
+            if (self.reads.enabled || locks) && !self.state.failed() {
                 return self.checked_cursor(&message.frame).await;
             }
-            self.pipeline.pass(&message.frame, Ask::Execute);
+            self.pipeline.pass(&message.frame, Expected::Execute);
             return Ok(());
         };
         if matches!(prepared.class(), Class::Control(_)) {
@@ -290,11 +290,11 @@ impl Session {
         {
             return self.run_portal(portal, &prepared, &bind, (most, done)).await;
         }
-        if self.is_checked(&prepared) || self.locks_untold(&prepared) {
+        if self.is_checked(&prepared) || self.locks_opaquely(&prepared) {
             return self.checked_portal(portal, &prepared, &bind, &message.frame).await;
         }
         if !self.captures() {
-            self.pipeline.pass(&message.frame, Ask::Execute);
+            self.pipeline.pass(&message.frame, Expected::Execute);
             if matches!(prepared.class(), Class::Counted(Counted::Copy)) {
                 // What comes next from the client are the rows.
                 self.send().await?;
@@ -303,7 +303,7 @@ impl Session {
         }
         if let Class::Write(write) = prepared.class() {
             let table = &prepared.text[write.table.clone()];
-            if !bound && !done && !self.is_plain(table, || Again::Execute(message.clone())).await? {
+            if !bound && !done && !self.is_plain(table, || Retry::Execute(message.clone())).await? {
                 return self.counted(&Counted::Plain, &message.frame).await;
             }
             return self.run_portal(portal, &prepared, &bind, (most, done)).await;
@@ -331,20 +331,20 @@ impl Session {
             scan::recodes(&prepared.text) && !keeps(prepared.text.as_bytes(), ENCODING, encoding);
         self.note_cursor(prepared);
         match prepared.class() {
-            Class::Empty => self.pipeline.pass(frame, Ask::Execute),
+            Class::Empty => self.pipeline.pass(frame, Expected::Execute),
             Class::Read => {
                 if self.proves_read(prepared) {
                     self.begin_counting();
                 }
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
             }
             // What functions write only the counts tell.
-            Class::Locking(_) if self.guarding() => {
+            Class::Locking(_) if self.checks_local_writes() => {
                 self.statements.cursor_locks |= scan::declares(&prepared.text);
                 if prepared.calls() {
                     return self.counted(&Counted::Plain, frame).await;
                 }
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
             }
             Class::Locking(_) => {
                 return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
@@ -353,7 +353,7 @@ impl Session {
                 // SET CONSTRAINTS fires what waits for the commit.
                 self.count_what_is_deferred().await;
                 self.targets.forget(prepared.text.as_bytes());
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
                 if prepared.text.to_ascii_uppercase().contains("DEALLOCATE") {
                     self.send().await?;
                     self.writes.counters.forget_statement();
@@ -367,7 +367,7 @@ impl Session {
                 if self.state.skipping {
                     return Ok(());
                 }
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
                 self.send().await?;
                 self.writes.counters.forget_within();
                 // What the session was given back for ends its binding; the global transaction goes on.
@@ -377,7 +377,7 @@ impl Session {
             }
             Class::DiscardAll => {
                 self.targets.forget(prepared.text.as_bytes());
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
                 self.send().await?;
                 if !self.state.skipping {
                     // A reset of the session ends its binding; the global transaction goes on.
@@ -392,9 +392,9 @@ impl Session {
                     self.state.executed = false;
                 }
                 if std::mem::take(&mut self.state.text_block) {
-                    self.pipeline.give(frame, Ask::Execute, Fate::Silently);
+                    self.pipeline.give(frame, Expected::Execute, ReplyAction::Silently);
                 } else {
-                    self.pipeline.pass(frame, Ask::Execute);
+                    self.pipeline.pass(frame, Expected::Execute);
                 }
                 self.state.block = true;
             }
@@ -409,8 +409,8 @@ impl Session {
                 (self.writes.branch, self.state.ended) = (None, None);
                 self.writes.counters.forget();
                 self.targets.ended();
-                self.pipeline.pass(frame, Ask::Execute);
-                self.state.ended_well(*chain);
+                self.pipeline.pass(frame, Expected::Execute);
+                self.state.set_block(*chain);
                 self.send_last().await?;
             }
             Class::Savepoint(name) => {
@@ -420,10 +420,10 @@ impl Session {
                 }
             }
             Class::RollbackTo(name) => {
-                self.pipeline.pass(frame, Ask::Execute);
+                self.pipeline.pass(frame, Expected::Execute);
                 self.send_last().await?;
                 if !self.state.skipping {
-                    self.state.ended_well(true);
+                    self.state.set_block(true);
                     self.targets.forget(b"ROLLBACK");
                     self.writes.counters.forget_within();
                     if let Some(branch) = &mut self.writes.branch {
@@ -437,18 +437,20 @@ impl Session {
                     branch.release_nested(name);
                 }
             }
-            Class::Counted(_) if prepared.locks_within() && !self.guarding() => {
+            Class::Counted(_) if prepared.locks_within() && !self.checks_local_writes() => {
                 return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
             }
             Class::Counted(how) => return self.counted(how, frame).await,
             Class::Unsupported(_)
-                if self.guarding()
-                    && (self.writes.guard_is_up() || self.state.block)
+                if self.checks_local_writes()
+                    && (self.writes.may_have_written() || self.state.block)
                     && scan::prepares_transaction(&prepared.text) =>
             {
                 return self.commit(frame, false).await;
             }
-            Class::Unsupported(_) if self.guarding() => return self.unread(&prepared.text, frame).await,
+            Class::Unsupported(_) if self.checks_local_writes() => {
+                return self.run_unparsed(&prepared.text, frame).await;
+            }
             Class::Unsupported(what) => return self.refuse(&ClientError::unsupported(what)).await,
             // One that cannot be captured, outside a global transaction; others are seen to by the callers.
             Class::Write(_) => return self.counted(&Counted::Plain, frame).await,
@@ -473,7 +475,7 @@ impl Session {
     /// Makes the server's local transaction fail; the rest up to the Sync is skipped.
     pub async fn fail_locally(&mut self) -> Result<(), End> {
         self.pipeline.poison();
-        let ran = self.run_unheard().await?;
+        let ran = self.run_internal().await?;
         (self.state.skipping, self.state.poisoned) = (true, true);
         self.writes.running.clear();
         debug_assert!(ran.error.is_some());
@@ -481,7 +483,7 @@ impl Session {
     }
 
     /// Sends the queued messages and reads their replies.
-    pub async fn run_pipeline(&mut self) -> std::io::Result<Ran> {
+    pub async fn run_pipeline(&mut self) -> std::io::Result<RunResult> {
         self.pipeline.run(&mut self.server.packets, &mut self.client, &mut self.reply.bytes).await
     }
 
@@ -491,6 +493,6 @@ impl Session {
             return Ok(());
         }
         let ran = self.run_pipeline().await?;
-        self.absorb(ran).await
+        self.process_results(ran).await
     }
 }

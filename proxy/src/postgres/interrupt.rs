@@ -3,7 +3,7 @@
 
 use super::{End, Session, pipeline::Pipeline};
 use crate::{
-    isolation::interrupt::Gate,
+    isolation::interrupt::InterruptGate,
     txn::ClientError,
     wire::postgres::{Fault, message::Message},
 };
@@ -15,10 +15,10 @@ const CANCELLED: &str = "57014";
 
 impl Session {
     /// What the client sends inside a global transaction: as long as it runs it may be interrupted.
-    pub async fn on_message_inside(&mut self, xid: Xid, message: Message) -> Result<(), End> {
-        let gate = Arc::new(Gate::new(self.server.cancellable.interrupt()));
+    pub async fn on_global_message(&mut self, xid: Xid, message: Message) -> Result<(), End> {
+        let gate = Arc::new(InterruptGate::new(self.server.cancellable.interrupt()));
         let resource = self.resource.clone();
-        let running = resource.running.begin(self.server.id, xid, gate.clone());
+        let running = resource.monitor.begin(self.server.id, xid, gate.clone());
         self.pipeline.gate = Some(gate);
         self.on_message(message).await?;
         self.close_gate().await;
@@ -37,12 +37,10 @@ impl Session {
 
 impl Pipeline {
     /// What the server says of an error; of an interruption for a circle we say what it is.
-    pub async fn spoken(&self, error: Message) -> Message {
+    pub async fn translate_error(&self, error: Message) -> Message {
         match &self.gate {
-            Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.circle().await {
-                Some(circle) => {
-                    Message { tag: b'E', frame: ClientError::deadlock(&circle).response().into() }
-                }
+            Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.cycle().await {
+                Some(cycle) => Message { tag: b'E', frame: ClientError::deadlock(&cycle).response().into() },
                 None => error,
             },
             _ => error,

@@ -4,7 +4,7 @@
 
 use super::{
     End, Session,
-    pipeline::{Fate, Pipeline},
+    pipeline::{Pipeline, ReplyAction},
     prepared::Prepared,
     scan::{first_word, prepares_transaction},
 };
@@ -35,7 +35,7 @@ impl Session {
                 if self.state.text_block && !self.state.skipping {
                     self.writes.branch = None;
                     self.writes.counters.forget();
-                    self.end_block("ROLLBACK", Fate::Drop);
+                    self.end_block("ROLLBACK", ReplyAction::Drop);
                     self.send().await?;
                     self.state.text_block = false;
                 }
@@ -53,7 +53,7 @@ impl Session {
                 self.commit_without_block().await?;
                 Ok(false)
             }
-            Class::Unsupported(_) if ends_block(next) && self.guarding() => {
+            Class::Unsupported(_) if ends_block(next) && self.checks_local_writes() => {
                 self.open_prepared().await?;
                 self.send().await?;
                 if !self.state.skipping {
@@ -79,10 +79,10 @@ impl Session {
             _ => {
                 let (stretch, end) = rest.split_at(rest.iter().position(ends_block).unwrap_or(rest.len()));
                 let prepared = matches!(end.first().map(|end| end.class()), Some(Class::Unsupported(_)));
-                if prepared && self.guarding() {
+                if prepared && self.checks_local_writes() {
                     self.open_prepared().await?;
                 } else if !self.state.text_block && stretch.iter().any(needs_block) {
-                    self.end_block("BEGIN", Fate::Drop);
+                    self.end_block("BEGIN", ReplyAction::Drop);
                     self.state.text_block = true;
                 }
                 Ok(!self.state.skipping)
@@ -98,35 +98,35 @@ impl Session {
         }
         self.send().await?;
         // Behind others in a pipeline it would commit what these have done.
-        let alone = !self.state.executed && self.writes.branch.is_none();
-        if !self.state.skipping && alone {
+        let first = !self.state.executed && self.writes.branch.is_none();
+        if !self.state.skipping && first {
             let at = self.reply.bytes.len();
-            self.say_no_block(false).await?;
+            self.emit_no_block_notice(false).await?;
             self.state.no_block = self.reply.bytes.split_off(at);
         }
-        self.end_block("BEGIN", Fate::Drop);
+        self.end_block("BEGIN", ReplyAction::Drop);
         self.state.text_block = true;
         Ok(())
     }
 
     /// A statement that begins or ends a block of ours is gathered.
-    fn end_block(&mut self, sql: &str, fate: Fate) {
+    fn end_block(&mut self, sql: &str, action: ReplyAction) {
         let name = self.server.own_name();
-        alone(&mut self.pipeline, &name, sql, fate);
+        queue_internal(&mut self.pipeline, &name, sql, action);
     }
 
     /// The COMMIT of a block of ours is gathered, before the Sync: an error is that of the text's end.
-    pub fn gather_end_of_block(&mut self) {
+    pub fn queue_block_commit(&mut self) {
         if self.state.text_block && !self.state.skipping {
-            self.end_block("COMMIT", Fate::Commits);
+            self.end_block("COMMIT", ReplyAction::Commits);
         }
     }
 
     /// A block of ours is committed before the client's own word for it, of which the server says that there is no block.
     async fn commit_block(&mut self) -> Result<(), End> {
         let name = self.server.own_name();
-        self.pipeline.parse(&name, "COMMIT", &[], Fate::Drop);
-        self.pipeline.bind(&bind_of(&name), Fate::Drop);
+        self.pipeline.parse(&name, "COMMIT", &[], ReplyAction::Drop);
+        self.pipeline.bind(&bind_of(&name), ReplyAction::Drop);
         let mut frame = Vec::new();
         build::execute(&mut frame, &name, 0);
         self.commit(&frame, false).await?;
@@ -147,12 +147,12 @@ impl Session {
         if self.state.skipping {
             return Ok(());
         }
-        self.say_no_block(true).await
+        self.emit_no_block_notice(true).await
     }
 
     /// COMMIT as the second of two statements, of which the first does nothing.
-    async fn say_no_block(&mut self, tagged: bool) -> Result<(), End> {
-        self.say(&format!("{NOTHING};COMMIT\0")).await?;
+    async fn emit_no_block_notice(&mut self, tagged: bool) -> Result<(), End> {
+        self.send_query(&format!("{NOTHING};COMMIT\0")).await?;
         let mut first = true;
         loop {
             let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
@@ -160,7 +160,7 @@ impl Session {
                 b'Z' => return Ok(()),
                 b'T' if first => {}
                 b'C' if std::mem::take(&mut first) || !tagged => {}
-                b'S' => self.heard(&frame),
+                b'S' => self.observe_text(&frame),
                 b'N' | b'A' | b'C' => self.reply.bytes.extend(&frame),
                 b'E' => {
                     self.reply.bytes.extend(&frame);
@@ -179,12 +179,12 @@ impl Session {
             return Ok(());
         }
         self.abandon().await?;
-        self.say(&format!("{text}\n;EXECUTE \"atone refused the statement before\"\0")).await?;
+        self.send_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\"\0")).await?;
         loop {
             let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
             match tag {
                 b'Z' => break,
-                b'S' => self.heard(&frame),
+                b'S' => self.observe_text(&frame),
                 b'E' | b'N' | b'A' => self.reply.bytes.extend(&frame),
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "no refusal").into()),
             }
@@ -194,13 +194,13 @@ impl Session {
     }
 
     /// A setting that the server reports.
-    fn heard(&mut self, frame: &[u8]) {
+    fn observe_text(&mut self, frame: &[u8]) {
         self.reported(parameter(&frame[HEADER..]));
         self.reply.bytes.extend(frame);
     }
 
     /// A simple Query.
-    async fn say(&mut self, query: &str) -> Result<(), End> {
+    async fn send_query(&mut self, query: &str) -> Result<(), End> {
         let mut frame = vec![b'Q'];
         frame.extend((query.len() as u32 + 4).to_be_bytes());
         frame.extend(query.as_bytes());
@@ -212,15 +212,15 @@ impl Session {
 pub fn be_durable(pipeline: &mut Pipeline, name: &str) {
     let sql = "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
         WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
-    alone(pipeline, name, sql, Fate::Drop);
+    queue_internal(pipeline, name, sql, ReplyAction::Drop);
     pipeline.close(b'P', name);
 }
 
 /// A statement of ours, in one go.
-pub fn alone(pipeline: &mut Pipeline, name: &str, sql: &str, fate: Fate) {
-    pipeline.parse(name, sql, &[], Fate::Drop);
-    pipeline.bind(&bind_of(name), Fate::Drop);
-    pipeline.execute(name, fate);
+pub fn queue_internal(pipeline: &mut Pipeline, name: &str, sql: &str, action: ReplyAction) {
+    pipeline.parse(name, sql, &[], ReplyAction::Drop);
+    pipeline.bind(&bind_of(name), ReplyAction::Drop);
+    pipeline.execute(name, action);
     pipeline.close(b'S', name);
 }
 

@@ -9,13 +9,13 @@ type Before = Option<(Vec<u8>, Arc<Prepared>)>;
 
 /// Parses and Closes that are not answered yet.
 #[derive(Default)]
-pub struct Unanswered {
+pub struct PendingNames {
     /// What the Parse that comes next takes the place of, if the server takes it.
     pub replaces: Before,
     sent: VecDeque<Before>,
 }
 
-impl Unanswered {
+impl PendingNames {
     /// None is.
     pub fn clear(&mut self) {
         self.sent.clear();
@@ -31,8 +31,8 @@ impl Statements {
 
     /// A Parse goes to the server.
     pub fn parse_sent(&mut self) {
-        let replaces = self.unanswered.replaces.take();
-        self.unanswered.sent.push_back(replaces);
+        let replaces = self.pending_names.replaces.take();
+        self.pending_names.sent.push_back(replaces);
     }
 
     /// So does a Close: of a statement, if it names one.
@@ -41,21 +41,21 @@ impl Statements {
         if let Some(name) = statement {
             self.close(b'S', name);
         }
-        self.unanswered.sent.push_back(before);
+        self.pending_names.sent.push_back(before);
     }
 
     /// So many of them were done, and the others not if there was an `error`.
     pub fn names_answered(&mut self, done: usize, error: bool) {
-        self.unanswered.sent.drain(..done.min(self.unanswered.sent.len()));
+        self.pending_names.sent.drain(..done.min(self.pending_names.sent.len()));
         if error {
-            self.passed_over(self.unanswered.sent.len());
+            self.undo_skipped(self.pending_names.sent.len());
         }
     }
 
     /// The first of so many met an error, or was behind one, and so were the others.
-    pub fn passed_over(&mut self, count: usize) {
-        let count = count.min(self.unanswered.sent.len());
-        let all: Vec<Before> = self.unanswered.sent.drain(..count).collect();
+    pub fn undo_skipped(&mut self, count: usize) {
+        let count = count.min(self.pending_names.sent.len());
+        let all: Vec<Before> = self.pending_names.sent.drain(..count).collect();
         for (name, before) in all.into_iter().rev().flatten() {
             self.close(b'S', &name);
             self.remember(name, before);

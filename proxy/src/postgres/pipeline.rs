@@ -1,13 +1,13 @@
 //! Messages on their way to the server, each with what becomes of its answer: replies of ours and replies for the client
 //! come back through one queue, so that neither can overtake the other.
 
-pub use super::reply_action::{Ask, Fate};
+pub use super::reply_action::{Expected, ReplyAction};
 use super::{
     capture::columns::{capture, describe},
     held_reply::Held,
 };
 use crate::{
-    isolation::{interrupt::Gate, read_committed},
+    isolation::{interrupt::InterruptGate, read_committed},
     net::Packets,
     wire::postgres::{
         Bind, Fault, build,
@@ -28,7 +28,7 @@ const HOLD: usize = 1 << 20;
 
 /// A row of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct CapturedRow {
     /// Which write.
     pub write: usize,
     /// The table that the statement named.
@@ -41,7 +41,7 @@ pub struct Seen {
     pub old: Option<Option<Vec<u8>>>,
 }
 
-impl Seen {
+impl CapturedRow {
     /// The row, and how it was.
     pub fn records(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
@@ -59,13 +59,13 @@ pub struct Rest {
 
 /// What came of running.
 #[derive(Debug, Default)]
-pub struct Ran {
+pub struct RunResult {
     /// Rows of questions of ours, one list per question.
     pub kept: Vec<Vec<Vec<Option<Vec<u8>>>>>,
     /// Rows of writes.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<CapturedRow>,
     /// Per write: how many rows there were beyond the most that are kept, by table or partition.
-    pub flood: BTreeMap<usize, BTreeMap<u32, u64>>,
+    pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
     /// Per write: where its result begins in the client's answer, and the rows that its tag counts.
     pub writes: Vec<(usize, usize, u64)>,
     /// Per write: what of its answer the client has not asked for yet.
@@ -89,7 +89,7 @@ pub struct Ran {
     /// The error is the answer to the client's COMMIT.
     pub refused: bool,
     /// Some of the answer has gone to the client.
-    pub handed_over: bool,
+    pub flushed: bool,
     /// What is held back.
     pub held: Held,
 }
@@ -98,13 +98,13 @@ pub struct Ran {
 #[derive(Default)]
 pub struct Pipeline {
     out: Vec<u8>,
-    awaited: VecDeque<(Ask, Fate)>,
+    awaited: VecDeque<(Expected, ReplyAction)>,
     /// So many rows of writes are kept; None: all.
     pub most: Option<usize>,
     /// Notices are passed on as they come.
     prompt: bool,
     /// What may interrupt the statement that runs.
-    pub gate: Option<Arc<Gate>>,
+    pub gate: Option<Arc<InterruptGate>>,
 }
 
 impl Pipeline {
@@ -125,7 +125,10 @@ impl Pipeline {
 
     /// Nothing that was gathered does or ends anything: it only prepares.
     pub fn only_prepares(&self) -> bool {
-        !self.awaited.iter().any(|(ask, _)| matches!(ask, Ask::Execute | Ask::Nothing | Ask::Sync))
+        !self
+            .awaited
+            .iter()
+            .any(|(expected, _)| matches!(expected, Expected::Execute | Expected::Nothing | Expected::Sync))
     }
 
     /// What was gathered, to be sent together with something else.
@@ -135,21 +138,21 @@ impl Pipeline {
     }
 
     /// A message as the client made it.
-    pub fn pass(&mut self, frame: &[u8], ask: Ask) {
-        self.give(frame, ask, Fate::Pass);
+    pub fn pass(&mut self, frame: &[u8], expected: Expected) {
+        self.give(frame, expected, ReplyAction::Pass);
     }
 
     /// The same, with another fate.
-    pub fn give(&mut self, frame: &[u8], ask: Ask, fate: Fate) {
+    pub fn give(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
         self.out.extend(frame);
-        self.awaited.push_back((ask, fate));
+        self.awaited.push_back((expected, action));
     }
 
     /// The answer to the Execute that was gathered last is held back. False: there is none, or nobody would get it.
     pub fn hold_last(&mut self) -> bool {
         match self.awaited.back_mut() {
-            Some((Ask::Execute, fate @ Fate::Pass)) => {
-                *fate = Fate::Hold;
+            Some((Expected::Execute, action @ ReplyAction::Pass)) => {
+                *action = ReplyAction::Hold;
                 true
             }
             _ => false,
@@ -157,50 +160,56 @@ impl Pipeline {
     }
 
     /// Parse.
-    pub fn parse(&mut self, name: &str, sql: &(impl AsRef<[u8]> + ?Sized), types: &[u32], fate: Fate) {
+    pub fn parse(
+        &mut self,
+        name: &str,
+        sql: &(impl AsRef<[u8]> + ?Sized),
+        types: &[u32],
+        action: ReplyAction,
+    ) {
         build::parse(&mut self.out, name, sql.as_ref(), types);
-        self.awaited.push_back((Ask::Parse, fate));
+        self.awaited.push_back((Expected::Parse, action));
     }
 
     /// Bind.
-    pub fn bind(&mut self, bind: &Bind, fate: Fate) {
+    pub fn bind(&mut self, bind: &Bind, action: ReplyAction) {
         build::bind(&mut self.out, bind);
-        self.awaited.push_back((Ask::Bind, fate));
+        self.awaited.push_back((Expected::Bind, action));
     }
 
     /// Describe of a portal.
-    pub fn describe(&mut self, portal: &str, fate: Fate) {
+    pub fn describe(&mut self, portal: &str, action: ReplyAction) {
         build::describe(&mut self.out, b'P', portal);
-        self.awaited.push_back((Ask::DescribePortal, fate));
+        self.awaited.push_back((Expected::DescribePortal, action));
     }
 
     /// Execute to the end.
-    pub fn execute(&mut self, portal: &str, fate: Fate) {
-        self.execute_some(portal, 0, fate);
+    pub fn execute(&mut self, portal: &str, action: ReplyAction) {
+        self.execute_some(portal, 0, action);
     }
 
     /// Execute, for so many rows at most; 0 is all.
-    pub fn execute_some(&mut self, portal: &str, most: usize, fate: Fate) {
+    pub fn execute_some(&mut self, portal: &str, most: usize, action: ReplyAction) {
         build::execute(&mut self.out, portal, u32::try_from(most).unwrap_or_default());
-        self.awaited.push_back((Ask::Execute, fate));
+        self.awaited.push_back((Expected::Execute, action));
     }
 
     /// Close of a statement, S, or a portal, P.
     pub fn close(&mut self, kind: u8, name: &str) {
         build::close(&mut self.out, kind, name);
-        self.awaited.push_back((Ask::Close, Fate::Drop));
+        self.awaited.push_back((Expected::Close, ReplyAction::Drop));
     }
 
     /// Sync.
-    pub fn sync(&mut self, fate: Fate) {
+    pub fn sync(&mut self, action: ReplyAction) {
         build::sync(&mut self.out);
-        self.awaited.push_back((Ask::Sync, fate));
+        self.awaited.push_back((Expected::Sync, action));
     }
 
     /// A simple Query of nothing: a Sync right behind one is another to PostgreSQL 18 than one behind an Execute.
     pub fn query_nothing(&mut self) {
         self.out.extend([b'Q', 0, 0, 0, 5, 0]);
-        self.awaited.push_back((Ask::Nothing, Fate::Drop));
+        self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
     }
 
     /// Makes the server's local transaction fail, as any error would: what the client is told is up to us.
@@ -212,36 +221,37 @@ impl Pipeline {
             values: Vec::new(),
             results: Vec::new(),
         };
-        self.bind(&bind, Fate::Drop);
+        self.bind(&bind, ReplyAction::Drop);
     }
 
-    /// Sends everything and reads every answer, up to the first error. What the client gets is added to `answer`, and
+    /// Sends everything and reads every answer, up to the first error. What the client gets is added to `reply`, and
     /// passed on when it grows, as long as nothing in it may have to be taken back.
     pub async fn run(
         &mut self,
         database: &mut Packets,
         client: &mut Packets,
-        answer: &mut Vec<u8>,
-    ) -> io::Result<Ran> {
+        reply: &mut Vec<u8>,
+    ) -> io::Result<RunResult> {
         if self.awaited.is_empty() {
-            return Ok(Ran::default());
+            return Ok(RunResult::default());
         }
-        if self.awaited.back().is_none_or(|(ask, _)| *ask != Ask::Sync) {
+        if self.awaited.back().is_none_or(|(expected, _)| *expected != Expected::Sync) {
             build::flush(&mut self.out);
         }
         let out = std::mem::take(&mut self.out);
         database.write_while_reading(&out).await?;
-        let mut ran = Ran::default();
+        let mut ran = RunResult::default();
         let mut rows = Vec::new();
-        let mut held = self.awaited.iter().any(|(_, fate)| matches!(fate, Fate::Capture { .. }));
+        let mut held = self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { .. }));
         // A description that waits for the first row, or the end.
         let mut withheld = Vec::new();
         // Where the results of writes and locking reads begin.
         let mut begins: BTreeMap<usize, usize> = BTreeMap::new();
-        let locks = self.awaited.iter().any(|(_, fate)| matches!(fate, Fate::Capture { reads: 1.., .. }));
+        let locks =
+            self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { reads: 1.., .. }));
         let hold = if self.most.is_some() && !locks { HOLD } else { usize::MAX };
         let (mut copying, mut told) = (false, false);
-        while let Some((ask, fate)) = self.awaited.front().cloned() {
+        while let Some((expected, action)) = self.awaited.front().cloned() {
             let message = match copying {
                 true => match super::copy::rows(database, client).await? {
                     Some(message) => message,
@@ -254,80 +264,87 @@ impl Pipeline {
             };
             if message.tag == b'Z' {
                 // What stands before the Sync was skipped.
-                while self.awaited.front().is_some_and(|(ask, _)| !ask.awaits_ready()) {
+                while self.awaited.front().is_some_and(|(expected, _)| !expected.awaits_ready()) {
                     self.awaited.pop_front();
                 }
             }
-            let Some((ask, mut fate)) = self.awaited.front().cloned().or(Some((ask, fate))) else { break };
-            if fate == Fate::Hold && ran.held.passed {
-                fate = Fate::Pass;
+            let Some((expected, mut action)) = self.awaited.front().cloned().or(Some((expected, action)))
+            else {
+                break;
+            };
+            if action == ReplyAction::Hold && ran.held.passed {
+                action = ReplyAction::Pass;
             }
-            match (message.tag, ask) {
+            match (message.tag, expected) {
                 // At any moment.
                 (b'N', _) => {
                     // A WARNING; its words are the server's language's.
                     ran.doubtful |= Fault::read(message.body()).routine == "SyncRepWaitForLSN";
-                    if fate == Fate::Hold {
+                    if action == ReplyAction::Hold {
                         ran.held.extend(&message.frame);
-                    } else if fate.is_heard() || ask == Ask::Sync {
-                        answer.extend(&message.frame);
+                    } else if action.forwards_notices() || expected == Expected::Sync {
+                        reply.extend(&message.frame);
                         // It may be long before the statement says more.
-                        told = self.prompt && !held && ask == Ask::Execute;
+                        told = self.prompt && !held && expected == Expected::Execute;
                     }
                 }
                 (b'A' | b'S', _) => {
                     if message.tag == b'S' {
                         ran.parameters.extend(parameter(message.body()));
                     }
-                    answer.extend(&message.frame);
+                    reply.extend(&message.frame);
                 }
                 (b'E', _) => {
-                    let message = self.spoken(message).await;
+                    let message = self.translate_error(message).await;
                     // At the Sync a deferred constraint of the client speaks.
-                    let own = ask == Ask::Sync || !fate.is_ours();
+                    let own = expected == Expected::Sync || !action.is_ours();
                     if own {
-                        answer.extend(&message.frame);
+                        reply.extend(&message.frame);
                     }
-                    ran.refused = fate == Fate::Commits;
+                    ran.refused = action == ReplyAction::Commits;
                     ran.error = Some((message, own));
                     // Everything up to a Sync is skipped by the server, but not behind a simple Query.
-                    let simple = ask == Ask::Nothing;
-                    self.awaited.retain(|(ask, _)| *ask == Ask::Sync || simple && ask.awaits_ready());
+                    let simple = expected == Expected::Nothing;
+                    self.awaited.retain(|(expected, _)| {
+                        *expected == Expected::Sync || simple && expected.awaits_ready()
+                    });
                     rows = Vec::new();
                     (held, copying) = (true, false);
                 }
-                (b't', Ask::DescribeStatement) => {
-                    answer.extend(&message.frame);
+                (b't', Expected::DescribeStatement) => {
+                    reply.extend(&message.frame);
                     if let Some(front) = self.awaited.front_mut() {
-                        front.0 = Ask::DescribePortal;
+                        front.0 = Expected::DescribePortal;
                     }
                 }
-                (b'D', Ask::Execute) => match &fate {
-                    Fate::Pass | Fate::Silently => {
-                        answer.append(&mut withheld);
-                        answer.extend(&message.frame);
+                (b'D', Expected::Execute) => match &action {
+                    ReplyAction::Pass | ReplyAction::Silently => {
+                        reply.append(&mut withheld);
+                        reply.extend(&message.frame);
                     }
-                    Fate::Drop
-                    | Fate::DropUnlessError
-                    | Fate::DropUnlessSaid
-                    | Fate::Commits
-                    | Fate::DropNoData
-                    | Fate::Withhold => {}
-                    Fate::Keep | Fate::Gate | Fate::Behind => rows.push(owned(&message)?),
-                    Fate::Hold => {
+                    ReplyAction::Drop
+                    | ReplyAction::DropUnlessError
+                    | ReplyAction::DropUnlessSaid
+                    | ReplyAction::Commits
+                    | ReplyAction::DropNoData
+                    | ReplyAction::Withhold => {}
+                    ReplyAction::Keep | ReplyAction::Gate | ReplyAction::Behind => {
+                        rows.push(owned(&message)?)
+                    }
+                    ReplyAction::Hold => {
                         ran.held.extend(&std::mem::take(&mut withheld));
                         ran.held.extend(&message.frame);
                     }
-                    Fate::Capture { write, most, reads } => {
+                    ReplyAction::Capture { write, most, reads } => {
                         let before = ran.rest.get(write).map_or(0, |rest| rest.given);
                         let full = *most > 0 && before >= *most;
-                        begins.entry(*write).or_insert(answer.len());
-                        answer.append(&mut withheld);
+                        begins.entry(*write).or_insert(reply.len());
+                        reply.append(&mut withheld);
                         let rest = ran.rest.entry(*write).or_default();
                         let mut own = Vec::new();
                         for seen in capture(&message, *write, *reads, &mut own)? {
                             if self.most.is_some_and(|most| ran.seen.len() >= most) {
-                                *ran.flood.entry(*write).or_default().entry(seen.found).or_default() += 1;
+                                *ran.overflow.entry(*write).or_default().entry(seen.found).or_default() += 1;
                             } else {
                                 ran.seen.push(seen);
                             }
@@ -336,90 +353,100 @@ impl Pipeline {
                         if full {
                             rest.frames.push_back(own);
                         } else {
-                            answer.extend(own);
+                            reply.extend(own);
                         }
                     }
                 },
-                (b'T', Ask::Execute) => answer.extend(&message.frame),
-                (b'I', Ask::Nothing) => {}
+                (b'T', Expected::Execute) => reply.extend(&message.frame),
+                (b'I', Expected::Nothing) => {}
                 // COPY FROM: the client sends its rows now.
-                (b'G', Ask::Execute) => {
-                    answer.extend(&message.frame);
-                    client.write(answer).await?;
-                    answer.clear();
-                    (ran.last_complete, ran.handed_over) = (None, true);
+                (b'G', Expected::Execute) => {
+                    reply.extend(&message.frame);
+                    client.write(reply).await?;
+                    reply.clear();
+                    (ran.last_complete, ran.flushed) = (None, true);
                     copying = true;
                 }
                 // COPY TO: a description, the rows, their end.
-                (b'H' | b'd' | b'c', Ask::Execute) if fate == Fate::Hold => ran.held.extend(&message.frame),
-                (b'H' | b'd' | b'c', Ask::Execute) => answer.extend(&message.frame),
-                (tag, ask) if ask.ends(tag) => {
+                (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
+                    ran.held.extend(&message.frame)
+                }
+                (b'H' | b'd' | b'c', Expected::Execute) => reply.extend(&message.frame),
+                (tag, expected) if expected.ends(tag) => {
                     self.awaited.pop_front();
-                    ran.named += usize::from(matches!(message.tag, b'1' | b'3') && fate == Fate::Pass);
+                    ran.named +=
+                        usize::from(matches!(message.tag, b'1' | b'3') && action == ReplyAction::Pass);
                     let tag = crate::wire::postgres::message::command_tag(message.body()).to_owned();
                     if matches!(message.tag, b'C' | b's')
-                        && matches!(fate, Fate::Capture { .. } | Fate::Pass | Fate::Silently)
+                        && matches!(
+                            action,
+                            ReplyAction::Capture { .. } | ReplyAction::Pass | ReplyAction::Silently
+                        )
                     {
-                        if let Fate::Capture { write, .. } = &fate {
-                            begins.entry(*write).or_insert(answer.len());
+                        if let ReplyAction::Capture { write, .. } = &action {
+                            begins.entry(*write).or_insert(reply.len());
                         }
-                        answer.append(&mut withheld);
+                        reply.append(&mut withheld);
                     }
-                    match (message.tag, &fate) {
-                        (b'C', Fate::Capture { write, most, .. }) => {
-                            let at = begins.get(write).copied().unwrap_or(answer.len());
+                    match (message.tag, &action) {
+                        (b'C', ReplyAction::Capture { write, most, .. }) => {
+                            let at = begins.get(write).copied().unwrap_or(reply.len());
                             ran.writes.push((*write, at, rows_of(&tag).unwrap_or(0)));
-                            ran.last_complete = Some(answer.len());
+                            ran.last_complete = Some(reply.len());
                             match ran.rest.get_mut(write) {
                                 // The server would not know yet that there are no more.
                                 Some(rest) if *most > 0 && rest.given >= *most => {
                                     rest.frames.push_back(message.frame.to_vec());
-                                    build::suspended(answer);
+                                    build::suspended(reply);
                                 }
-                                _ => answer.extend(&message.frame),
+                                _ => reply.extend(&message.frame),
                             }
                         }
-                        (b's', Fate::Capture { write, .. }) => {
-                            ran.writes.push((*write, begins.get(write).copied().unwrap_or(answer.len()), 0));
-                            ran.last_complete = Some(answer.len());
+                        (b's', ReplyAction::Capture { write, .. }) => {
+                            ran.writes.push((*write, begins.get(write).copied().unwrap_or(reply.len()), 0));
+                            ran.last_complete = Some(reply.len());
                             ran.suspended.insert(*write);
-                            answer.extend(&message.frame);
+                            reply.extend(&message.frame);
                         }
-                        (b'T', Fate::Capture { reads: 0, .. }) => describe(&message, 0, &mut withheld)?,
-                        (b'T', Fate::Capture { write, reads, .. }) => {
-                            begins.entry(*write).or_insert(answer.len());
-                            describe(&message, *reads, answer)?;
+                        (b'T', ReplyAction::Capture { reads: 0, .. }) => {
+                            describe(&message, 0, &mut withheld)?
                         }
-                        (b'T', Fate::Withhold) => withheld.extend(&message.frame),
-                        (b'C' | b'I' | b's', Fate::Keep) => ran.kept.push(std::mem::take(&mut rows)),
-                        (b'C' | b'I' | b's', Fate::Gate) => {
+                        (b'T', ReplyAction::Capture { write, reads, .. }) => {
+                            begins.entry(*write).or_insert(reply.len());
+                            describe(&message, *reads, reply)?;
+                        }
+                        (b'T', ReplyAction::Withhold) => withheld.extend(&message.frame),
+                        (b'C' | b'I' | b's', ReplyAction::Keep) => ran.kept.push(std::mem::take(&mut rows)),
+                        (b'C' | b'I' | b's', ReplyAction::Gate) => {
                             let says = rows.first().and_then(|row| row.first()?.as_deref());
                             let says = says.and_then(|says| std::str::from_utf8(says).ok());
                             ran.held.passed = read_committed::read("", says) == Ok(false);
                             ran.held.told.push(std::mem::take(&mut rows));
                         }
-                        (b'C' | b'I' | b's', Fate::Behind) => ran.held.told.push(std::mem::take(&mut rows)),
-                        (b'C' | b'I' | b's', Fate::Hold) => {
+                        (b'C' | b'I' | b's', ReplyAction::Behind) => {
+                            ran.held.told.push(std::mem::take(&mut rows))
+                        }
+                        (b'C' | b'I' | b's', ReplyAction::Hold) => {
                             ran.held.extend(&std::mem::take(&mut withheld));
                             ran.held.complete = Some(ran.held.frames.len());
                             ran.held.extend(&message.frame);
                         }
                         (b'Z', _) => {
                             ran.ready = message.body().first().copied();
-                            if fate == Fate::Pass {
-                                answer.extend(&message.frame);
+                            if action == ReplyAction::Pass {
+                                reply.extend(&message.frame);
                             }
                         }
-                        (b'n', Fate::DropNoData | Fate::Withhold) => {}
-                        (_, Fate::Pass | Fate::Silently | Fate::DropNoData) => {
+                        (b'n', ReplyAction::DropNoData | ReplyAction::Withhold) => {}
+                        (_, ReplyAction::Pass | ReplyAction::Silently | ReplyAction::DropNoData) => {
                             if message.tag == b'C' {
-                                ran.last_complete = Some(answer.len());
+                                ran.last_complete = Some(reply.len());
                             }
-                            answer.extend(&message.frame);
+                            reply.extend(&message.frame);
                         }
                         _ => {}
                     }
-                    let ours = fate.is_ours() || fate == Fate::Commits;
+                    let ours = action.is_ours() || action == ReplyAction::Commits;
                     if message.tag == b'C' && !ours {
                         ran.tags.push(tag);
                     }
@@ -427,10 +454,10 @@ impl Pipeline {
                 _ => return Err(invalid("an answer to another question")),
             }
             let waits = std::mem::take(&mut told) && database.arrived().is_empty();
-            if waits || answer.len() > if held { hold } else { PASS_ON } {
-                client.write(answer).await?;
-                answer.clear();
-                (ran.last_complete, ran.handed_over) = (None, true);
+            if waits || reply.len() > if held { hold } else { PASS_ON } {
+                client.write(reply).await?;
+                reply.clear();
+                (ran.last_complete, ran.flushed) = (None, true);
             }
         }
         Ok(ran)

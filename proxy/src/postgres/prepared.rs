@@ -16,7 +16,7 @@ pub enum Strings {
     /// off: a backslash hides what is behind it.
     Escaped,
     /// Either.
-    Unsure,
+    Unknown,
 }
 
 /// A statement as it was prepared.
@@ -116,7 +116,7 @@ impl Prepared {
         self.class.get_or_init(|| match self.strings {
             Strings::Standard => classify(text, true),
             Strings::Escaped => classify(text, false),
-            Strings::Unsure => classify_either_way(text),
+            Strings::Unknown => classify_either_way(text),
         })
     }
 }

@@ -4,9 +4,9 @@
 use super::{
     End, OPEN, Session,
     capture::write::Asked,
-    isolation::name_cache::Again,
+    isolation::name_cache::Retry,
     multi_statement::ends_block,
-    pipeline::Fate,
+    pipeline::ReplyAction,
     prepared::{Prepared, Strings},
     scan::{may_write, prepares_transaction},
     statements::{ENCODING, STRINGS, keeps},
@@ -56,7 +56,7 @@ impl Session {
         let masked = self.settings.wide().map(|wide| wide.masked(raw));
         let text = masked.as_deref().unwrap_or(raw);
         let outside = !self.binding.is_bound();
-        if !self.guarding() && std::str::from_utf8(raw).is_err() {
+        if !self.checks_local_writes() && std::str::from_utf8(raw).is_err() {
             let what = "a statement that is not UTF-8";
             let failure = match outside {
                 true if !self.wants_committed().await? => return self.relay(message).await,
@@ -66,13 +66,13 @@ impl Session {
             self.refuse(&failure).await?;
             return self.on_sync().await;
         }
-        self.statements.heard(text);
+        self.statements.observe_text(text);
         let strings = self.reading_of_strings();
         let parts = match parts(text, strings).and_then(|parts| self.read_alike(text, parts)) {
             Ok(parts) => parts,
             Err(error)
                 if outside
-                    && !(self.guarding() && error == SplitError::Ambiguous && may_write(text))
+                    && !(self.checks_local_writes() && error == SplitError::Ambiguous && may_write(text))
                     && !self.wants_committed().await? =>
             {
                 return self.relay(message).await;
@@ -83,12 +83,15 @@ impl Session {
                     SplitError::Syntax(what) => {
                         // Let the server report its own syntax error first.
                         self.pipeline.close(b'S', QUERY);
-                        self.pipeline.parse(QUERY, raw, &[], Fate::DropUnlessSaid);
+                        self.pipeline.parse(QUERY, raw, &[], ReplyAction::DropUnlessSaid);
                         what
                     }
                 };
-                let failure =
-                    if outside { ClientError::unguarded(&what) } else { ClientError::unsupported(&what) };
+                let failure = if outside {
+                    ClientError::unchecked_write(&what)
+                } else {
+                    ClientError::unsupported(&what)
+                };
                 self.refuse(&failure).await?;
                 return self.on_sync().await;
             }
@@ -105,11 +108,11 @@ impl Session {
             }
             many => many.iter().map(|part| prepared(characters(&text[..part.start]), part)).collect(),
         };
-        self.unmask_all(&statements);
+        self.resolve_query_side_effects(&statements);
         let ours = |p: &Arc<Prepared>| matches!(p.class(), Class::Control(_));
         let misnamed = |p: &Arc<Prepared>| matches!(p.class(), Class::Unsupported(Unsupported::Control(_)));
-        let relayed = match self.guarding() {
-            true => !self.guard_concerns(&statements),
+        let relayed = match self.checks_local_writes() {
+            true => !self.needs_interception(&statements),
             false => !self.binding.is_bound(),
         };
         let checked = statements.iter().any(|p| self.is_checked(p));
@@ -174,7 +177,7 @@ impl Session {
             _ if !self.statements.unsure => Strings::Standard,
             Some("on") => Strings::Standard,
             Some("off") => Strings::Escaped,
-            _ => Strings::Unsure,
+            _ => Strings::Unknown,
         }
     }
 
@@ -200,7 +203,7 @@ impl Session {
         }
         (self.state.status, self.state.querying, self.state.queried) = (OPEN, false, true);
         build::ready(&mut self.reply.bytes, OPEN);
-        self.hand_over().await
+        self.flush_reply().await
     }
 
     /// One statement of a simple Query.
@@ -216,10 +219,10 @@ impl Session {
             Class::Control(_) => return self.simple_control(prepared).await,
             Class::Write(write)
                 if self.binding.is_bound()
-                    || self.guarding()
+                    || self.checks_local_writes()
                         && prepared.is_utf8()
                         && self
-                            .is_plain(&prepared.text[write.table.clone()], || Again::Query(prepared.clone()))
+                            .is_plain(&prepared.text[write.table.clone()], || Retry::Query(prepared.clone()))
                             .await? =>
             {
                 return self.write(prepared, &none, Asked::Query).await;
@@ -238,17 +241,20 @@ impl Session {
             return Ok(());
         }
         self.count_planning(Some(prepared));
-        if self.is_checked(prepared) || self.locks_untold(prepared) {
+        if self.is_checked(prepared) || self.locks_opaquely(prepared) {
             return self.checked_simple(prepared, &none).await;
         }
-        let refused =
-            matches!(prepared.class(), Class::Unsupported(_) | Class::Locking(None)) && !self.guarding();
+        let refused = matches!(prepared.class(), Class::Unsupported(_) | Class::Locking(None))
+            && !self.checks_local_writes();
         // What the server does not understand either it says itself.
         self.pipeline.close(b'S', QUERY);
-        self.pipeline.parse(QUERY, prepared.sent(), &[], Fate::DropUnlessSaid);
+        self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
         if !refused {
-            self.pipeline.bind(&none, Fate::DropUnlessError);
-            self.pipeline.describe("", if runs_first(prepared) { Fate::Withhold } else { Fate::DropNoData });
+            self.pipeline.bind(&none, ReplyAction::DropUnlessError);
+            self.pipeline.describe(
+                "",
+                if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData },
+            );
         }
         let mut frame = Vec::new();
         build::execute(&mut frame, "", 0);
@@ -258,8 +264,8 @@ impl Session {
     /// Outside a global transaction, but looked at: as it came.
     pub async fn relay(&mut self, message: &Message) -> Result<(), End> {
         self.send().await?;
-        self.hand_over().await?;
-        let pipelined = (self.writes.guard_is_up() || self.goes_on()) && !self.state.block;
+        self.flush_reply().await?;
+        let pipelined = (self.writes.may_have_written() || self.goes_on()) && !self.state.block;
         if message.tag == b'Q' {
             self.statements.note(message.tag, message.body());
             self.targets.defines |= super::statements::may_define(message.body());
@@ -271,7 +277,7 @@ impl Session {
         self.relay.pending.sent(message.tag);
         while self.relay.awaits_server() {
             if self.relay.pending.copying() {
-                self.look_at_client()?;
+                self.scan_client()?;
             }
             let event = duplex(&mut self.client, &mut self.server.packets, self.relay.free).await?;
             self.on_event(event)?;
@@ -303,7 +309,7 @@ pub fn runs_first(prepared: &Prepared) -> bool {
 /// The statements of a text.
 fn parts(text: &[u8], strings: Strings) -> Result<Vec<Range<usize>>, SplitError> {
     let parts = split(text, strings != Strings::Escaped);
-    if strings == Strings::Unsure {
+    if strings == Strings::Unknown {
         let escaped = split(text, false);
         if parts != escaped && (parts.is_ok() || escaped.is_ok()) {
             return Err(SplitError::Ambiguous);

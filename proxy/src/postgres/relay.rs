@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Texts larger than this are not looked at while relaying.
-const LOOK_LIMIT: usize = 1 << 20;
+const SCAN_LIMIT: usize = 1 << 20;
 
 /// Progress of the byte relay. Each pair is (client to server, server to client).
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Session {
     pub fn on_event(&mut self, event: Event) -> Result<(), End> {
         match event {
             Event::FirstSaid => Ok(()),
-            Event::SecondSaid => self.look_at_database(),
+            Event::SecondSaid => self.scan_server(),
             Event::FirstPassed(bytes) => {
                 self.relay.free.0 -= bytes;
                 Ok(())
@@ -72,14 +72,14 @@ impl Session {
     }
 
     /// Frees what the client sent to be passed on; true when the next message is to be looked at.
-    pub fn look_at_client(&mut self) -> Result<bool, End> {
+    pub fn scan_client(&mut self) -> Result<bool, End> {
         self.client.want(0);
         loop {
             if !self.relay.advance_client(self.client.arrived().len()) {
                 return Ok(false);
             }
             let arrived = &self.client.arrived()[self.relay.free.0..];
-            if self.binding.is_bound() || self.reads.watched {
+            if self.binding.is_bound() || self.reads.enabled {
                 return Ok(!arrived.is_empty());
             }
             let Some(head) = header(arrived) else { return Ok(false) };
@@ -88,18 +88,18 @@ impl Session {
                 self.relay.passing.0 = length;
                 continue;
             }
-            if self.settings.guards && (tag == b'F' || tag == b'Q' && self.goes_on()) {
+            if self.settings.checks_writes && (tag == b'F' || tag == b'Q' && self.goes_on()) {
                 return Ok(true);
             }
-            if matches!(tag, b'Q' | b'P' | b'B') && length <= LOOK_LIMIT {
+            if matches!(tag, b'Q' | b'P' | b'B') && length <= SCAN_LIMIT {
                 let Some(message) = arrived.get(..length) else {
                     self.client.want(self.relay.free.0 + length);
                     return Ok(false);
                 };
                 let body = &message[HEADER..];
                 if self.statements.is_ours(tag, body)
-                    || self.settings.guards
-                        && (self.statements.may_write(tag, body) || self.may_hide(tag, body))
+                    || self.settings.checks_writes
+                        && (self.statements.may_write(tag, body) || self.may_have_side_effects(tag, body))
                 {
                     return Ok(true);
                 }
@@ -108,7 +108,7 @@ impl Session {
                     self.targets.forget(body);
                 }
                 self.targets.defines |= tag != b'B' && statements::may_define(body);
-            } else if self.settings.guards && matches!(tag, b'Q' | b'P' | b'B') {
+            } else if self.settings.checks_writes && matches!(tag, b'Q' | b'P' | b'B') {
                 // What is so large is a write, or bound to one.
                 return Ok(true);
             } else if matches!(tag, b'Q' | b'P') {
@@ -120,12 +120,12 @@ impl Session {
                     self.client.want(self.relay.free.0 + arrived.len() + 1);
                     return Ok(false);
                 }
-                self.statements.overlook(tag, name.strip_suffix(&[0]).unwrap_or(name));
+                self.statements.note_oversized(tag, name.strip_suffix(&[0]).unwrap_or(name));
             }
             match tag {
                 b'P' => self.statements.parse_sent(),
                 // A longer name would not be remembered.
-                b'C' if length > LOOK_LIMIT => self.statements.close_sent(None),
+                b'C' if length > SCAN_LIMIT => self.statements.close_sent(None),
                 b'C' => {
                     let Some(message) = arrived.get(..length) else {
                         self.client.want(self.relay.free.0 + length);
@@ -158,7 +158,7 @@ impl Session {
     }
 
     /// Frees what the server sent to be passed on.
-    fn look_at_database(&mut self) -> Result<(), End> {
+    fn scan_server(&mut self) -> Result<(), End> {
         self.server.packets.want(0);
         loop {
             if !self.relay.advance_server(self.server.packets.arrived().len()) {
@@ -189,7 +189,7 @@ impl Session {
             self.relay.pending.answered(tag);
             match tag {
                 b'1' | b'3' => self.statements.names_answered(1, false),
-                b'E' => self.statements.passed_over(naming - self.relay.pending.naming()),
+                b'E' => self.statements.undo_skipped(naming - self.relay.pending.naming()),
                 _ => {}
             }
             self.relay.opening &= !self.relay.pending.is_empty();
@@ -198,7 +198,7 @@ impl Session {
     }
 
     /// Waits until all that was relayed is answered, so that what we say ourselves stands in its place.
-    pub async fn settle_down(&mut self) -> Result<(), End> {
+    pub async fn drain_relay(&mut self) -> Result<(), End> {
         // Statements that no Sync followed are part of a local transaction that is not over.
         if !self.relay.pending.is_empty() {
             self.state.unsynced = !self.relay.pending.ends_with_sync();

@@ -2,7 +2,7 @@
 
 /// What a message asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum Expected {
     /// ParseComplete.
     Parse,
     /// BindComplete.
@@ -21,7 +21,7 @@ pub enum Ask {
     Sync,
 }
 
-impl Ask {
+impl Expected {
     /// Does ReadyForQuery end its answer?
     pub fn awaits_ready(self) -> bool {
         matches!(self, Self::Nothing | Self::Sync)
@@ -43,7 +43,7 @@ impl Ask {
 
 /// What becomes of an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum ReplyAction {
     /// The client gets it.
     Pass,
     /// The client gets it, without notices.
@@ -79,9 +79,9 @@ pub enum Fate {
     },
 }
 
-impl Fate {
+impl ReplyAction {
     /// Does the client hear the notices that come with it?
-    pub fn is_heard(&self) -> bool {
+    pub fn forwards_notices(&self) -> bool {
         matches!(self, Self::Pass | Self::DropUnlessSaid | Self::Capture { .. })
     }
 

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_surely_reads_is_not_looked_at() {
+    fn only_plain_reads_skip_inspection() {
         assert!(
             may_write(b"SELECT * FROM t\nfor\n update") && !may_write(b"SELECT substring(a FOR 3), 'for'")
         );

@@ -68,14 +68,14 @@ impl Session {
             client,
             server: ServerConnection::new(database, id, frontend.cancels.enter(key)),
             state: ProtocolState::new(status),
-            settings: SessionSettings::new(fit, resource.guards, given.lock_wait),
+            settings: SessionSettings::new(fit, resource.checks_writes, given.lock_wait),
             statements: Statements::default(),
             binding: Binding::new(resource.clone(), id),
             relay: Relay::default(),
             pipeline: Pipeline::of_client(),
             reply: Reply::default(),
             writes: WriteSet::default(),
-            targets: Targets::new(&startup, frontend.meanings.clone()),
+            targets: Targets::new(&startup, frontend.name_cache.clone()),
             skip_locked: skip_locked::SkipLocked::default(),
             fences: fenced::Fences::default(),
             reads: read_committed::Reads::new(&startup, given.isolated),
@@ -107,9 +107,9 @@ impl Session {
     }
 
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
-        if self.look_at_client()? && self.relay.free == (0, 0) {
-            self.settle_down().await?;
-            Box::pin(self.attend(stop)).await?;
+        if self.scan_client()? && self.relay.free == (0, 0) {
+            self.drain_relay().await?;
+            Box::pin(self.intercept(stop)).await?;
             // What is relayed from here on is not counted.
             self.writes.counters.forget();
             return Ok(());

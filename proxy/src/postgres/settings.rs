@@ -12,15 +12,15 @@ pub struct SessionSettings {
     /// Whether the session may enter global transactions, or why not.
     pub fit: Result<(), String>,
     /// Its local writes are checked for global locks.
-    pub guards: bool,
+    pub checks_writes: bool,
     /// The last value seen of `atone.lock_wait`.
     pub lock_wait: Option<Duration>,
 }
 
 impl SessionSettings {
-    /// `guards`: the database is configured to check local writes.
-    pub fn new(fit: Result<(), String>, guards: bool, lock_wait: Option<Duration>) -> Self {
-        Self { parameters: BTreeMap::new(), guards: guards && fit.is_ok(), fit, lock_wait }
+    /// `checks_writes`: the database is configured to check local writes.
+    pub fn new(fit: Result<(), String>, checks_writes: bool, lock_wait: Option<Duration>) -> Self {
+        Self { parameters: BTreeMap::new(), checks_writes: checks_writes && fit.is_ok(), fit, lock_wait }
     }
 
     /// The server's major version, or 0 if it is unknown.
@@ -59,7 +59,7 @@ mod tests {
         let checked = |parameters: &[(&str, &str)]| {
             let parameters =
                 parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            SessionSettings::new(fit("ledger", &Startup { parameters }), true, None).guards
+            SessionSettings::new(fit("ledger", &Startup { parameters }), true, None).checks_writes
         };
         assert!(checked(&[("database", "ledger"), ("replication", "off")]));
         assert!(!checked(&[("database", "other")]));

@@ -66,7 +66,7 @@ impl ProtocolState {
     }
 
     /// A COMMIT, ROLLBACK or ROLLBACK TO succeeded, which clears a failure before any ReadyForQuery reports it. `open`: a block remains.
-    pub fn ended_well(&mut self, open: bool) {
+    pub fn set_block(&mut self, open: bool) {
         self.block = open;
         self.status = if open { OPEN } else { IDLE };
     }
@@ -90,7 +90,7 @@ mod tests {
         assert!(state.awaits_sync());
         state.synchronized(Some(FAILED));
         assert!(state.failed() && !state.skipping && !state.awaits_sync());
-        state.ended_well(true);
+        state.set_block(true);
         assert!(state.block && !state.failed());
         state.synchronized(Some(IDLE));
         assert!(!state.block);

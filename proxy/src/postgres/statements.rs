@@ -1,7 +1,7 @@
 //! Prepared statements and portals, as the client named them.
 
 use super::{
-    pending_names::Unanswered,
+    pending_names::PendingNames,
     prepared::{Prepared, Strings},
     scan::{changes_names, first_word, may_lock, may_write, moves_block},
 };
@@ -76,7 +76,7 @@ pub struct Statements {
     /// Names of statements that are ours to answer.
     controls: BTreeSet<Vec<u8>>,
     /// Names of statements that may change what names mean.
-    movers: BTreeSet<Vec<u8>>,
+    name_changers: BTreeSet<Vec<u8>>,
     /// Writes as we re-spell them are prepared under names of ours, by the client's name; and how we spelled them.
     own: BTreeMap<Vec<u8>, (String, String)>,
     /// Those prepared since the last answer: if that was an error, they may not be.
@@ -90,9 +90,9 @@ pub struct Statements {
     /// The client may have had the server forget them.
     pub lost: bool,
     /// Some statements of the client's are not remembered.
-    pub forgetful: bool,
+    pub incomplete: bool,
     /// Parses and Closes that are not answered yet.
-    pub unanswered: Unanswered,
+    pub pending_names: PendingNames,
     /// `standard_conforming_strings` is off, or was, or may be: how plain strings are read is not sure.
     pub unsure: bool,
 }
@@ -123,7 +123,7 @@ impl Statements {
                 Some(prepared) => concerns(prepared.text.as_bytes()),
                 // Prepared in SQL it is the same statement to the protocol.
                 None => {
-                    self.forgetful
+                    self.incomplete
                         || std::str::from_utf8(name).is_ok_and(|name| self.by_sql.get(name) == Some(&false))
                 }
             }),
@@ -134,8 +134,8 @@ impl Statements {
     pub fn changes_names(&self, tag: u8, body: &[u8]) -> bool {
         match tag {
             b'B' => {
-                let named = || fields(body).nth(1).is_some_and(|name| self.movers.contains(name));
-                !self.movers.is_empty() && named()
+                let named = || fields(body).nth(1).is_some_and(|name| self.name_changers.contains(name));
+                !self.name_changers.is_empty() && named()
             }
             _ => changes_names(body),
         }
@@ -149,19 +149,19 @@ impl Statements {
             self.lost |= says(b"DISCARD") || says(b"DEALLOCATE");
         }
         if tag == b'Q' {
-            self.heard(body);
+            self.observe_text(body);
         }
         if tag == b'P'
             && let Some(parse) = Parse::read(body)
         {
-            let strings = if self.unsure { Strings::Unsure } else { Strings::Standard };
+            let strings = if self.unsure { Strings::Unknown } else { Strings::Standard };
             self.prepare(parse, strings);
         }
     }
 
     /// A message that is too large to be looked at; for a Parse the name of its statement.
-    pub fn overlook(&mut self, tag: u8, name: &[u8]) {
-        (self.forgetful, self.lost) = (true, self.lost || self.names_in_use);
+    pub fn note_oversized(&mut self, tag: u8, name: &[u8]) {
+        (self.incomplete, self.lost) = (true, self.lost || self.names_in_use);
         if tag == b'P' {
             self.close(b'S', name);
         } else {
@@ -171,7 +171,7 @@ impl Statements {
     }
 
     /// A text that may change how strings are read makes it unsure for good; a name that it prepares is not what we think.
-    pub fn heard(&mut self, text: &[u8]) {
+    pub fn observe_text(&mut self, text: &[u8]) {
         let text = text.strip_suffix(&[0]).unwrap_or(text);
         self.unsure |= mentions(text, STRINGS.as_bytes());
         if mentions(text, b"PREPARE") {
@@ -185,7 +185,7 @@ impl Statements {
                 if may_lock(text) {
                     self.lockers.insert(name.clone());
                 }
-                self.forgetful |= self.prepared.contains_key(name.as_bytes());
+                self.incomplete |= self.prepared.contains_key(name.as_bytes());
                 self.close(b'S', name.as_bytes());
             }
         }
@@ -193,7 +193,7 @@ impl Statements {
 
     /// Any name may mean anything now.
     fn forget_all(&mut self) {
-        self.forgetful = true;
+        self.incomplete = true;
         self.prepared.clear();
         self.by_sql.clear();
         self.texts.clear();
@@ -208,12 +208,12 @@ impl Statements {
     /// A statement is prepared.
     pub fn prepare(&mut self, parse: Parse, strings: Strings) -> Option<Arc<Prepared>> {
         let Parse { name, text, types } = parse;
-        self.heard(&text);
-        self.unanswered.replaces = self.in_use(&name, &text);
+        self.observe_text(&text);
+        self.pending_names.replaces = self.in_use(&name, &text);
         self.close(b'S', &name);
         // Text that is not UTF-8 cannot be protected; without a record it is refused inside.
         let Ok(text) = String::from_utf8(text) else {
-            self.forgetful = true;
+            self.incomplete = true;
             return None;
         };
         let prepared = Arc::new(Prepared::new(text, types, strings));
@@ -229,10 +229,10 @@ impl Statements {
             && let Some(oldest) = self.order.pop_front()
         {
             self.close(b'S', &oldest);
-            self.forgetful = true;
+            self.incomplete = true;
         }
         if changes_names(prepared.text.as_bytes()) {
-            self.movers.insert(name.clone());
+            self.name_changers.insert(name.clone());
         }
         if !name.is_empty() {
             self.order.push_back(name.clone());
@@ -244,7 +244,7 @@ impl Statements {
     pub fn reads(&self, name: &str) -> bool {
         match (self.prepared.get(name.as_bytes()), self.by_sql.get(name)) {
             (Some(prepared), None) => *prepared.class() == Class::Read,
-            (None, Some(reads)) => *reads && !self.forgetful,
+            (None, Some(reads)) => *reads && !self.incomplete,
             _ => false,
         }
     }
@@ -319,7 +319,7 @@ impl Statements {
         } else if self.prepared.remove(name).is_some() {
             self.stale.extend(self.own.remove(name).map(|own| own.0));
             self.controls.remove(name);
-            self.movers.remove(name);
+            self.name_changers.remove(name);
             if !name.is_empty() {
                 self.order.retain(|n| n != name);
             }
@@ -424,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_as_it_is_changes_nothing() {
+    fn setting_the_current_value_changes_nothing() {
         for text in [
             "SET client_encoding = 'UTF8'; SELECT pg_catalog.set_config('search_path', '', false)",
             "set names utf8; SET SESSION client_encoding TO \"utf-8\"; SHOW client_encoding",

@@ -2,8 +2,8 @@
 
 use super::{
     End, FAILED, IDLE, Session,
-    capture::{commit::Unsettled, counters::Question},
-    pipeline::{Fate, Pipeline, Ran},
+    capture::{commit::FailedCommit, counters::InternalQuery},
+    pipeline::{Pipeline, ReplyAction, RunResult},
 };
 use crate::wire::postgres::{Bind, build, header, message::Message};
 use std::io;
@@ -17,9 +17,9 @@ pub struct Due {
 }
 
 /// Where the first result of a statement begins among these messages.
-fn before_results(said: &[u8]) -> usize {
+fn before_results(messages: &[u8]) -> usize {
     let mut at = 0;
-    while let Some(Ok((tag, length))) = header(&said[at..]) {
+    while let Some(Ok((tag, length))) = header(&messages[at..]) {
         if !b"123tTnNSA".contains(&tag) {
             break;
         }
@@ -29,11 +29,11 @@ fn before_results(said: &[u8]) -> usize {
 }
 
 /// So many statements are said to be prepared.
-fn parsed(mut said: &[u8]) -> usize {
+fn parsed(mut messages: &[u8]) -> usize {
     let mut parsed = 0;
-    while let Some(Ok((tag, length))) = header(said) {
+    while let Some(Ok((tag, length))) = header(messages) {
         parsed += usize::from(tag == b'1');
-        said = said.get(length..).unwrap_or_default();
+        messages = messages.get(length..).unwrap_or_default();
     }
     parsed
 }
@@ -48,7 +48,7 @@ impl Session {
             b'B' if !due.at_sync => {
                 // What is missing is told first, and ends the local transaction as well.
                 let known = |bind: Bind| self.statements.statement(&bind.statement).is_some();
-                let met = self.statements.forgetful || Bind::read(message.body()).is_some_and(known);
+                let met = self.statements.incomplete || Bind::read(message.body()).is_some_and(known);
                 self.state.due = self.state.due.take().filter(|_| met);
                 met
             }
@@ -77,11 +77,11 @@ impl Session {
             self.after_sync(Some(ready));
             build::ready(&mut self.reply.bytes, self.state.status);
             self.state.querying = false;
-            return self.hand_over().await;
+            return self.flush_reply().await;
         }
         if self.state.block && !self.state.text_block && !self.state.skipping && !self.state.pipelined() {
             // It ends nothing, and goes with what was gathered.
-            self.gather_release();
+            self.queue_release();
             return self.sync().await;
         }
         if !self.state.skipping && !self.state.block && self.unaccounted() {
@@ -91,38 +91,38 @@ impl Session {
             self.count_what_is_deferred().await;
         }
         if !self.state.skipping && !self.state.block && self.expects_counts() {
-            if !self.writes.guard_is_up() && !self.guarding() {
+            if !self.writes.may_have_written() && !self.checks_local_writes() {
                 // Proven and ended in one go.
-                self.ask_counters(Question::Proof);
+                self.queue_counters(InternalQuery::Proof);
                 return self.sync().await;
             }
             // Outside a block some versions write a warning into their log.
-            if !self.guarding() || self.may_defer().await {
+            if !self.checks_local_writes() || self.may_defer().await {
                 self.fire_deferred();
             }
-            self.ask_counters(Question::Counts);
+            self.queue_counters(InternalQuery::Counts);
         }
-        if self.disappointed().await? {
+        if self.flush_speculation().await? {
             return Box::pin(self.on_sync()).await;
         }
         let written = self.writes.has_changes();
         if !self.state.skipping && !self.state.block && written {
-            return self.settle_at_sync().await;
+            return self.commit_at_sync().await;
         }
         self.sync().await
     }
 
     /// The Sync of an implicit local transaction that has written.
-    pub async fn settle_at_sync(&mut self) -> Result<(), End> {
+    pub async fn commit_at_sync(&mut self) -> Result<(), End> {
         self.binding.finish_write(self.writes.branch.is_some());
         let Some(branch) = self.writes.branch.take() else { return self.sync().await };
         // The result of the last statement is the client's only when the commit is done.
         let mut held = std::mem::take(&mut self.reply.bytes);
         let complete = self.reply.complete.take();
-        match self.settle(branch, None).await? {
-            Ok(said) => {
+        match self.commit_branch(branch, None).await? {
+            Ok(messages) => {
                 self.reply.bytes = held;
-                self.reply.bytes.extend(&said);
+                self.reply.bytes.extend(&messages);
                 self.after_sync(Some(IDLE));
             }
             Err(_) if self.state.due.is_some() => {
@@ -130,71 +130,72 @@ impl Session {
                 self.reply.bytes = held;
                 self.after_sync(Some(IDLE));
             }
-            Err(Unsettled { told, lost, by_database }) => {
-                let mut unheard = 0;
+            Err(FailedCommit { response, lost, by_database }) => {
+                let mut internal = 0;
                 if by_database && !self.binding.is_bound() {
                     // What the database says itself stands where it always does.
                     held.truncate(complete.filter(|_| self.state.querying).unwrap_or(held.len()));
                 } else {
                     // That a statement is prepared stays true, and clients remember it; what it did is void.
                     let kept = if self.state.querying { 0 } else { before_results(&held) };
-                    unheard = parsed(&held[kept..]);
+                    internal = parsed(&held[kept..]);
                     held.truncate(kept);
                 }
-                let heard_last = parsed(&self.reply.bytes) + parsed(&told);
+                let heard_last = parsed(&self.reply.bytes) + parsed(&response);
                 held.append(&mut self.reply.bytes);
                 self.reply.bytes = held;
-                self.reply.bytes.extend(told);
+                self.reply.bytes.extend(response);
                 if lost {
                     return Err(End::Done);
                 }
                 let behind = std::mem::take(&mut self.statements.behind);
-                for name in behind.iter().rev().skip(heard_last).take(unheard).filter(|name| !name.is_empty())
+                for name in
+                    behind.iter().rev().skip(heard_last).take(internal).filter(|name| !name.is_empty())
                 {
                     // The client does not hear of these, and will prepare them again.
                     self.pipeline.close(b'S', name);
                     self.statements.close(b'S', name.as_bytes());
                 }
-                self.run_unheard().await?;
+                self.run_internal().await?;
                 self.after_sync(Some(IDLE));
             }
         }
         build::ready(&mut self.reply.bytes, self.state.status);
         self.state.querying = false;
-        let answer = std::mem::take(&mut self.reply.bytes);
-        Ok(self.client.write(&answer).await?)
+        let reply = std::mem::take(&mut self.reply.bytes);
+        Ok(self.client.write(&reply).await?)
     }
 
     /// Sends the Sync, and tells the client that we are ready.
     pub async fn sync(&mut self) -> Result<(), End> {
-        self.gather_end_of_block();
+        self.queue_block_commit();
         if self.state.queried && !self.state.skipping {
             self.pipeline.query_nothing();
         }
-        self.pipeline.sync(Fate::Drop);
+        self.pipeline.sync(ReplyAction::Drop);
         self.state.poisoned = false;
         let mut ran = self.run_pipeline().await?;
         let mut ready = ran.ready.take();
         match self.state.skipping {
-            true => self.hear(&mut ran),
-            false => self.absorb(ran).await?,
+            true => self.observe(&mut ran),
+            false => self.process_results(ran).await?,
         }
-        if self.state.block && self.was_wrong(true).await? {
+        if self.state.block && self.retry_if_mispredicted(true).await? {
             return Box::pin(self.on_sync()).await;
         }
         if std::mem::take(&mut self.state.poisoned) {
-            self.pipeline.sync(Fate::Drop);
-            let ran = self.run_unheard().await?;
+            self.pipeline.sync(ReplyAction::Drop);
+            let ran = self.run_internal().await?;
             ready = ran.ready;
         }
         if self.state.text_block && ready.is_some_and(|status| status != IDLE) {
             // A text that failed leaves nothing open.
-            ready = self.ask_alone("ROLLBACK").await?.ready;
+            ready = self.query_alone("ROLLBACK").await?.ready;
         }
         self.after_sync(ready);
         build::ready(&mut self.reply.bytes, self.state.status);
         self.state.querying = false;
-        self.hand_over().await
+        self.flush_reply().await
     }
 
     /// Sends what was gathered, with the Sync that follows, if nothing else does.
@@ -202,10 +203,10 @@ impl Session {
         if !self.state.last || self.state.text_block || self.state.pipelined() {
             return self.send().await;
         }
-        self.pipeline.sync(Fate::Drop);
+        self.pipeline.sync(ReplyAction::Drop);
         let ran = self.run_pipeline().await?;
         let ready = ran.ready;
-        self.absorb(ran).await?;
+        self.process_results(ran).await?;
         self.state.synced = ready;
         Ok(())
     }
@@ -214,10 +215,10 @@ impl Session {
         self.state.synchronized(ready);
         self.defined();
         self.statements.behind.clear();
-        self.statements.unanswered.clear();
+        self.statements.pending_names.clear();
         self.statements.recoded = false;
         self.skip_locked.bound_unseen = false;
-        if self.targets.presumed.take().is_some() {
+        if self.targets.speculative.take().is_some() {
             self.targets.clear();
         }
         self.writes.running.clear();
@@ -230,7 +231,7 @@ impl Session {
     }
 
     /// The global transaction is being rolled back: an open local one is in its way.
-    pub async fn end_behind_back(&mut self) -> Result<(), End> {
+    pub async fn abort_for_global_rollback(&mut self) -> Result<(), End> {
         let Some(error) = self.binding.acknowledge_rollback() else { return Ok(()) };
         // The client has been told that it is ready, and may say anything.
         let queried = self.state.queried;
@@ -243,10 +244,10 @@ impl Session {
             self.state.skipping = true;
         } else {
             // The client ends it itself: what it says until then fails, as after any error.
-            self.ask_alone("BEGIN").await?;
+            self.query_alone("BEGIN").await?;
             self.pipeline.poison();
-            self.pipeline.sync(Fate::Drop);
-            let ran = self.run_unheard().await?;
+            self.pipeline.sync(ReplyAction::Drop);
+            let ran = self.run_internal().await?;
             self.state.status = ran.ready.unwrap_or(FAILED);
             self.state.ended = Some(error);
         }
@@ -261,53 +262,53 @@ impl Session {
         self.writes.running.clear();
         self.writes.counters.forget();
         self.pipeline.poison();
-        self.pipeline.sync(Fate::Drop);
+        self.pipeline.sync(ReplyAction::Drop);
         self.state.poisoned = false;
-        let ran = self.run_unheard().await?;
+        let ran = self.run_internal().await?;
         if ran.ready.is_some_and(|status| status != IDLE) {
-            self.ask_alone("ROLLBACK").await?;
+            self.query_alone("ROLLBACK").await?;
         }
         self.statements.end_of_transaction();
         Ok(())
     }
 
     /// What the server says of the session, whatever was run: its settings, and which names of the client's were dealt with.
-    pub fn hear(&mut self, ran: &mut Ran) {
+    pub fn observe(&mut self, ran: &mut RunResult) {
         self.reported(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
     }
 
     /// Sends what was gathered, which is ours: the client hears only what the server says unasked.
-    pub async fn run_unheard(&mut self) -> io::Result<Ran> {
+    pub async fn run_internal(&mut self) -> io::Result<RunResult> {
         let mut pipeline = std::mem::take(&mut self.pipeline);
-        let ran = self.unheard(&mut pipeline).await;
+        let ran = self.internal(&mut pipeline).await;
         self.pipeline = pipeline;
         ran
     }
 
     /// The same of what was gathered elsewhere.
-    pub async fn unheard(&mut self, pipeline: &mut Pipeline) -> io::Result<Ran> {
-        let mut said = Vec::new();
-        let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, &mut said).await?;
-        self.hear(&mut ran);
-        self.pass_unasked(&said);
+    pub async fn internal(&mut self, pipeline: &mut Pipeline) -> io::Result<RunResult> {
+        let mut messages = Vec::new();
+        let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, &mut messages).await?;
+        self.observe(&mut ran);
+        self.forward_async(&messages);
         Ok(ran)
     }
 
     /// Settings and notifications among these messages are the client's, whatever becomes of the others.
-    pub fn pass_unasked(&mut self, mut said: &[u8]) {
-        while let Some(Ok((tag, length))) = header(said) {
-            let Some((frame, rest)) = said.split_at_checked(length) else { break };
+    pub fn forward_async(&mut self, mut messages: &[u8]) {
+        while let Some(Ok((tag, length))) = header(messages) {
+            let Some((frame, rest)) = messages.split_at_checked(length) else { break };
             if matches!(tag, b'S' | b'A') {
                 self.reply.bytes.extend(frame);
             }
-            said = rest;
+            messages = rest;
         }
     }
 
     /// A statement of ours, alone.
-    pub async fn ask_alone(&mut self, sql: &str) -> Result<Ran, End> {
-        use Fate::{Drop, Keep};
+    pub async fn query_alone(&mut self, sql: &str) -> Result<RunResult, End> {
+        use ReplyAction::{Drop, Keep};
         let name = self.server.own_name();
         let bind = Bind {
             portal: name.clone().into_bytes(),
@@ -321,7 +322,7 @@ impl Session {
         self.pipeline.execute(&name, Keep);
         self.pipeline.close(b'S', &name);
         self.pipeline.sync(Drop);
-        let ran = self.run_unheard().await?;
+        let ran = self.run_internal().await?;
         self.state.status = ran.ready.unwrap_or(self.state.status);
         Ok(ran)
     }

@@ -29,7 +29,7 @@ struct Bound {
     /// The first write of that turn has not finished.
     first_write_pending: bool,
     rollback: Subscription,
-    _registration: deadlock::Membership,
+    _registration: deadlock::Registration,
 }
 
 impl Binding {
@@ -51,7 +51,7 @@ impl Binding {
 
     /// Binds the session. `began`: it created the transaction itself.
     pub(super) fn bind(&mut self, xid: Xid, began: bool) {
-        let _registration = self.resource.running.enter(self.connection, xid);
+        let _registration = self.resource.monitor.enter(self.connection, xid);
         let rollback = self.resource.rollback_signals.subscribe(xid);
         self.bound = Some(Bound {
             xid,
@@ -100,23 +100,23 @@ impl Binding {
     ///
     /// Only a transaction that holds no lock may queue. The turn lasts until the session is unbound.
     pub async fn take_turn(&mut self, rows: impl Hash, gone: impl Future<Output = ()>) -> bool {
-        let Resource { crowds, running, .. } = &*self.resource;
-        let key = crowds.crowd(rows);
+        let Resource { hot_rows, monitor, .. } = &*self.resource;
+        let key = hot_rows.row_hash(rows);
         let first =
             |bound: &&mut Bound| bound.fresh && bound.turn.is_none() && bound.rollback.is_only_subscriber();
-        running.rests(self.connection, true);
+        monitor.set_paused(self.connection, true);
         let connected = match self.bound.as_mut().filter(first) {
             None => true,
             Some(bound) => tokio::select! {
                 biased;
-                turn = crowds.turn(key) => {
+                turn = hot_rows.turn(key) => {
                     (bound.turn, bound.first_write_pending) = (Some(turn), true);
                     true
                 }
                 () = gone => false,
             },
         };
-        running.rests(self.connection, false);
+        monitor.set_paused(self.connection, false);
         connected
     }
 

@@ -30,7 +30,7 @@ pub struct Branch {
     /// PostgreSQL: tables and partitions written, by their numbers, each with the name that its rows are locked under.
     pub written: BTreeMap<u32, String>,
     /// PostgreSQL: names among these under which rows were changed that no statement told of.
-    pub unseen: BTreeSet<String>,
+    pub uncaptured: BTreeSet<String>,
     /// PostgreSQL: tables that rows of those may refer to, as far as the branch is only looked at for others' locks.
     pub referred: BTreeSet<String>,
     /// PostgreSQL: how many these were, as far as they were counted.
@@ -99,7 +99,7 @@ impl Branch {
             changes: Vec::new(),
             bytes: 0,
             written: BTreeMap::new(),
-            unseen: BTreeSet::new(),
+            uncaptured: BTreeSet::new(),
             referred: BTreeSet::new(),
             counted: 0,
             moved: BTreeSet::new(),
@@ -114,7 +114,7 @@ impl Branch {
 
     /// Nothing was changed, as far as is known.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.unseen.is_empty() && !self.takes_tables
+        self.changes.is_empty() && self.uncaptured.is_empty() && !self.takes_tables
     }
 
     /// The index of a table, added when it is new.

@@ -72,7 +72,7 @@ pub async fn execute<S: ControlSession>(
 /// Checks that the session's `server` is the primary, and reports it to the coordinator before the session's first request.
 pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), ClientError> {
     if !resource.backend.is_primary(server).await.map_err(|error| ClientError::backend(&error))? {
-        return Err(ClientError::elsewhere());
+        return Err(ClientError::not_primary());
     }
     resource.coordinator.sees(resource.backend.name(), server);
     Ok(())

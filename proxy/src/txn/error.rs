@@ -2,10 +2,10 @@
 //!
 //! `mysql/error.rs` and `postgres/error.rs` map each [`ErrorKind`] to that protocol's codes.
 
-use super::SettleError;
+use super::CommitError;
 use crate::{
     backend::BackendError,
-    isolation::{lock_check::CheckError, read_committed::HOLD_LIMIT},
+    isolation::{lock_check::CheckError, read_committed::BUFFER_LIMIT},
 };
 use atone_protocol::{CallError, Refusal, TxStatus, Xid};
 use atone_undo_log::Unsupported;
@@ -80,7 +80,7 @@ impl ClientError {
     /// Marks an error that rolled back the whole local transaction.
     ///
     /// MySQL clients assume that a lock wait timeout undoes only the statement, and would carry on.
-    pub fn of_all(self) -> Self {
+    pub fn for_whole_transaction(self) -> Self {
         if self.kind == ErrorKind::LockTimeout { Self { kind: ErrorKind::Retry, ..self } } else { self }
     }
 
@@ -99,7 +99,7 @@ impl ClientError {
     }
 
     /// Rows changed by a side effect cannot be captured.
-    pub fn unseen(table: &str, reason: &str) -> Self {
+    pub fn uncaptured(table: &str, reason: &str) -> Self {
         let message = format!(
             "rows of {table} were changed by a trigger, cascade, rule or function, or by a statement that does not \
              return them, and cannot be undone: {reason}. The local transaction was rolled back"
@@ -108,7 +108,7 @@ impl ClientError {
     }
 
     /// Inserted rows were not found under the keys that the statement gave.
-    pub fn not_found_again(table: &str, inserted: usize, found: usize) -> Self {
+    pub fn inserted_rows_not_found(table: &str, inserted: usize, found: usize) -> Self {
         let message = format!(
             "{inserted} rows were inserted into {table}, but only {found} were found by the keys in the statement. \
              Give keys exactly as the column stores them. The local transaction was rolled back"
@@ -124,7 +124,7 @@ impl ClientError {
         Self::new(ErrorKind::InvalidState, message)
     }
 
-    pub fn wrong_value(message: &str) -> Self {
+    pub fn invalid_value(message: &str) -> Self {
         Self::new(ErrorKind::InvalidValue, message)
     }
 
@@ -143,7 +143,7 @@ impl ClientError {
         }
     }
 
-    pub fn elsewhere() -> Self {
+    pub fn not_primary() -> Self {
         let message = "this connection's server is no longer the primary; nothing was committed on it. Reconnect and retry";
         Self::new(ErrorKind::NotPrimary, message)
     }
@@ -183,14 +183,14 @@ impl ClientError {
                 Self::new(ErrorKind::Retry, "the client disconnected during a lock wait")
             }
             (CheckError::Call(error), Some(xid)) => Self::call(xid, error),
-            (CheckError::Call(error), None) => Self::guarded(error),
+            (CheckError::Call(error), None) => Self::local_write_check(error),
             (CheckError::Unskippable(error), _) => Self::lock_check(xid, &CheckError::Call(error.clone()))
                 .because("SKIP LOCKED cannot skip it, because the rows cannot be identified individually"),
         }
     }
 
     /// The lock check of a local write failed.
-    pub fn guarded(error: &CallError) -> Self {
+    pub fn local_write_check(error: &CallError) -> Self {
         match error {
             CallError::Unavailable(cause) => {
                 let message = format!(
@@ -230,12 +230,12 @@ impl ClientError {
     }
 
     /// A result is too large to buffer. `setting` is given if turning `read_committed` off would help.
-    pub fn too_much_held(setting: Option<&str>) -> Self {
+    pub fn result_too_large(setting: Option<&str>) -> Self {
         let alternative =
             setting.map(|name| format!(", or, if it locks no rows, with SET {name} = 'read_uncommitted'"));
         let message = format!(
             "the result exceeds {} MiB, the most that is buffered until the lock check. Read it in parts{}",
-            HOLD_LIMIT >> 20,
+            BUFFER_LIMIT >> 20,
             alternative.unwrap_or_default()
         );
         Self::new(ErrorKind::ResultTooLarge, message)
@@ -251,30 +251,32 @@ impl ClientError {
     }
 
     /// The commit of a branch of `xid` failed, or that of a checked local transaction.
-    pub fn commit_failed(xid: Option<Xid>, error: &SettleError) -> Self {
+    pub fn commit_failed(xid: Option<Xid>, error: &CommitError) -> Self {
         let of = xid.map(|xid| format!(" of global transaction {xid}")).unwrap_or_default();
         match error {
-            SettleError::Call(error) => {
-                xid.map_or_else(|| Self::guarded(error), |xid| Self::call(xid, error))
+            CommitError::Call(error) => {
+                xid.map_or_else(|| Self::local_write_check(error), |xid| Self::call(xid, error))
             }
-            SettleError::Database(error) => Self::database(error.code, &error.message()),
-            SettleError::NotFound(table, inserted, found) => Self::not_found_again(table, *inserted, *found),
-            SettleError::Changed(table) => {
+            CommitError::Database(error) => Self::database(error.code, &error.message()),
+            CommitError::NotFound(table, inserted, found) => {
+                Self::inserted_rows_not_found(table, *inserted, *found)
+            }
+            CommitError::Changed(table) => {
                 Self::new(ErrorKind::TableChanged, format!("table {table} was altered concurrently; {RETRY}"))
             }
-            SettleError::Unsupported(table, reason) | SettleError::Unsearchable(table, reason) => {
-                Self::unseen(table, reason)
+            CommitError::Unsupported(table, reason) | CommitError::Unsearchable(table, reason) => {
+                Self::uncaptured(table, reason)
             }
-            SettleError::Backend(error) => Self::backend(error),
-            SettleError::TooLarge => {
+            CommitError::Backend(error) => Self::backend(error),
+            CommitError::TooLarge => {
                 Self::too_large("the local transaction exceeds the undo size limit and was rolled back")
             }
-            SettleError::Lost | SettleError::LostUncommitted => {
+            CommitError::Lost | CommitError::LostUncommitted => {
                 let message =
                     format!("lost the connection to the database; the local transaction{of} was rolled back");
                 Self::new(ErrorKind::Retry, message)
             }
-            SettleError::InDoubt => {
+            CommitError::InDoubt => {
                 let advice = xid
                     .map(|xid| format!(". Check with SELECT atone_commit('{xid}') or atone tx show {xid}"));
                 let message = format!(
@@ -283,8 +285,8 @@ impl ClientError {
                 );
                 Self::new(ErrorKind::InDoubt, message)
             }
-            SettleError::Elsewhere => Self::elsewhere(),
-            SettleError::Malformed(problem) => Self::internal(problem),
+            CommitError::NotPrimary => Self::not_primary(),
+            CommitError::Malformed(problem) => Self::internal(problem),
         }
     }
 

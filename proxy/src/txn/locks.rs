@@ -1,7 +1,7 @@
 //! The global locks that a local transaction needs.
 //!
-//! Keys of rows and values of unique keys, before and after, alone. Where a row begins or ceases to refer to another, that other's
-//! existence, shared; and alone the existence of what others may refer to where it comes or goes. A row that stays and
+//! Keys of rows and values of unique keys, before and after, exclusive. Where a row begins or ceases to refer to another, that other's
+//! existence, shared; and exclusive the existence of what others may refer to where it comes or goes. A row that stays and
 //! goes on referring to the same is not among those: the database keeps what it refers to for as long as the row is there, and
 //! the row is locked itself.
 
@@ -56,7 +56,7 @@ impl Locks {
                 locks.changed(name(table), was, Some(row));
             }
         }
-        locks.shared.retain(|key| !locks.alone.contains(key));
+        locks.shared.retain(|key| !locks.exclusive.contains(key));
         locks
     }
 
@@ -75,16 +75,16 @@ impl Locks {
             Change::Moved(table, from, to) => rows(*table, &[from, to], unread),
             Change::Resolved(table, made) => made.iter().for_each(|row| rows(*table, &[row], unread)),
             Change::Left { table, row, old, linked, .. } => {
-                let told = old.as_ref().and_then(Option::as_ref);
-                rows(*table, &[row], *linked && told.is_none());
-                told.into_iter().for_each(|old| rows(*table, &[old], false));
-                if let (Some(old), true) = (told, *linked) {
+                let expected = old.as_ref().and_then(Option::as_ref);
+                rows(*table, &[row], *linked && expected.is_none());
+                expected.into_iter().for_each(|old| rows(*table, &[old], false));
+                if let (Some(old), true) = (expected, *linked) {
                     self.changed(name(*table), Some(old), Some(row));
                 }
             }
             Change::Inserted(..) => {}
             Change::Locked { table, key, shared } => {
-                let to = if *shared { &mut self.shared } else { &mut self.alone };
+                let to = if *shared { &mut self.shared } else { &mut self.exclusive };
                 to.insert(lock_key(name(*table), key));
             }
         }
@@ -136,39 +136,39 @@ mod tests {
         branch.changes = changes;
         let image = |row: Captured| ((0, row.key.bytes.clone()), row);
         let after: Option<AfterImages> = after.map(|rows| rows.into_iter().map(image).collect());
-        let Locks { alone, shared } = Locks::of(&branch, after.as_ref());
+        let Locks { exclusive, shared } = Locks::of(&branch, after.as_ref());
         let names = |keys: BTreeSet<LockKey>| {
             keys.into_iter().map(|key| format!("{}.{}.{}", key.table, key.index, key.shown)).collect()
         };
-        (names(alone), names(shared))
+        (names(exclusive), names(shared))
     }
 
-    fn told(alone: &[&str], shared: &[&str]) -> (Vec<String>, Vec<String>) {
+    fn expected(exclusive: &[&str], shared: &[&str]) -> (Vec<String>, Vec<String>) {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        (names(alone), names(shared))
+        (names(exclusive), names(shared))
     }
 
     #[test]
-    fn what_a_row_goes_on_referring_to_is_not_held() {
+    fn an_unchanged_reference_is_not_locked() {
         let was = || row("1", "a", "x");
         let updated = || vec![Change::Updated(0, was())];
-        assert_eq!(locks(updated(), Some(vec![was()])), told(&["c.id.1"], &[]));
-        assert_eq!(locks(updated(), None), told(&["c.id.1"], &[]));
-        let moved = told(&["c.code.x", "c.code.y", "c.id.1"], &["p.exists.a", "p.exists.b"]);
+        assert_eq!(locks(updated(), Some(vec![was()])), expected(&["c.id.1"], &[]));
+        assert_eq!(locks(updated(), None), expected(&["c.id.1"], &[]));
+        let moved = expected(&["c.code.x", "c.code.y", "c.id.1"], &["p.exists.a", "p.exists.b"]);
         assert_eq!(locks(updated(), Some(vec![row("1", "b", "y")])), moved);
     }
 
     /// By which the coordinator knows them.
     #[test]
-    fn the_existence_of_a_row_has_its_name() {
+    fn the_existence_key_has_the_name_that_the_coordinator_expects() {
         let name = atone_undo_log::table::referenced_key(vec![("id".into(), 0)], true).name;
         assert_eq!(name, format!("{EXISTENCE}id)"));
     }
 
     #[test]
-    fn what_comes_and_goes_is_held_with_what_it_refers_to() {
+    fn inserted_and_deleted_rows_lock_their_references() {
         let one = || row("1", "a", "x");
-        let held = told(&["c.code.x", "c.id.1"], &["p.exists.a"]);
+        let held = expected(&["c.code.x", "c.id.1"], &["p.exists.a"]);
         assert_eq!(locks(vec![Change::Deleted(0, one())], Some(Vec::new())), held);
         assert_eq!(locks(vec![Change::Deleted(0, one())], None), held);
         assert_eq!(locks(vec![Change::Resolved(0, vec![one()])], Some(vec![one()])), held);
@@ -179,29 +179,29 @@ mod tests {
 
     /// The undo makes them once more, on its way.
     #[test]
-    fn what_was_there_in_between_is_held() {
+    fn intermediate_values_are_locked() {
         let two = || row("1", "b", "y");
-        let held = told(&["c.code.x", "c.code.y", "c.id.1"], &["p.exists.a", "p.exists.b"]);
+        let held = expected(&["c.code.x", "c.code.y", "c.id.1"], &["p.exists.a", "p.exists.b"]);
         let gone = vec![Change::Updated(0, row("1", "a", "x")), Change::Deleted(0, two())];
         assert_eq!(locks(gone, Some(Vec::new())), held);
         let passing = vec![Change::Resolved(0, vec![two()]), Change::Deleted(0, two())];
-        assert_eq!(locks(passing, Some(Vec::new())), told(&["c.code.y", "c.id.1"], &["p.exists.b"]));
+        assert_eq!(locks(passing, Some(Vec::new())), expected(&["c.code.y", "c.id.1"], &["p.exists.b"]));
     }
 
     /// The undo takes it from the one and gives it back to the other, and in between nobody has it.
     #[test]
-    fn a_value_that_goes_to_another_row_is_held() {
+    fn a_value_that_moves_to_another_row_is_locked() {
         let (was, is) = (row("1", "a", "x"), row("2", "a", "x"));
         let changes = vec![Change::Deleted(0, was), Change::Resolved(0, vec![is.clone()])];
-        let held = told(&["c.code.x", "c.id.1", "c.id.2"], &["p.exists.a"]);
+        let held = expected(&["c.code.x", "c.id.1", "c.id.2"], &["p.exists.a"]);
         assert_eq!(locks(changes, Some(vec![is])), held);
     }
 
     #[test]
-    fn what_is_held_alone_is_not_held_shared_as_well() {
+    fn an_exclusive_lock_replaces_a_shared_one() {
         let mut own = row("1", "a", "x");
         own.references.parents = vec![("c".into(), key("code", "x"))];
         let made = vec![Change::Resolved(0, vec![own.clone()])];
-        assert_eq!(locks(made, Some(vec![own])), told(&["c.code.x", "c.id.1"], &[]));
+        assert_eq!(locks(made, Some(vec![own])), expected(&["c.code.x", "c.id.1"], &[]));
     }
 }

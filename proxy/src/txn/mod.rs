@@ -13,4 +13,4 @@ mod undo_record;
 pub use binding::Binding;
 pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, size};
 pub use error::{ClientError, ErrorKind};
-pub use phase_one::{Committing, Local, ServerError, SettleError, Settlement, Settler, UndoRows};
+pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};

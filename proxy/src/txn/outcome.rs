@@ -1,35 +1,35 @@
 //! How a local commit ended, in the few words by which it is counted.
 
-use super::phase_one::SettleError;
-use crate::metrics::database::Ended;
+use super::phase_one::CommitError;
+use crate::metrics::database::BranchOutcome;
 use atone_protocol::{CallError, Refusal, TxStatus};
 
-impl From<&SettleError> for Ended {
-    fn from(error: &SettleError) -> Self {
+impl From<&CommitError> for BranchOutcome {
+    fn from(error: &CommitError) -> Self {
         match error {
-            SettleError::Call(error) => match &**error {
+            CommitError::Call(error) => match &**error {
                 CallError::Refused(Refusal::Conflict { deadlock, .. }) if !deadlock.is_empty() => {
                     Self::Deadlock
                 }
                 CallError::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }) => {
                     Self::LockWait
                 }
-                CallError::Refused(Refusal::Conflict { .. }) => Self::HolderUndone,
+                CallError::Refused(Refusal::Conflict { .. }) => Self::HolderRollingBack,
                 CallError::Refused(Refusal::Invalid(_)) => Self::Unprotected,
                 CallError::Refused(
                     Refusal::Unknown | Refusal::Finished { .. } | Refusal::RollbackOnly { .. },
                 ) => Self::Decided,
                 CallError::Unavailable(_) => Self::NoCoordinator,
             },
-            SettleError::Database(_) | SettleError::Backend(_) => Self::Database,
-            SettleError::NotFound(..)
-            | SettleError::TooLarge
-            | SettleError::Changed(_)
-            | SettleError::Unsupported(..)
-            | SettleError::Unsearchable(..)
-            | SettleError::Malformed(_) => Self::Unprotected,
-            SettleError::Lost | SettleError::LostUncommitted | SettleError::Elsewhere => Self::Lost,
-            SettleError::InDoubt => Self::InDoubt,
+            CommitError::Database(_) | CommitError::Backend(_) => Self::Database,
+            CommitError::NotFound(..)
+            | CommitError::TooLarge
+            | CommitError::Changed(_)
+            | CommitError::Unsupported(..)
+            | CommitError::Unsearchable(..)
+            | CommitError::Malformed(_) => Self::Unprotected,
+            CommitError::Lost | CommitError::LostUncommitted | CommitError::NotPrimary => Self::Lost,
+            CommitError::InDoubt => Self::InDoubt,
         }
     }
 }

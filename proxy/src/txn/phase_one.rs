@@ -5,7 +5,7 @@ use super::{AfterImages, branch::Branch, undo_record::record};
 use crate::{
     backend::{Backend, BackendError},
     isolation::{lock_check::CheckError, locks::Locks},
-    metrics::database::Ended,
+    metrics::database::BranchOutcome,
     phase_two::{Probe, resolve},
 };
 use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, Xid, failpoint};
@@ -26,16 +26,16 @@ const PARTS_LIMIT: usize = u16::MAX as usize;
 
 /// How it went well.
 #[derive(Debug)]
-pub enum Settlement {
+pub enum CommitOutcome {
     /// Committed; the server's answer to the commit.
     Committed(Bytes),
     /// Committed, but the connection was lost before the answer came.
-    CommittedUnheard,
+    CommittedWithoutReply,
 }
 
 /// How it did not.
 #[derive(Debug)]
-pub enum SettleError {
+pub enum CommitError {
     /// The coordinator refused, or could not be asked.
     Call(Box<CallError>),
     /// The database refused something; it was rolled back.
@@ -59,19 +59,19 @@ pub enum SettleError {
     /// The connection was lost while committing; it is not known yet what happened.
     InDoubt,
     /// The application's connection is to a server that is not the primary any more; it was rolled back.
-    Elsewhere,
+    NotPrimary,
     /// The proxy misunderstood something; it was rolled back.
     Malformed(&'static str),
 }
 
-impl SettleError {
+impl CommitError {
     /// Whether the session's database connection is unusable afterwards.
     pub fn ends_session(&self) -> bool {
-        matches!(self, Self::Lost | Self::LostUncommitted | Self::InDoubt | Self::Elsewhere)
+        matches!(self, Self::Lost | Self::LostUncommitted | Self::InDoubt | Self::NotPrimary)
     }
 }
 
-impl From<CheckError> for SettleError {
+impl From<CheckError> for CommitError {
     fn from(error: CheckError) -> Self {
         match error {
             CheckError::Call(error) | CheckError::Unskippable(error) => Self::Call(error),
@@ -80,7 +80,7 @@ impl From<CheckError> for SettleError {
     }
 }
 
-impl From<io::Error> for SettleError {
+impl From<io::Error> for CommitError {
     fn from(_: io::Error) -> Self {
         Self::Lost
     }
@@ -95,7 +95,7 @@ pub trait Local {
     fn images(
         &mut self,
         branch: &mut Branch,
-    ) -> impl Future<Output = Result<AfterImages, SettleError>> + Send;
+    ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
 
     /// Bytes of a row that the undo could still write back in one statement.
     fn row_limit(&self) -> usize;
@@ -105,13 +105,13 @@ pub trait Local {
 
     /// Inserts the undo record and commits; if an insert fails the commit is not run. An error means that the
     /// connection was lost on the way.
-    fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<Committing>> + Send;
+    fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
 
     /// Waits until the application is gone.
     fn client_gone(&mut self) -> impl Future<Output = ()> + Send;
 
     /// Rolls back, if the connection still stands.
-    fn undo_locally(&mut self) -> impl Future<Output = ()> + Send;
+    fn roll_back_local_transaction(&mut self) -> impl Future<Output = ()> + Send;
 }
 
 /// An undo record on its way into the undo table. The first part is the one a guard competes for: it goes last, together
@@ -127,21 +127,21 @@ pub struct UndoRows<'a> {
 
 /// What came of inserting and committing.
 #[derive(Debug)]
-pub enum Committing {
+pub enum CommitAttempt {
     /// Committed; the server's answer.
     Done(Bytes),
     /// Committed, but perhaps not for good: a synchronous replica was not waited for.
-    Unsure(Bytes),
+    Unconfirmed(Bytes),
     /// Surely not committed.
     Refused(ServerError),
     /// The connection was lost before the commit was sent.
     LostBefore,
     /// Only the undo table can tell.
-    Doubt,
+    InDoubt,
 }
 
 /// Everything a local commit needs.
-pub struct Settler<'a, L> {
+pub struct PhaseOne<'a, L> {
     /// The application's local transaction.
     pub local: &'a mut L,
     /// The proxy's own side of the database.
@@ -158,26 +158,28 @@ pub struct Settler<'a, L> {
     pub session: u64,
 }
 
-impl<L: Local> Settler<'_, L> {
+impl<L: Local> PhaseOne<'_, L> {
     /// Settles the branch. After an error the local transaction is rolled back, unless the connection was lost.
-    pub async fn settle(&mut self, branch: Branch) -> Result<Settlement, SettleError> {
+    pub async fn commit_branch(&mut self, branch: Branch) -> Result<CommitOutcome, CommitError> {
         let begun = Instant::now();
         let settled = self.attempt(branch).await;
-        self.backend.measured().ended(settled.as_ref().map_or_else(Ended::from, |_| Ended::Committed), begun);
+        self.backend
+            .metrics()
+            .ended(settled.as_ref().map_or_else(BranchOutcome::from, |_| BranchOutcome::Committed), begun);
         settled
     }
 
-    async fn attempt(&mut self, mut branch: Branch) -> Result<Settlement, SettleError> {
+    async fn attempt(&mut self, mut branch: Branch) -> Result<CommitOutcome, CommitError> {
         if *self.backend.sight().primary != *self.primary {
-            self.local.undo_locally().await;
-            return Err(SettleError::Elsewhere);
+            self.local.roll_back_local_transaction().await;
+            return Err(CommitError::NotPrimary);
         }
         let id = branch.id;
         let mut registered = false;
         match self.prepare(&mut branch, &mut registered).await {
             Ok(record) => self.commit(id, &record).await,
             Err(error) => {
-                self.local.undo_locally().await;
+                self.local.roll_back_local_transaction().await;
                 if registered {
                     self.report_failed(id);
                 }
@@ -201,7 +203,7 @@ impl<L: Local> Settler<'_, L> {
         &mut self,
         branch: &mut Branch,
         registered: &mut bool,
-    ) -> Result<UndoRecord, SettleError> {
+    ) -> Result<UndoRecord, CommitError> {
         let early = self.local.keys_are_known(branch);
         let read = if early { None } else { Some(self.local.images(branch).await?) };
         let locks = Locks::of(branch, read.as_ref());
@@ -209,11 +211,11 @@ impl<L: Local> Settler<'_, L> {
         *registered = true;
         let tables = branch.tables.clone();
         let (request, coordinator) = (self.request(branch.id, locks), self.coordinator);
-        let measured = self.backend.measured();
+        let metrics = self.backend.metrics();
         let mut register = pin!(async {
             let begun = Instant::now();
             let answer = coordinator.register(request).await;
-            measured.register.observe(begun.elapsed());
+            metrics.register.observe(begun.elapsed());
             answer
         });
         let same = self.backend.changed(&tables);
@@ -238,7 +240,7 @@ impl<L: Local> Settler<'_, L> {
             // It waits for locks. A client that goes leaves the queue.
             None => tokio::select! {
                 answer = &mut register => answer,
-                () = self.local.client_gone() => return Err(SettleError::Lost),
+                () = self.local.client_gone() => return Err(CommitError::Lost),
             },
         };
         answer.map_err(|e| refused(e, registered))?;
@@ -253,54 +255,54 @@ impl<L: Local> Settler<'_, L> {
             branch,
             resource: self.backend.name().to_owned(),
             lineage: Some(self.backend.lineage()),
-            keys: locks.alone.into_iter().collect(),
+            keys: locks.exclusive.into_iter().collect(),
             shared: locks.shared.into_iter().collect(),
             wait: self.lock_wait,
             session: self.session,
         }
     }
 
-    async fn commit(&mut self, id: BranchId, record: &UndoRecord) -> Result<Settlement, SettleError> {
+    async fn commit(&mut self, id: BranchId, record: &UndoRecord) -> Result<CommitOutcome, CommitError> {
         let largest =
             record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
         let bytes = record.encode();
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
-            self.local.undo_locally().await;
+            self.local.roll_back_local_transaction().await;
             self.report_failed(id);
-            return Err(SettleError::TooLarge);
+            return Err(CommitError::TooLarge);
         }
         failpoint::reach("proxy.before_local_commit").await;
         let begun = Instant::now();
         let committing = self.local.commit(&UndoRows { xid: self.xid, branch: id, parts }).await;
-        self.backend.measured().commit.observe(begun.elapsed());
+        self.backend.metrics().commit.observe(begun.elapsed());
         failpoint::reach("proxy.after_local_commit").await;
         match committing {
-            Ok(Committing::Done(answer)) => {
-                self.hint(id, self.primary);
-                Ok(Settlement::Committed(answer))
+            Ok(CommitAttempt::Done(answer)) => {
+                self.report_committed(id, self.primary);
+                Ok(CommitOutcome::Committed(answer))
             }
-            Ok(Committing::Unsure(answer)) => Ok(Settlement::Committed(answer)),
-            Ok(Committing::Refused(error)) => {
-                self.local.undo_locally().await;
+            Ok(CommitAttempt::Unconfirmed(answer)) => Ok(CommitOutcome::Committed(answer)),
+            Ok(CommitAttempt::Refused(error)) => {
+                self.local.roll_back_local_transaction().await;
                 self.report_failed(id);
-                Err(SettleError::Database(error))
+                Err(CommitError::Database(error))
             }
-            Ok(Committing::LostBefore) => {
+            Ok(CommitAttempt::LostBefore) => {
                 self.report_failed(id);
-                Err(SettleError::Lost)
+                Err(CommitError::Lost)
             }
-            Ok(Committing::Doubt) | Err(_) => self.find_out(id).await,
+            Ok(CommitAttempt::InDoubt) | Err(_) => self.resolve_in_doubt(id).await,
         }
     }
 
     /// True of the server that acknowledged the COMMIT, and of no other.
-    fn hint(&self, id: BranchId, primary: &str) {
+    fn report_committed(&self, id: BranchId, primary: &str) {
         self.coordinator.settled(self.xid, id, self.backend.name(), primary);
     }
 
     /// COMMIT was sent and its answer lost: only the guard insert can tell, and it decides if nothing else has.
-    async fn find_out(&mut self, id: BranchId) -> Result<Settlement, SettleError> {
+    async fn resolve_in_doubt(&mut self, id: BranchId) -> Result<CommitOutcome, CommitError> {
         let (xid, asked) = (self.xid, Instant::now());
         tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the answer to a local COMMIT was lost; finding out");
         while asked.elapsed() < IN_DOUBT_LIMIT {
@@ -312,13 +314,15 @@ impl<L: Local> Settler<'_, L> {
             };
             match tokio::time::timeout(IN_DOUBT_LIMIT, resolved).await {
                 Ok(Ok((Probe::Committed, primary))) => {
-                    self.hint(id, &primary);
-                    return Ok(Settlement::CommittedUnheard);
+                    self.report_committed(id, &primary);
+                    return Ok(CommitOutcome::CommittedWithoutReply);
                 }
                 Ok(Ok((Probe::Guarded | Probe::Undone, primary))) => {
                     // Somebody may have committed all of it since, after which the undo record is deleted.
                     match self.coordinator.status(xid).await {
-                        Ok(Some((TxStatus::Committed, _))) => return Ok(Settlement::CommittedUnheard),
+                        Ok(Some((TxStatus::Committed, _))) => {
+                            return Ok(CommitOutcome::CommittedWithoutReply);
+                        }
                         Ok(_) => {}
                         Err(_) => {
                             tokio::time::sleep(crate::backend::RETRY_PAUSE).await;
@@ -329,7 +333,7 @@ impl<L: Local> Settler<'_, L> {
                     if *primary == *self.primary {
                         self.report_failed(id);
                     }
-                    return Err(SettleError::LostUncommitted);
+                    return Err(CommitError::LostUncommitted);
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(%xid, branch = %id, %error, "still finding out");
@@ -338,22 +342,22 @@ impl<L: Local> Settler<'_, L> {
                 Err(_) => break,
             }
         }
-        Err(SettleError::InDoubt)
+        Err(CommitError::InDoubt)
     }
 }
 
-fn unchanged(found: Result<Option<String>, BackendError>) -> Result<(), SettleError> {
+fn unchanged(found: Result<Option<String>, BackendError>) -> Result<(), CommitError> {
     match found {
         Ok(None) => Ok(()),
-        Ok(Some(table)) => Err(SettleError::Changed(table)),
-        Err(error) => Err(SettleError::Backend(error)),
+        Ok(Some(table)) => Err(CommitError::Changed(table)),
+        Err(error) => Err(CommitError::Backend(error)),
     }
 }
 
 /// A refusal is an answer: nothing was registered. Otherwise it may have been.
-fn refused(error: CallError, registered: &mut bool) -> SettleError {
+fn refused(error: CallError, registered: &mut bool) -> CommitError {
     *registered = matches!(error, CallError::Unavailable(_));
-    SettleError::Call(Box::new(error))
+    CommitError::Call(Box::new(error))
 }
 
 /// An error of the server, as it sent it.

@@ -3,7 +3,7 @@
 use super::{
     AfterImages,
     branch::{Branch, Change},
-    phase_one::SettleError,
+    phase_one::CommitError,
 };
 use atone_undo_log::{
     record::{Change as Undo, Shape, Touched, UndoRecord},
@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 
 /// The undo record. A row that should be there after its last change and is not, or the other way round, means that
 /// something changed it unseen.
-pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, SettleError> {
-    let mut building = Building {
+pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, CommitError> {
+    let mut builder = Builder {
         branch,
         after,
         record: UndoRecord::default(),
@@ -23,37 +23,35 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Settle
     };
     for change in &branch.changes {
         match change {
-            Change::Updated(table, row) => building.add(*table, row, Some(row.row.clone()), true)?,
-            Change::Deleted(table, row) => building.add(*table, row, Some(row.row.clone()), false)?,
+            Change::Updated(table, row) => builder.add(*table, row, Some(row.row.clone()), true)?,
+            Change::Deleted(table, row) => builder.add(*table, row, Some(row.row.clone()), false)?,
             Change::Moved(table, from, to) => {
-                let to = building.place(*table, to, true)?;
-                let from_place = building.place(*table, from, false)?;
+                let to = builder.place(*table, to, true)?;
+                let from_place = builder.place(*table, from, false)?;
                 let before = Some(from.row.clone());
-                building.record.changes.push(Undo { row: from_place, before, moved_to: Some(to) });
+                builder.record.changes.push(Undo { row: from_place, before, moved_to: Some(to) });
             }
             Change::Resolved(table, rows) => {
                 for row in rows {
-                    building.add(*table, row, None, true)?;
+                    builder.add(*table, row, None, true)?;
                 }
             }
             Change::Locked { .. } => {}
             Change::Inserted(..) | Change::Left { .. } => {
-                return Err(SettleError::Malformed("inserted rows were not read"));
+                return Err(CommitError::Malformed("inserted rows were not read"));
             }
         }
     }
-    let fits = building
-        .rows
-        .values()
-        .all(|(at, stays)| building.record.rows[*at as usize].after.is_some() == *stays);
+    let fits =
+        builder.rows.values().all(|(at, stays)| builder.record.rows[*at as usize].after.is_some() == *stays);
     if fits {
-        Ok(building.record)
+        Ok(builder.record)
     } else {
-        Err(SettleError::Malformed("a row is not there, or is there, against all that was done to it"))
+        Err(CommitError::Malformed("a row is not there, or is there, against all that was done to it"))
     }
 }
 
-struct Building<'a> {
+struct Builder<'a> {
     branch: &'a Branch,
     after: &'a AfterImages,
     record: UndoRecord,
@@ -62,22 +60,22 @@ struct Building<'a> {
     tables: BTreeMap<usize, u32>,
 }
 
-impl Building<'_> {
+impl Builder<'_> {
     fn add(
         &mut self,
         table: usize,
         row: &Captured,
         before: Option<Row>,
         stays: bool,
-    ) -> Result<(), SettleError> {
+    ) -> Result<(), CommitError> {
         let row = self.place(table, row, stays)?;
         self.record.changes.push(Undo { row, before, moved_to: None });
         Ok(())
     }
 
     /// The row's place in the record, and whether it is there after this change.
-    fn place(&mut self, table: usize, row: &Captured, stays: bool) -> Result<u32, SettleError> {
-        let description = self.branch.description(table).ok_or(SettleError::Malformed("an unknown table"))?;
+    fn place(&mut self, table: usize, row: &Captured, stays: bool) -> Result<u32, CommitError> {
+        let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;
         let shape = *self.tables.entry(table).or_insert_with(|| {
             tables.push(Shape::of(description));

@@ -3,7 +3,7 @@
 use super::MySql;
 use crate::{
     backend::{BackendError, UNDO_LOG},
-    metrics::database::Undo,
+    metrics::database::UndoTableStats,
 };
 use atone_protocol::{BranchId, Xid};
 use mysql_async::prelude::Queryable;
@@ -119,17 +119,17 @@ impl MySql {
         conn.exec(query, (behind,)).await.map_err(|e| self.wrap(e))
     }
 
-    pub async fn undo_rows(&self) -> Result<Undo, BackendError> {
+    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // By key, which begins with the time of the transaction.
         let query = format!(
             "SELECT COUNT(*), CAST(COALESCE(GREATEST(TIMESTAMPDIFF(SECOND, MIN(created_at), NOW()), 0), 0) AS UNSIGNED) \
              FROM (SELECT created_at FROM {UNDO_LOG} ORDER BY xid, branch_id, part LIMIT {}) AS oldest",
-            Undo::COUNTED
+            UndoTableStats::MAX_COUNTED
         );
         let (mut conn, _) = self.question().await?;
         let found: Option<(u64, u64)> = conn.query_first(query).await.map_err(|e| self.wrap(e))?;
         let (rows, age) = found.unwrap_or_default();
-        Ok(Undo { rows, age: Duration::from_secs(age) })
+        Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {

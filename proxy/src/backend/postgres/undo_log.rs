@@ -1,7 +1,7 @@
 //! The undo table of a PostgreSQL database, outside of the undo of a branch.
 
 use super::{BackendError, Postgres, tx::signed};
-use crate::{backend::UNDO_LOG, metrics::database::Undo};
+use crate::{backend::UNDO_LOG, metrics::database::UndoTableStats};
 use atone_protocol::{BranchId, Xid};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};
@@ -68,12 +68,12 @@ impl Postgres {
         session.answered(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
-    pub async fn undo_rows(&self) -> Result<Undo, BackendError> {
+    pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         // By key, which begins with the time of the transaction.
         let query = format!(
             "SELECT count(*), coalesce(greatest(extract(epoch FROM now() - min(created_at)), 0), 0)::int8 \
              FROM (SELECT created_at FROM {UNDO_LOG} ORDER BY xid, branch_id, part LIMIT {}) AS oldest",
-            Undo::COUNTED
+            UndoTableStats::MAX_COUNTED
         );
         let (mut session, _) = self.question().await?;
         let rows = session.query(&query, &[]).await?;
@@ -81,7 +81,7 @@ impl Postgres {
             |row: &Row, at| Ok::<_, Error>(row.try_get::<_, i64>(at)?.try_into().unwrap_or_default());
         let found = rows.first().map_or(Ok((0, 0)), |row| Ok((number(row, 0)?, number(row, 1)?)));
         let (rows, age) = session.answered(found)?;
-        Ok(Undo { rows, age: Duration::from_secs(age) })
+        Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {

@@ -11,23 +11,23 @@ use std::sync::Arc;
 /// Statements remembered; when there are more, all are forgotten and the busy ones are soon back.
 const CAPACITY: usize = 10_000;
 /// A longer text is analysed each time.
-const LONGEST: usize = 16 << 10;
+const MAX_LENGTH: usize = 16 << 10;
 
 type Analysis = Result<Arc<Write>, Unsupported>;
 
 /// The cache.
-pub struct Analyses(Cache<(Bytes, SqlMode), Analysis>);
+pub struct AnalysisCache(Cache<(Bytes, SqlMode), Analysis>);
 
-impl Default for Analyses {
+impl Default for AnalysisCache {
     fn default() -> Self {
         Self(Cache::new(CAPACITY))
     }
 }
 
-impl Analyses {
+impl AnalysisCache {
     /// The analysis of a text, made by `analyze` if it is new.
     pub fn get(&self, text: &Bytes, mode: SqlMode, analyze: impl FnOnce() -> Analysis) -> Analysis {
-        if text.len() > LONGEST {
+        if text.len() > MAX_LENGTH {
             return analyze();
         }
         if let Some(known) = self.0.get(&(text.clone(), mode)) {

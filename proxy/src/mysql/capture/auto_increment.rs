@@ -12,14 +12,14 @@ use atone_undo_log::table::Table;
 pub type Key = Vec<Option<String>>;
 
 /// Puts the answers into the rows' keys. Err: what is wrong with one, for the client.
-pub fn resolve(plan: &Plan, table: &Table, answers: &TextRow) -> Result<Vec<Key>, String> {
+pub fn resolve(plan: &Plan, table: &Table, results: &TextRow) -> Result<Vec<Key>, String> {
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
         KeyGiven::Generated => Ok(None),
         KeyGiven::Asked(at) => {
             let Some(asked) = plan.asked.get(*at) else { return Err("a question was lost".to_owned()) };
             let column = &table.columns[asked.column];
-            match answers.get(*at).and_then(Option::as_deref) {
+            match results.get(*at).and_then(Option::as_deref) {
                 None if asked.auto => Ok(None),
                 None => Err(format!("the INSERT gives no value for its key column {}", column.name)),
                 Some(value)

@@ -3,9 +3,9 @@
 use super::images::{after_images, read_inserts};
 use crate::{
     backend::UNDO_LOG,
-    mysql::{Answer, Backside},
+    mysql::{QueryResult, ServerConnection},
     net::Packets,
-    txn::{AfterImages, Branch, Committing, Local, SettleError, UndoRows},
+    txn::{AfterImages, Branch, CommitAttempt, CommitError, Local, UndoRows},
 };
 use atone_undo_log::mysql::sql::hex;
 use std::io;
@@ -16,7 +16,7 @@ const UNDO_OVERHEAD: usize = 256 << 10;
 /// An open local transaction and the statement that commits it.
 pub struct LocalTransaction<'a> {
     /// The application's connection.
-    pub backside: &'a mut Backside,
+    pub server: &'a mut ServerConnection,
     /// The application's end.
     pub client: &'a mut Packets,
     /// The statement.
@@ -33,9 +33,9 @@ impl Local for LocalTransaction<'_> {
                 .all(|t| branch.description(t).is_some_and(|t| t.has_no_other_unique()))
     }
 
-    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, SettleError> {
-        let fresh = read_inserts(self.backside, branch, None).await?;
-        after_images(self.backside, branch, fresh).await
+    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+        let fresh = read_inserts(self.server, branch, None).await?;
+        after_images(self.server, branch, fresh).await
     }
 
     /// The undo writes a row back in one statement, its bytes in hexadecimal.
@@ -47,7 +47,7 @@ impl Local for LocalTransaction<'_> {
         self.max_allowed_packet.saturating_sub(4096) / 2
     }
 
-    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<Committing> {
+    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let insert = |(at, part): (usize, &&[u8])| {
             format!(
                 "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ('{}', {}, {at}, {}, 'NORMAL', {})",
@@ -60,23 +60,25 @@ impl Local for LocalTransaction<'_> {
         let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
         let first = inserts.remove(0);
         for rest in inserts {
-            match self.backside.ask_one(&rest).await {
-                Ok(Answer::Ok(..)) => {}
-                Ok(Answer::Error(error)) => return Ok(Committing::Refused(error)),
-                Ok(Answer::Rows(_) | Answer::TooMany) | Err(_) => return Ok(Committing::LostBefore),
+            match self.server.query_one(&rest).await {
+                Ok(QueryResult::Ok(..)) => {}
+                Ok(QueryResult::Error(error)) => return Ok(CommitAttempt::Refused(error)),
+                Ok(QueryResult::Rows(_) | QueryResult::TooMany) | Err(_) => {
+                    return Ok(CommitAttempt::LostBefore);
+                }
             }
         }
-        let answers = self.backside.run_together(&format!("{first}; {}", self.commit)).await?;
-        Ok(match answers.as_slice() {
+        let results = self.server.run_together(&format!("{first}; {}", self.commit)).await?;
+        Ok(match results.as_slice() {
             // The insert failed, so that the commit was not run.
-            [Answer::Error(error)] => Committing::Refused(error.clone()),
-            [Answer::Ok(..), Answer::Ok(_, payload)] => Committing::Done(payload.clone()),
+            [QueryResult::Error(error)] => CommitAttempt::Refused(error.clone()),
+            [QueryResult::Ok(..), QueryResult::Ok(_, payload)] => CommitAttempt::Done(payload.clone()),
             // An error as the answer to COMMIT is rare and says little: the database itself is asked.
-            [Answer::Ok(..), Answer::Error(_)] => {
-                self.undo_locally().await;
-                Committing::Doubt
+            [QueryResult::Ok(..), QueryResult::Error(_)] => {
+                self.roll_back_local_transaction().await;
+                CommitAttempt::InDoubt
             }
-            _ => Committing::Doubt,
+            _ => CommitAttempt::InDoubt,
         })
     }
 
@@ -84,8 +86,8 @@ impl Local for LocalTransaction<'_> {
         self.client.gone().await;
     }
 
-    async fn undo_locally(&mut self) {
+    async fn roll_back_local_transaction(&mut self) {
         // If the connection is lost the server rolls back by itself.
-        let _ = self.backside.roll_back().await;
+        let _ = self.server.roll_back().await;
     }
 }

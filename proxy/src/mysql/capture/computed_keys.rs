@@ -6,10 +6,10 @@ use super::{
     auto_increment::{self, Key},
     images,
     plan::Plan,
-    write::{End2, Ran, Stopped, stopped_by_settle},
+    write::{Ran, StatementError, WriteError, write_error},
 };
 use crate::{
-    mysql::{Answer, Echo, Session, diagnostics::NO_ROWS},
+    mysql::{Diagnostics, QueryResult, Session, diagnostics::NO_ROWS},
     txn::{self, ClientError},
     wire::mysql::reply::OkPacket,
 };
@@ -36,7 +36,7 @@ impl Session {
         plan: &'p Plan,
         captured: &[Captured],
         computed: &[Computed],
-    ) -> Result<Option<Moving<'p>>, End2> {
+    ) -> Result<Option<Moving<'p>>, WriteError> {
         let Some(change) = &plan.key_change else { return Ok(None) };
         let mut rows = captured.iter().zip(computed);
         if rows.clone().all(|(row, computed)| change.keeps(table, &row.row, computed)) {
@@ -48,26 +48,25 @@ impl Session {
         });
         let Some(wanted) = wanted.map(distinct) else {
             let why = "the statement assigns its key a NULL or a value that is not of the column's type";
-            return Err(Stopped::Refused(ClientError::table(&plan.entry.name, why)).into());
+            return Err(StatementError::Refused(ClientError::table(&plan.entry.name, why)).into());
         };
         let mut occupied = false;
         if !change.plain {
-            let there = images::read_keys(&mut self.backside, table, &wanted).await;
+            let there = images::read_keys(&mut self.server, table, &wanted).await;
             let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
-            occupied =
-                there.map_err(stopped_by_settle)?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
+            occupied = there.map_err(write_error)?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
         }
         Ok(Some(Moving { change, wanted, occupied }))
     }
 
     /// Are there rows already where an INSERT is to put the rows whose keys it computes? Then it should fail.
-    pub async fn occupied(&mut self, table: &Table, plan: &Plan, keys: &[Key]) -> Result<bool, End2> {
+    pub async fn occupied(&mut self, table: &Table, plan: &Plan, keys: &[Key]) -> Result<bool, WriteError> {
         if plan.asked.is_empty() {
             return Ok(false);
         }
         let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
-        let there = images::read_keys(&mut self.backside, table, &distinct(known)).await;
-        Ok(!there.map_err(stopped_by_settle)?.is_empty())
+        let there = images::read_keys(&mut self.server, table, &distinct(known)).await;
+        Ok(!there.map_err(write_error)?.is_empty())
     }
 
     /// The rows of an UPDATE of keys, found again. Any doubt ends the local transaction.
@@ -77,22 +76,22 @@ impl Session {
         moving: Moving<'_>,
         captured: Vec<Captured>,
         computed: &[Computed],
-    ) -> Result<Vec<(Captured, Captured)>, End2> {
+    ) -> Result<Vec<(Captured, Captured)>, WriteError> {
         let name = table.full_name();
         let expected = captured.len();
         let found = self.found(table, &moving.wanted).await?;
-        let doubt =
-            ClientError::not_at_its_key(&name, expected, if moving.occupied { 0 } else { found.len() });
+        let unverified_error =
+            ClientError::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
         if moving.occupied || found.len() != expected {
-            return Err(Stopped::Dead(doubt).into());
+            return Err(StatementError::Aborted(unverified_error).into());
         }
         let pairs = moving.change.pair(table, captured, computed, found);
-        pairs.ok_or_else(|| Stopped::Dead(doubt).into())
+        pairs.ok_or_else(|| StatementError::Aborted(unverified_error).into())
     }
 
     /// The rows at these keys, each once, after the statement that should have put them there.
-    async fn found(&mut self, table: &Table, keys: &[Vec<String>]) -> Result<Vec<Captured>, End2> {
-        let found = images::read_keys(&mut self.backside, table, keys).await.map_err(surely_dead)?;
+    async fn found(&mut self, table: &Table, keys: &[Vec<String>]) -> Result<Vec<Captured>, WriteError> {
+        let found = images::read_keys(&mut self.server, table, keys).await.map_err(abort_after_write)?;
         let mut seen = BTreeSet::new();
         Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
     }
@@ -104,12 +103,12 @@ impl Session {
         table: &Table,
         keys: &[Vec<String>],
         occupied: bool,
-    ) -> Result<Vec<Captured>, End2> {
+    ) -> Result<Vec<Captured>, WriteError> {
         let found = self.found(table, keys).await?;
         if occupied || found.len() != keys.len() {
             let found = if occupied { 0 } else { found.len() };
-            let failure = ClientError::not_found_again(&table.full_name(), keys.len(), found);
-            return Err(Stopped::Dead(failure).into());
+            let failure = ClientError::inserted_rows_not_found(&table.full_name(), keys.len(), found);
+            return Err(StatementError::Aborted(failure).into());
         }
         Ok(found)
     }
@@ -121,32 +120,34 @@ impl Session {
         keys: Vec<Key>,
         ok: &OkPacket,
         step: u64,
-    ) -> Result<Vec<Vec<String>>, End2> {
+    ) -> Result<Vec<Vec<String>>, WriteError> {
         let (first, count) = (ok.last_insert_id, auto_increment::generated(&keys));
-        let doubt = || Stopped::Dead(ClientError::numbers_in_doubt(&table.full_name()));
+        let unverified_error =
+            || StatementError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
         if !auto_increment::mixes(&keys) {
             let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
-            return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(|| doubt().into());
+            return auto_increment::numbered(keys, (0..).map(number))
+                .ok_or_else(|| unverified_error().into());
         }
         // Numbers ascend from the first. If there are as many others from there on as were generated, it is these.
-        let column = table.auto_increment.ok_or_else(doubt)?;
+        let column = table.auto_increment.ok_or_else(unverified_error)?;
         let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
         let query = capture::generated_keys(table, column, first, &given, count);
-        let numbers: Option<Vec<String>> = match self.backside.ask_one(&query).await? {
-            Answer::Rows(rows) if rows.len() == count && first > 0 => rows
+        let numbers: Option<Vec<String>> = match self.server.query_one(&query).await? {
+            QueryResult::Rows(rows) if rows.len() == count && first > 0 => rows
                 .into_iter()
                 .map(|row| table.columns[column].kind.literal(row.first()?.as_deref()?))
                 .collect(),
-            Answer::Rows(_) | Answer::Ok(..) | Answer::Error(_) | Answer::TooMany => None,
+            QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::Error(_) | QueryResult::TooMany => None,
         };
-        let keys = auto_increment::numbered(keys, numbers.ok_or_else(doubt)?.into_iter());
-        keys.ok_or_else(|| doubt().into())
+        let keys = auto_increment::numbered(keys, numbers.ok_or_else(unverified_error)?.into_iter());
+        keys.ok_or_else(|| unverified_error().into())
     }
 
     /// What a statement leaves behind, kept before anything else is asked.
-    pub async fn leavings_of(&mut self, ran: &Ran) -> io::Result<Echo> {
+    pub async fn save_diagnostics(&mut self, ran: &Ran) -> io::Result<Diagnostics> {
         let rows = if ran.given.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
-        Echo::keep(&mut self.backside, rows, ran.ok.warnings > 0).await
+        Diagnostics::keep(&mut self.server, rows, ran.ok.warnings > 0).await
     }
 }
 
@@ -155,30 +156,36 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
 }
 
 /// The keys of an INSERT's rows, with what the server was asked for.
-pub fn told_keys(plan: &Plan, table: &Table, told: Vec<Answer>) -> Result<Vec<Key>, End2> {
-    let refused = |why: &str| Stopped::Refused(ClientError::table(&plan.entry.name, why));
+pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
+    let refused = |why: &str| StatementError::Refused(ClientError::table(&plan.entry.name, why));
     let mut values = Vec::new();
-    for answer in told {
-        match answer {
-            Answer::Rows(rows) => values.extend(rows.into_iter().next().unwrap_or_default()),
-            Answer::Error(error) => {
+    for result in reply {
+        match result {
+            QueryResult::Rows(rows) => values.extend(rows.into_iter().next().unwrap_or_default()),
+            QueryResult::Error(error) => {
                 let why = format!(
                     "the INSERT computes its key in a way that cannot be asked for before ({}); give a plain value",
                     error.message()
                 );
                 return Err(refused(&why).into());
             }
-            Answer::Ok(..) | Answer::TooMany => return Err(refused("its key's value is too large").into()),
+            QueryResult::Ok(..) | QueryResult::TooMany => {
+                return Err(refused("its key's value is too large").into());
+            }
         }
     }
     Ok(auto_increment::resolve(plan, table, &values).map_err(|why| refused(&why))?)
 }
 
 /// The statement has run: an error after it must not leave its rows behind uncaptured.
-fn surely_dead(error: txn::SettleError) -> End2 {
-    match stopped_by_settle(error) {
-        End2::Stopped(Stopped::Server(error)) => Stopped::Dead(ClientError::dead(&error.message())).into(),
-        End2::Stopped(Stopped::Refused(failure)) => Stopped::Dead(failure).into(),
+fn abort_after_write(error: txn::CommitError) -> WriteError {
+    match write_error(error) {
+        WriteError::StatementError(StatementError::Server(error)) => {
+            StatementError::Aborted(ClientError::rolled_back(&error.message())).into()
+        }
+        WriteError::StatementError(StatementError::Refused(failure)) => {
+            StatementError::Aborted(failure).into()
+        }
         other => other,
     }
 }

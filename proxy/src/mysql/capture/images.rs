@@ -1,8 +1,8 @@
 //! Reading rows on the application's own connection: those it inserted, and all it touched, as they are now.
 
 use crate::{
-    mysql::{Answer, Backside},
-    txn::{AfterImages, BRANCH_BYTES, Branch, Change, SettleError},
+    mysql::{QueryResult, ServerConnection},
+    txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
 };
 use atone_undo_log::{
     mysql::capture,
@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 
 /// Reads the rows of inserts that have not been read yet; they are as they were read until touched again.
 pub async fn read_inserts(
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     branch: &mut Branch,
     table: Option<usize>,
-) -> Result<AfterImages, SettleError> {
+) -> Result<AfterImages, CommitError> {
     let (mut fresh, mut bytes) = (AfterImages::new(), 0);
     for (at, table, keys) in branch.unread(table) {
         let description =
-            branch.description(table).ok_or(SettleError::Malformed("an unknown table"))?.clone();
-        let rows = read_own(backside, &description, &capture::image_of_inserts(&description, &keys)).await?;
+            branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?.clone();
+        let rows = read_own(server, &description, &capture::image_of_inserts(&description, &keys)).await?;
         if rows.len() != keys.len() {
-            return Err(SettleError::NotFound(description.full_name(), keys.len(), rows.len()));
+            return Err(CommitError::NotFound(description.full_name(), keys.len(), rows.len()));
         }
         fresh.extend(rows.iter().map(|row| ((table, row.key.bytes.clone()), row.clone())));
         bytes += size(&rows);
@@ -34,19 +34,19 @@ pub async fn read_inserts(
 
 /// Locks and reads the rows at these keys, as far as there are any.
 pub async fn read_keys(
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     table: &Table,
     keys: &[Vec<String>],
-) -> Result<Vec<Captured>, SettleError> {
-    read(backside, table, &capture::image_of_inserts(table, keys)).await
+) -> Result<Vec<Captured>, CommitError> {
+    read(server, table, &capture::image_of_inserts(table, keys)).await
 }
 
 /// Reads every row touched, except those read a moment ago.
 pub async fn after_images(
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     branch: &Branch,
     fresh: AfterImages,
-) -> Result<AfterImages, SettleError> {
+) -> Result<AfterImages, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     let mut want = |table: usize, row| {
         wanted.entry(table).or_default().insert(key_of(row), row);
@@ -64,12 +64,12 @@ pub async fn after_images(
     }
     let (mut after, mut bytes) = (fresh, 0);
     for (table, mut rows) in wanted {
-        let description = branch.description(table).ok_or(SettleError::Malformed("an unknown table"))?;
+        let description = branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         rows.retain(|key, _| !after.contains_key(&(table, key.to_vec())));
         let keys = capture::keys_of(description, rows.into_values());
-        let damaged = SettleError::Malformed("a key that is not of its type");
+        let damaged = CommitError::Malformed("a key that is not of its type");
         let queries = capture::image_of_rows(description, &keys).ok_or(damaged)?;
-        let rows = read_own(backside, description, &queries).await?;
+        let rows = read_own(server, description, &queries).await?;
         bytes += size(&rows);
         fits(bytes)?;
         after.extend(rows.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
@@ -82,8 +82,8 @@ fn size(rows: &[Captured]) -> usize {
 }
 
 /// A record of more could be written, and not read again.
-fn fits(bytes: usize) -> Result<(), SettleError> {
-    if bytes > BRANCH_BYTES { Err(SettleError::TooLarge) } else { Ok(()) }
+fn fits(bytes: usize) -> Result<(), CommitError> {
+    if bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(()) }
 }
 
 fn key_of(row: &Captured) -> &[u8] {
@@ -95,14 +95,14 @@ const DENIED: u16 = 1142;
 
 /// Reads rows that this local transaction has written, and so has locked already.
 async fn read_own(
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     table: &Table,
     queries: &[String],
-) -> Result<Vec<Captured>, SettleError> {
-    match read(backside, table, queries).await {
-        Err(SettleError::Database(error)) if error.code == DENIED => {
+) -> Result<Vec<Captured>, CommitError> {
+    match read(server, table, queries).await {
+        Err(CommitError::Database(error)) if error.code == DENIED => {
             let plain = |query: &String| query.trim_end_matches(" FOR UPDATE").to_owned();
-            read(backside, table, &queries.iter().map(plain).collect::<Vec<_>>()).await
+            read(server, table, &queries.iter().map(plain).collect::<Vec<_>>()).await
         }
         read => read,
     }
@@ -110,25 +110,25 @@ async fn read_own(
 
 /// Runs image queries and decodes their rows.
 async fn read(
-    backside: &mut Backside,
+    server: &mut ServerConnection,
     table: &Table,
     queries: &[String],
-) -> Result<Vec<Captured>, SettleError> {
+) -> Result<Vec<Captured>, CommitError> {
     let mut found = Vec::new();
-    for answer in backside.ask(queries).await? {
-        match answer {
-            Answer::Rows(rows) => {
+    for result in server.query(queries).await? {
+        match result {
+            QueryResult::Rows(rows) => {
                 for row in rows {
                     found.push(
                         capture::decode(table, row)
-                            .ok_or(SettleError::Malformed("an image that does not fit its table"))?,
+                            .ok_or(CommitError::Malformed("an image that does not fit its table"))?,
                     );
                 }
             }
-            Answer::Error(error) => return Err(SettleError::Database(error)),
-            Answer::TooMany => return Err(SettleError::TooLarge),
-            Answer::Ok(..) => {
-                return Err(SettleError::Malformed("the server answered a SELECT without rows"));
+            QueryResult::Error(error) => return Err(CommitError::Database(error)),
+            QueryResult::TooMany => return Err(CommitError::TooLarge),
+            QueryResult::Ok(..) => {
+                return Err(CommitError::Malformed("the server answered a SELECT without rows"));
             }
         }
     }

@@ -48,7 +48,7 @@ const VALUES_PER_QUERY: usize = 500;
 
 impl Plan {
     /// The queries that ask for what an INSERT computes, one row each.
-    pub fn questions(&self) -> Vec<String> {
+    pub fn key_queries(&self) -> Vec<String> {
         let query = |asked: &[Asked]| {
             let list: Vec<&str> = asked.iter().map(|a| a.expression.as_str()).collect();
             format!("SELECT {}", list.join(", "))
@@ -126,7 +126,7 @@ pub struct Planner<'a> {
     /// The session's settings.
     pub settings: &'a Settings,
     /// Only keys are asked for.
-    pub only_keys: Option<OnlyKeys>,
+    pub keys_only_mode: Option<OnlyKeys>,
 }
 
 /// What a writer outside global transactions needs.
@@ -167,7 +167,7 @@ impl Planner<'_> {
                 }
                 let expressions = key_change.as_ref().map(|change| &change.expressions);
                 let more = expressions.or(foreseen.as_ref()).map_or(&[][..], Vec::as_slice);
-                let most = self.only_keys.map(|only| only.most);
+                let most = self.keys_only_mode.map(|only| only.most);
                 image = Some(capture::image_of_write(table, sql, &write, &literals, more, most))
             }
         }
@@ -192,14 +192,14 @@ impl Planner<'_> {
         let Text { sql, write, literals, .. } = *text;
         let gives = write.verb == Verb::Update
             && (table.assigns_unique(&write.assigned) || table.assigns_references(&write.assigned));
-        let wanted = gives && self.only_keys.is_some_and(|only| only.foreseen);
+        let wanted = gives && self.keys_only_mode.is_some_and(|only| only.foreseen);
         wanted.then(|| capture::foreseen(table, sql, self.settings.mode, write, literals))?
     }
 
     /// A table as it is, and as a table of keys only. Err of either: it has none.
     pub async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Result<Table, String>), NoPlan> {
         let entry =
-            Planner { mysql: self.mysql, settings: self.settings, only_keys: None }.entry(name).await?;
+            Planner { mysql: self.mysql, settings: self.settings, keys_only_mode: None }.entry(name).await?;
         // Of what is only read and locked other keys than its own do not matter.
         let keys_only = |table: &Table| Table { derived: Vec::new(), ..table.keys_only() };
         let keys = entry.table.as_ref().map(keys_only).map_err(String::clone);
@@ -216,7 +216,7 @@ impl Planner<'_> {
         let entry = self.mysql.table(schema, &name.name).await?.ok_or_else(|| {
             NoPlan::NoTable(TableName { schema: Some(schema.clone()), name: name.name.clone() })
         })?;
-        Ok(match (&entry.table, self.only_keys) {
+        Ok(match (&entry.table, self.keys_only_mode) {
             (Ok(table), Some(_)) => Arc::new(Entry {
                 non_transactional: false,
                 created: String::new(),
@@ -243,10 +243,10 @@ impl Planner<'_> {
             return Err(Unsupported::new("a name beyond ASCII in a session that does not use UTF-8").into());
         }
         // A call of what may be stored is looked up now; the views a moment ago are good enough.
-        let now = self.only_keys.is_none() && !names.called.is_empty();
+        let now = self.keys_only_mode.is_none() && !names.called.is_empty();
         let schema = self.settings.schema.as_ref().map(|s| s.to_lowercase());
         let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
-        if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.only_keys) {
+        if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.keys_only_mode) {
             return Err(Unsupported::new(format!("view {view}, whose own text locks rows,")).into());
         }
         match writers.mentioned(&names, schema.as_deref()) {

@@ -1,10 +1,10 @@
 //! INSERT … RETURNING, as Django and Rails send it to MariaDB. Its answer is rows: it tells neither the generated keys nor, but
 //! by their number, how many were written. The rows wait here until the statement is surely captured, and committed if it stands alone.
 
-use super::write::{End2, Ran, Stopped};
+use super::write::{Ran, StatementError, WriteError};
 use crate::{
     mysql::{
-        Answer, Command, End, Session,
+        Command, End, QueryResult, Session,
         isolation::local_writes::{TOO_LARGE, combined, ended_outside},
         relay,
         server::STOPPED,
@@ -19,10 +19,10 @@ use bytes::Bytes;
 use std::io;
 
 /// Bytes of rows that may wait.
-const MOST: usize = 64 << 20;
+const MAX_BUFFERED: usize = 64 << 20;
 
 /// So often the question may be hit by what was to stop the INSERT.
-const KILLS: usize = 10;
+const MAX_RETRIES: usize = 10;
 
 /// Rows as the server gave them, without the end of its answer.
 pub struct Given {
@@ -41,54 +41,54 @@ impl Session {
         &mut self,
         command: &Command,
         generated: bool,
-        alone: bool,
-    ) -> Result<(OkPacket, Bytes, Option<Given>), End2> {
+        autocommit: bool,
+    ) -> Result<(OkPacket, Bytes, Option<Given>), WriteError> {
         let behind = &[LAST_ID][..usize::from(generated && self.frontend.mysql.is_mariadb())];
-        self.send_between(&[], false, command, behind).await.map_err(End2::End)?;
-        self.client.hold_up_to(MOST);
+        self.send_between(&[], false, command, behind).await.map_err(WriteError::End)?;
+        self.client.hold_up_to(MAX_BUFFERED);
         let relayed =
-            relay::reply_but_end(&mut self.client, &mut self.backside, Expect::Results, alone).await;
+            relay::reply_but_end(&mut self.client, &mut self.server, Expect::Results, autocommit).await;
         let frames = self.client.release_whole();
-        let (relayed, end) = relayed.map_err(End2::End)?;
+        let (relayed, end) = relayed.map_err(WriteError::End)?;
         let last_insert_id = match (behind, relayed.outcome.error) {
             ([], _) | (_, Some(TOO_LARGE)) => Some(0),
-            _ => self.hear_last_id().await?,
+            _ => self.read_last_id().await?,
         };
         if let Some(code) = relayed.outcome.error {
-            return Err(Stopped::Server(ServerError { code, payload: end.payload }).into());
+            return Err(StatementError::Server(ServerError { code, payload: end.payload }).into());
         }
-        let dead = |failure| End2::from(Stopped::Dead(failure));
-        let most = format!("the write returns over {} MiB", MOST >> 20);
-        let frames = frames.ok_or_else(|| dead(ClientError::too_large(&most)))?;
-        let last_insert_id =
-            last_insert_id.ok_or_else(|| dead(ClientError::dead("its generated keys are not known")))?;
+        let aborted = |failure| WriteError::from(StatementError::Aborted(failure));
+        let most = format!("the write returns over {} MiB", MAX_BUFFERED >> 20);
+        let frames = frames.ok_or_else(|| aborted(ClientError::too_large(&most)))?;
+        let last_insert_id = last_insert_id
+            .ok_or_else(|| aborted(ClientError::rolled_back("its generated keys are not known")))?;
         let ok = OkPacket { affected: relayed.rows, last_insert_id, ..self.end_of_rows(&end.payload) };
         Ok((ok, end.payload, Some(Given { frames, end: end.sequence })))
     }
 
     /// The answer to [`LAST_ID`].
-    pub async fn hear_last_id(&mut self) -> io::Result<Option<u64>> {
-        let mut answer = self.backside.only_answer().await?;
+    pub async fn read_last_id(&mut self) -> io::Result<Option<u64>> {
+        let mut result = self.server.single_result().await?;
         // What was to stop the INSERT came too late for it.
-        for _ in 0..KILLS {
-            match &answer {
-                Answer::Error(error) if STOPPED.contains(&error.code) => {
-                    answer = self.backside.ask_one(LAST_ID).await?;
+        for _ in 0..MAX_RETRIES {
+            match &result {
+                QueryResult::Error(error) if STOPPED.contains(&error.code) => {
+                    result = self.server.query_one(LAST_ID).await?;
                 }
                 _ => break,
             }
         }
-        let told = match &answer {
-            Answer::Rows(rows) => rows.first().and_then(|row| row.first()?.as_deref()),
-            Answer::Ok(..) | Answer::TooMany | Answer::Error(_) => None,
+        let reply = match &result {
+            QueryResult::Rows(rows) => rows.first().and_then(|row| row.first()?.as_deref()),
+            QueryResult::Ok(..) | QueryResult::TooMany | QueryResult::Error(_) => None,
         };
-        Ok(told.and_then(|told| std::str::from_utf8(told).ok()?.parse().ok()))
+        Ok(reply.and_then(|reply| std::str::from_utf8(reply).ok()?.parse().ok()))
     }
 
     /// What the end of an answer with rows says.
     pub fn end_of_rows(&self, end: &[u8]) -> OkPacket {
         let number = |at: usize| end.get(at..at + 2).map_or(0, |n| u16::from_le_bytes([n[0], n[1]]));
-        let ok = OkPacket::read(end).filter(|_| self.backside.capabilities & DEPRECATE_EOF != 0);
+        let ok = OkPacket::read(end).filter(|_| self.server.capabilities & DEPRECATE_EOF != 0);
         ok.unwrap_or_else(|| OkPacket {
             affected: 0,
             last_insert_id: 0,
@@ -100,7 +100,7 @@ impl Session {
     }
 
     /// Gives the client the rows that wait for it.
-    pub async fn give_rows(&mut self, given: Option<&Given>) -> Result<(), End> {
+    pub async fn send_rows(&mut self, given: Option<&Given>) -> Result<(), End> {
         match given {
             Some(given) => Ok(self.client.write(&given.frames).await?),
             None => Ok(()),
@@ -113,14 +113,14 @@ impl Session {
     }
 
     /// Answers a statement that stood alone, as if it had committed by itself.
-    pub async fn tell_alone(&mut self, ran: &Ran, commit: Option<&[u8]>) -> Result<(), End> {
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-        let told = match (&ran.given, OkPacket::read(&ran.payload)) {
+    pub async fn send_autocommit_reply(&mut self, ran: &Ran, commit: Option<&[u8]>) -> Result<(), End> {
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
+        let reply = match (&ran.given, OkPacket::read(&ran.payload)) {
             (Some(_), Some(own)) if deprecate_eof => combined(&own, &ran.payload, commit),
             (Some(_), _) => ended_outside(&ran.payload, false, deprecate_eof),
             (None, _) => combined(&ran.ok, &ran.payload, commit),
         };
-        self.give_rows(ran.given.as_ref()).await?;
-        self.tell_end(&told, self.end_of(ran)).await
+        self.send_rows(ran.given.as_ref()).await?;
+        self.send_last_packet(&reply, self.end_of(ran)).await
     }
 }

@@ -3,14 +3,15 @@
 
 use super::{
     auto_increment::{self, Key},
-    computed_keys::told_keys,
+    computed_keys::resolved_keys,
     images,
     plan::{NoPlan, Plan, Planner, Statement},
     returning::Given,
 };
 use crate::{
     mysql::{
-        Answer, Command, Echo, End, Session, Settings, diagnostics::NO_ROWS, isolation::local_writes::outside,
+        Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
+        isolation::local_writes::outside,
     },
     txn::{self, BRANCH_BYTES, Branch, ClientError, ServerError},
     wire::mysql::{
@@ -51,7 +52,7 @@ pub struct Ran {
     /// RETURNING: these rows.
     pub given: Option<Given>,
     /// What it leaves behind, if something else was asked since.
-    echo: Option<Echo>,
+    diagnostics: Option<Diagnostics>,
 }
 
 /// What is known before a statement runs.
@@ -67,30 +68,30 @@ struct Before {
 }
 
 /// Why a statement did not run to its end.
-pub enum Stopped {
+pub enum StatementError {
     /// The client is told this; the statement did nothing.
     Refused(ClientError),
     /// The database said so.
     Server(ServerError),
     /// The local transaction cannot go on; the client is told this.
-    Dead(ClientError),
+    Aborted(ClientError),
 }
 
-impl From<std::io::Error> for End2 {
+impl From<std::io::Error> for WriteError {
     fn from(error: std::io::Error) -> Self {
         Self::End(End::Broken(error))
     }
 }
 
 /// Either the session ends or the statement does.
-pub enum End2 {
+pub enum WriteError {
     End(End),
-    Stopped(Stopped),
+    StatementError(StatementError),
 }
 
-impl From<Stopped> for End2 {
-    fn from(stopped: Stopped) -> Self {
-        Self::Stopped(stopped)
+impl From<StatementError> for WriteError {
+    fn from(stopped: StatementError) -> Self {
+        Self::StatementError(stopped)
     }
 }
 
@@ -123,25 +124,26 @@ impl Session {
             Err(no) => return self.fail(&failure(no)).await,
         };
         self.take_turn(&plan).await?;
-        let alone = self.state.autocommits();
+        let autocommit = self.state.autocommits();
         let opened_before = self.branch.is_some();
         let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
-        let ran = self.capture_and_run(&mut branch, &plan, &text, &command, &settings, alone).await;
+        let ran = self.capture_and_run(&mut branch, &plan, &text, &command, &settings, autocommit).await;
         self.binding.finish_write(!branch.is_empty());
         match ran {
-            Ok(ran) if !alone => {
+            Ok(ran) if !autocommit => {
                 self.state.status = ran.ok.status;
                 self.branch = Some(branch);
-                self.give_rows(ran.given.as_ref()).await?;
-                self.tell_end(&ran.payload, self.end_of(&ran)).await?;
-                self.diagnostics.saved = ran.echo;
+                self.send_rows(ran.given.as_ref()).await?;
+                self.send_last_packet(&ran.payload, self.end_of(&ran)).await?;
+                self.diagnostics.saved = ran.diagnostics;
                 Ok(())
             }
-            Ok(ran) => self.finish_alone(branch, ran).await,
-            Err(End2::End(end)) => Err(end),
-            Err(End2::Stopped(stopped)) => {
-                self.branch = (!alone && (opened_before || !branch.changes.is_empty())).then_some(branch);
-                self.stop(stopped, alone).await
+            Ok(ran) => self.commit_autocommit_write(branch, ran).await,
+            Err(WriteError::End(end)) => Err(end),
+            Err(WriteError::StatementError(stopped)) => {
+                self.branch =
+                    (!autocommit && (opened_before || !branch.changes.is_empty())).then_some(branch);
+                self.stop(stopped, autocommit).await
             }
         }
     }
@@ -157,7 +159,7 @@ impl Session {
             .frontend
             .analyses
             .get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new));
-        let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys: None };
+        let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: None };
         planner.plan(Statement { sql, write: write?, params }).await
     }
 
@@ -165,9 +167,9 @@ impl Session {
     async fn no_table(&mut self, table: &TableName) -> Result<(), End> {
         let schema = table.schema.as_deref().unwrap_or_default();
         let show = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(&table.name));
-        match self.backside.ask_one(&show).await? {
-            Answer::Error(error) => self.tell(&error.payload).await,
-            Answer::Ok(..) | Answer::Rows(_) | Answer::TooMany => {
+        match self.server.query_one(&show).await? {
+            QueryResult::Error(error) => self.send_reply(&error.payload).await,
+            QueryResult::Ok(..) | QueryResult::Rows(_) | QueryResult::TooMany => {
                 self.fail(&ClientError::no_table(&table.to_string())).await
             }
         }
@@ -181,25 +183,26 @@ impl Session {
         text: &Bytes,
         command: &Command,
         settings: &Settings,
-        alone: bool,
-    ) -> Result<Ran, End2> {
+        autocommit: bool,
+    ) -> Result<Ran, WriteError> {
         let table = branch.table(&plan.entry);
-        let Before { captured, computed, keys, unread } = self.capture(branch, table, plan, alone).await?;
+        let Before { captured, computed, keys, unread } =
+            self.capture(branch, table, plan, autocommit).await?;
         refuse_inexact(branch, table, plan, &captured)?;
         let bytes = branch.bytes + captured.iter().map(|c| c.row.size()).sum::<usize>();
         if bytes > BRANCH_BYTES {
             let what = "the local transaction would change over 256 MiB of rows";
-            return Err(Stopped::Refused(ClientError::too_large(what)).into());
+            return Err(StatementError::Refused(ClientError::too_large(what)).into());
         }
         if branch.rows() + captured.len() + plan.inserted.len() > self.resource.max_rows {
             let most = self.resource.max_rows;
-            return Err(Stopped::Refused(ClientError::too_large(&format!(
+            return Err(StatementError::Refused(ClientError::too_large(&format!(
                 "the local transaction would change over {most} rows (max_rows)"
             )))
             .into());
         }
         let Ok(description) = &plan.entry.table else {
-            return Err(Stopped::Dead(ClientError::dead("an unknown table")).into());
+            return Err(StatementError::Aborted(ClientError::rolled_back("an unknown table")).into());
         };
         let moving = self.moving(description, plan, &captured, &computed).await?;
         let occupied = self.occupied(description, plan, &keys).await?;
@@ -210,23 +213,23 @@ impl Session {
         };
         let (ok, payload, given) = match rewritten {
             _ if plan.write.returning => {
-                self.run_returning(command, auto_increment::generated(&keys) > 0, alone).await?
+                self.run_returning(command, auto_increment::generated(&keys) > 0, autocommit).await?
             }
-            Some(sql) => told(self.backside.ask_one(&sql).await?)?,
-            None => told(self.backside.run_raw(&command.frames).await?)?,
+            Some(sql) => reply(self.server.query_one(&sql).await?)?,
+            None => reply(self.server.run_raw(&command.frames).await?)?,
         };
         if let (Some(why), 1..) = (unread, ok.affected) {
-            return Err(Stopped::Dead(ClientError::no_before_image(&plan.entry.name, &why)).into());
+            return Err(StatementError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)).into());
         }
         self.count(branch, plan, &captured, &ok)?;
         self.note_matched(plan.write.verb, &ok);
-        self.backside.tracked.wrote();
+        self.server.tracked.wrote();
         if given.is_some() {
-            self.backside.tracked.read();
+            self.server.tracked.read();
         }
-        let ran = Ran { payload, ok, given, echo: None };
+        let ran = Ran { payload, ok, given, diagnostics: None };
         let asks = moving.is_some() || !plan.asked.is_empty() || auto_increment::mixes(&keys);
-        let echo = if asks { Some(self.leavings_of(&ran).await?) } else { None };
+        let diagnostics = if asks { Some(self.save_diagnostics(&ran).await?) } else { None };
         match (plan.write.verb, moving) {
             (Verb::Insert, _) => {
                 let step = settings.auto_increment_increment;
@@ -247,7 +250,7 @@ impl Session {
             }
             (Verb::Delete, _) => branch.captured(table, captured, true),
         }
-        Ok(Ran { echo, ..ran })
+        Ok(Ran { diagnostics, ..ran })
     }
 
     /// Locks and reads the rows of an UPDATE or DELETE; opens the local transaction of a statement that stands alone;
@@ -258,12 +261,12 @@ impl Session {
         branch: &mut Branch,
         table: usize,
         plan: &Plan,
-        alone: bool,
-    ) -> Result<Before, End2> {
+        autocommit: bool,
+    ) -> Result<Before, WriteError> {
         if plan.image.is_some() {
-            images::read_inserts(&mut self.backside, branch, Some(table)).await.map_err(stopped_by_settle)?;
+            images::read_inserts(&mut self.server, branch, Some(table)).await.map_err(write_error)?;
         }
-        let lost = || Stopped::Dead(ClientError::dead("an unknown table"));
+        let lost = || StatementError::Aborted(ClientError::rolled_back("an unknown table"));
         let description = branch.description(table).ok_or_else(lost)?;
         let mut queries = Vec::new();
         let unchecked = !self.settings.real_tables.contains(&plan.entry.name);
@@ -271,40 +274,40 @@ impl Session {
             let (schema, name) = (identifier(&description.schema), identifier(&description.name));
             queries.push(format!("SHOW CREATE TABLE {schema}.{name}"));
         }
-        if alone {
+        if autocommit {
             queries.push("BEGIN".into());
         }
-        let questions = plan.questions();
-        queries.extend(questions.clone());
+        let key_queries = plan.key_queries();
+        queries.extend(key_queries.clone());
         queries.extend(plan.image.clone());
-        let mut answers = self.backside.ask(&queries).await?;
-        let image = if plan.image.is_some() { answers.pop() } else { None };
-        let told = answers.split_off(answers.len().saturating_sub(questions.len()));
+        let mut results = self.server.query(&queries).await?;
+        let image = if plan.image.is_some() { results.pop() } else { None };
+        let reply = results.split_off(results.len().saturating_sub(key_queries.len()));
         if unchecked {
-            refuse_temporary(&plan.entry.name, answers.remove(0))?;
+            refuse_temporary(&plan.entry.name, results.remove(0))?;
             self.settings.real_tables.insert(plan.entry.name.clone());
         }
-        if let Some(Answer::Error(error)) = answers.pop() {
-            return Err(Stopped::Server(error).into());
+        if let Some(QueryResult::Error(error)) = results.pop() {
+            return Err(StatementError::Server(error).into());
         }
         let rows = match image {
             None => {
-                let keys = told_keys(plan, description, told)?;
+                let keys = resolved_keys(plan, description, reply)?;
                 return Ok(Before { captured: Vec::new(), computed: Vec::new(), keys, unread: None });
             }
-            Some(Answer::Rows(rows)) => rows,
-            Some(Answer::Error(error)) if error.code == WRONG_VALUE => {
+            Some(QueryResult::Rows(rows)) => rows,
+            Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => {
                 let unread = Some(error.message());
                 return Ok(Before { captured: Vec::new(), computed: Vec::new(), keys: Vec::new(), unread });
             }
-            Some(Answer::Error(error)) => return Err(Stopped::Server(error).into()),
-            Some(Answer::TooMany) => {
+            Some(QueryResult::Error(error)) => return Err(StatementError::Server(error).into()),
+            Some(QueryResult::TooMany) => {
                 let most = self.resource.max_rows;
                 let what = format!("the statement matches over {most} rows (max_rows) or too many bytes");
-                return Err(Stopped::Refused(ClientError::too_large(&what)).into());
+                return Err(StatementError::Refused(ClientError::too_large(&what)).into());
             }
-            Some(Answer::Ok(..)) => {
-                return Err(Stopped::Dead(ClientError::dead("an image without rows")).into());
+            Some(QueryResult::Ok(..)) => {
+                return Err(StatementError::Aborted(ClientError::rolled_back("an image without rows")).into());
             }
         };
         let changed = "an image that does not fit its table; its schema was changed";
@@ -313,14 +316,20 @@ impl Session {
         for mut row in rows {
             computed.push(row.split_off(row.len().saturating_sub(more)));
             let image = capture::decode(description, row);
-            captured.push(image.ok_or_else(|| Stopped::Dead(ClientError::dead(changed)))?);
+            captured.push(image.ok_or_else(|| StatementError::Aborted(ClientError::rolled_back(changed)))?);
         }
         Ok(Before { captured, computed, keys: Vec::new(), unread: None })
     }
 
     /// Rows written must be rows captured.
-    fn count(&self, branch: &Branch, plan: &Plan, captured: &[Captured], ok: &OkPacket) -> Result<(), End2> {
-        let found_rows = self.backside.capabilities & FOUND_ROWS != 0;
+    fn count(
+        &self,
+        branch: &Branch,
+        plan: &Plan,
+        captured: &[Captured],
+        ok: &OkPacket,
+    ) -> Result<(), WriteError> {
+        let found_rows = self.server.capabilities & FOUND_ROWS != 0;
         let written = match plan.write.verb {
             Verb::Update if found_rows => ok.affected,
             // MariaDB says nothing more where it knows beforehand that no row matches, as with LIMIT 0.
@@ -335,29 +344,29 @@ impl Session {
         if written == expected {
             return Ok(());
         }
-        Err(Stopped::Dead(ClientError::moved(&plan.entry.name, expected, written)).into())
+        Err(StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into())
     }
 
     /// A statement that is its own local transaction is settled before its answer is given.
-    async fn finish_alone(&mut self, branch: Branch, mut ran: Ran) -> Result<(), End> {
+    async fn commit_autocommit_write(&mut self, branch: Branch, mut ran: Ran) -> Result<(), End> {
         self.state.status = outside(ran.ok.status);
-        let echo = match ran.echo.take() {
-            Some(echo) => echo,
-            None => self.leavings_of(&ran).await?,
+        let diagnostics = match ran.diagnostics.take() {
+            Some(diagnostics) => diagnostics,
+            None => self.save_diagnostics(&ran).await?,
         };
-        let echo = echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0);
+        let diagnostics = diagnostics.outside(self.server.capabilities & DEPRECATE_EOF != 0);
         if branch.changes.is_empty() {
-            self.roll_back_locally().await?;
-            self.diagnostics.saved = Some(echo);
-            return self.tell_alone(&ran, None).await;
+            self.roll_back_local().await?;
+            self.diagnostics.saved = Some(diagnostics);
+            return self.send_autocommit_reply(&ran, None).await;
         }
-        match self.settle(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
+        match self.commit_branch(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
             Ok(Some(commit)) => {
-                self.diagnostics.saved = Some(echo);
-                self.tell_alone(&ran, Some(&commit)).await
+                self.diagnostics.saved = Some(diagnostics);
+                self.send_autocommit_reply(&ran, Some(&commit)).await
             }
             Ok(None) => {
-                self.tell_alone(&ran, None).await?;
+                self.send_autocommit_reply(&ran, None).await?;
                 Err(End::Done)
             }
             Err((failure, lost)) => {
@@ -368,61 +377,70 @@ impl Session {
     }
 
     /// The statement did not run; the local transaction is as it was before it, or ends.
-    async fn stop(&mut self, stopped: Stopped, alone: bool) -> Result<(), End> {
-        let stopped = match (stopped, self.backside.yielded.take()) {
-            (Stopped::Server(_), Some(failure)) => Stopped::Dead(failure),
+    async fn stop(&mut self, stopped: StatementError, autocommit: bool) -> Result<(), End> {
+        let stopped = match (stopped, self.server.deadlock_error.take()) {
+            (StatementError::Server(_), Some(failure)) => StatementError::Aborted(failure),
             (stopped, _) => stopped,
         };
         let (payload, failed) = match stopped {
-            Stopped::Refused(failure) => (failure.payload(), None),
-            Stopped::Dead(failure) => {
-                self.state.dead = (!alone).then(|| failure.clone());
+            StatementError::Refused(failure) => (failure.payload(), None),
+            StatementError::Aborted(failure) => {
+                self.state.aborted = (!autocommit).then(|| failure.clone());
                 (failure.payload(), None)
             }
-            Stopped::Server(error) => (error.payload.to_vec(), Some(error.code)),
+            StatementError::Server(error) => (error.payload.to_vec(), Some(error.code)),
         };
-        if alone || self.state.dead.is_some() {
+        if autocommit || self.state.aborted.is_some() {
             if failed.is_some() {
-                let echo = Echo::keep(&mut self.backside, NO_ROWS, true).await?;
-                self.diagnostics.saved = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
+                let diagnostics = Diagnostics::keep(&mut self.server, NO_ROWS, true).await?;
+                self.diagnostics.saved =
+                    Some(diagnostics.outside(self.server.capabilities & DEPRECATE_EOF != 0));
             }
-            self.roll_back_locally().await?;
+            self.roll_back_local().await?;
         } else if let Some(code) = failed {
             self.check_local_transaction(code).await?;
         }
-        self.tell(&payload).await
+        self.send_reply(&payload).await
     }
 }
 
 /// A write's own answer.
-fn told(answer: Answer) -> Result<(OkPacket, Bytes, Option<Given>), End2> {
-    match answer {
-        Answer::Ok(ok, payload) => Ok((ok, payload, None)),
-        Answer::Error(error) => Err(Stopped::Server(error).into()),
-        Answer::Rows(_) | Answer::TooMany => {
-            Err(Stopped::Dead(ClientError::dead("the server answered a write with rows")).into())
+fn reply(result: QueryResult) -> Result<(OkPacket, Bytes, Option<Given>), WriteError> {
+    match result {
+        QueryResult::Ok(ok, payload) => Ok((ok, payload, None)),
+        QueryResult::Error(error) => Err(StatementError::Server(error).into()),
+        QueryResult::Rows(_) | QueryResult::TooMany => {
+            Err(StatementError::Aborted(ClientError::rolled_back("the server answered a write with rows"))
+                .into())
         }
     }
 }
 
 /// A temporary table under the table's name cannot be undone.
-fn refuse_temporary(table: &str, shown: Answer) -> Result<(), End2> {
+fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
     match shown {
-        Answer::Rows(rows) => {
+        QueryResult::Rows(rows) => {
             let text = rows.first().and_then(|r| r.get(1)).cloned().flatten().unwrap_or_default();
             if text.starts_with(b"CREATE TABLE") {
                 Ok(())
             } else {
-                Err(Stopped::Refused(ClientError::no_table(table)).into())
+                Err(StatementError::Refused(ClientError::no_table(table)).into())
             }
         }
-        Answer::Error(error) => Err(Stopped::Server(error).into()),
-        Answer::Ok(..) | Answer::TooMany => Err(Stopped::Refused(ClientError::no_table(table)).into()),
+        QueryResult::Error(error) => Err(StatementError::Server(error).into()),
+        QueryResult::Ok(..) | QueryResult::TooMany => {
+            Err(StatementError::Refused(ClientError::no_table(table)).into())
+        }
     }
 }
 
 /// What the statement takes away must be a value that can be written back.
-fn refuse_inexact(branch: &Branch, table: usize, plan: &Plan, captured: &[Captured]) -> Result<(), End2> {
+fn refuse_inexact(
+    branch: &Branch,
+    table: usize,
+    plan: &Plan,
+    captured: &[Captured],
+) -> Result<(), WriteError> {
     let Some(description) = branch.description(table) else { return Ok(()) };
     let touches = |column: &str| {
         let assigned = |a: &String| a.to_lowercase() == column.to_lowercase();
@@ -438,7 +456,7 @@ fn refuse_inexact(branch: &Branch, table: usize, plan: &Plan, captured: &[Captur
                 "row {} holds JSON in {} with a decimal, date or binary value, which its text does not keep",
                 row.key.shown, column.name
             );
-            Err(Stopped::Refused(ClientError::table(&plan.entry.name, &why)).into())
+            Err(StatementError::Refused(ClientError::table(&plan.entry.name, &why)).into())
         }
     }
 }
@@ -455,25 +473,28 @@ fn rewrite(
     capture::on_captured_rows(branch.description(table)?, sql, &plan.write, &plan.params, captured)
 }
 
-pub fn stopped_by_settle(error: txn::SettleError) -> End2 {
-    use txn::SettleError;
+pub fn write_error(error: txn::CommitError) -> WriteError {
+    use txn::CommitError;
     match error {
-        SettleError::Database(error) => Stopped::Server(error).into(),
-        SettleError::NotFound(table, inserted, found) => {
-            Stopped::Dead(ClientError::not_found_again(&table, inserted, found)).into()
+        CommitError::Database(error) => StatementError::Server(error).into(),
+        CommitError::NotFound(table, inserted, found) => {
+            StatementError::Aborted(ClientError::inserted_rows_not_found(&table, inserted, found)).into()
         }
-        SettleError::TooLarge => {
-            Stopped::Refused(ClientError::too_large("the local transaction changed too many rows")).into()
+        CommitError::TooLarge => {
+            StatementError::Refused(ClientError::too_large("the local transaction changed too many rows"))
+                .into()
         }
-        SettleError::Malformed(what) => Stopped::Dead(ClientError::dead(what)).into(),
-        SettleError::Elsewhere => Stopped::Dead(ClientError::elsewhere()).into(),
-        SettleError::Backend(error) => Stopped::Dead(ClientError::backend(&error)).into(),
-        SettleError::Unsupported(table, why) | SettleError::Unsearchable(table, why) => {
-            Stopped::Dead(ClientError::table(&table, &why)).into()
+        CommitError::Malformed(what) => StatementError::Aborted(ClientError::rolled_back(what)).into(),
+        CommitError::NotPrimary => StatementError::Aborted(ClientError::not_primary()).into(),
+        CommitError::Backend(error) => StatementError::Aborted(ClientError::backend(&error)).into(),
+        CommitError::Unsupported(table, why) | CommitError::Unsearchable(table, why) => {
+            StatementError::Aborted(ClientError::table(&table, &why)).into()
         }
-        SettleError::Changed(_) => Stopped::Dead(ClientError::dead("its table changed")).into(),
-        SettleError::Call(_) | SettleError::Lost | SettleError::LostUncommitted | SettleError::InDoubt => {
-            End2::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into()))
+        CommitError::Changed(_) => {
+            StatementError::Aborted(ClientError::rolled_back("its table changed")).into()
+        }
+        CommitError::Call(_) | CommitError::Lost | CommitError::LostUncommitted | CommitError::InDoubt => {
+            WriteError::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into()))
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Running a read whose rows are locked: on these rows where it might find others, and what tells that it has found others.
 
-use super::locking_reads::{NotTaken, Read, Taken};
+use super::locking_reads::{LockFailure, Read, Taken};
 use crate::{
     backend::Entry,
-    mysql::{Command, End, Session, diagnostics::whole_answer, relay},
+    mysql::{Command, End, Session, diagnostics::buffer_reply, relay},
     txn::ServerError,
     wire::mysql::{command, packet, reply::Expect},
 };
@@ -18,7 +18,7 @@ pub enum Run {
     /// On the rows that were locked.
     OnItsRows,
     /// As it came, although it may have found any rows.
-    Unsure,
+    Unverified,
 }
 
 impl Session {
@@ -31,7 +31,7 @@ impl Session {
         taken: &Taken,
         run: Run,
     ) -> Result<Result<bool, ServerError>, End> {
-        if run == Run::Unsure || read.locking.plain && relayed.rows != taken.count {
+        if run == Run::Unverified || read.locking.plain && relayed.rows != taken.count {
             return Ok(Ok(true));
         }
         // Of more rows than are kept the whole table was asked about.
@@ -40,14 +40,14 @@ impl Session {
         }
         let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
         let now = self.take(read, false, &[]).await?;
-        self.backside.found = Some(relayed.rows.cast_signed());
+        self.server.found = Some(relayed.rows.cast_signed());
         Ok(match now {
             Ok(now) => {
                 let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
                 Ok(now.whole != taken.whole || now.rows.iter().any(new))
             }
-            Err(NotTaken::Server(error)) => Err(error),
-            Err(NotTaken::Refused(_) | NotTaken::Unreadable(_)) => Ok(true),
+            Err(LockFailure::Server(error)) => Err(error),
+            Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => Ok(true),
         })
     }
 
@@ -56,24 +56,24 @@ impl Session {
         &mut self,
         read: &Read<'_>,
         taken: &Taken,
-        alone: bool,
+        autocommit: bool,
     ) -> Result<(relay::Relayed, crate::net::Packet, Run), End> {
         let mut command = read.command.clone();
-        let mut run = if read.may_find_others(taken) { Run::Unsure } else { Run::AsItCame };
+        let mut run = if read.may_find_others(taken) { Run::Unverified } else { Run::AsItCame };
         let mut executed = None;
-        if let Some(sql) = (run == Run::Unsure).then(|| read.on_rows(taken)).flatten() {
+        if let Some(sql) = (run == Run::Unverified).then(|| read.on_rows(taken)).flatten() {
             if !read.prepared {
                 let head = &command.payload[..command.payload.len() - read.text.len()];
                 let payload = [head, sql.as_bytes()].concat();
                 command = Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() };
                 run = Run::OnItsRows;
             } else if let Some(ours) = self.prepare_once(&sql).await? {
-                (command, run, executed) = (ours, Run::OnItsRows, Some(self.backside.executed));
+                (command, run, executed) = (ours, Run::OnItsRows, Some(self.server.executed));
             }
         }
-        let given = relay::relay_but_end(&mut self.client, &mut self.backside, &command, alone).await;
+        let given = relay::relay_but_end(&mut self.client, &mut self.server, &command, autocommit).await;
         if let Some(executed) = executed {
-            self.backside.executed = executed;
+            self.server.executed = executed;
         }
         given.map(|(relayed, end)| (relayed, end, run))
     }
@@ -82,10 +82,10 @@ impl Session {
     /// None: the server does not. The client's own will mostly meet the same mistake.
     async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
         let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
-        self.backside.packets.write(&packet::frames(&prepare, 0).0).await?;
-        let answer = whole_answer(&mut self.backside, Expect::Prepared).await?;
-        let prepared = answer.get(packet::HEADER..).filter(|answer| answer.first() == Some(&0));
-        Ok(prepared.and_then(|answer| answer.get(1..5)).map(|number| {
+        self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
+        let result = buffer_reply(&mut self.server, Expect::Prepared).await?;
+        let prepared = result.get(packet::HEADER..).filter(|result| result.first() == Some(&0));
+        Ok(prepared.and_then(|result| result.get(1..5)).map(|number| {
             let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
             let close = [&[command::STMT_CLOSE], number].concat();
             let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();

@@ -4,14 +4,14 @@
 //! The keys are asked for first, under the same locks; what the read then returns is counted.
 
 use super::{
-    local_writes::{LOCKED, Mark, Touched, ended_outside, outside},
+    local_writes::{LOCKED, WriteEntry, WriteSet, ended_outside, outside},
     read_kind::{reads_more, surely_free},
 };
 use crate::{
     backend::{Entry, Reach, Tables},
-    isolation::{lock_check::Wanted, locks::lock_key},
+    isolation::{lock_check::LockRequest, locks::lock_key},
     mysql::{
-        Answer, Command, Echo, End, Session, Settings,
+        Command, Diagnostics, End, QueryResult, Session, Settings,
         capture::{
             plan::{NoPlan, Planner},
             write::Execution,
@@ -47,11 +47,13 @@ pub fn may_lock(text: &[u8]) -> bool {
     if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
         return false;
     }
-    let follows = |rest: &[u8], words: &[&[u8]]| {
+    let follows = |rest: &[u8], read_kind_of: &[&[u8]]| {
         let rest = rest.trim_ascii_start();
         // Perhaps a blank of another character set.
         rest.first().is_some_and(|b| !b.is_ascii())
-            || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+            || read_kind_of
+                .iter()
+                .any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
     };
     places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
         || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
@@ -85,7 +87,7 @@ pub struct Taken {
 }
 
 /// Why nothing was.
-pub enum NotTaken {
+pub enum LockFailure {
     Server(crate::txn::ServerError),
     Unreadable(String),
     /// It was, and must not be.
@@ -94,7 +96,7 @@ pub enum NotTaken {
 
 impl Session {
     /// A locking read outside global transactions; gives it back where it concerns no table that is known.
-    pub async fn guarded_read(
+    pub async fn run_local_locking_read(
         &mut self,
         text: &Bytes,
         command: Command,
@@ -104,7 +106,7 @@ impl Session {
             return Ok(Some(command));
         }
         if self.state.tables_locked || self.state.tracked {
-            return self.read_untold(text, command).await.map(|()| None);
+            return self.run_opaque_locking_read(text, command).await.map(|()| None);
         }
         let settings = self.settings().await?;
         if locks(&settings.in_utf8(text), settings.mode) == Locks::None {
@@ -113,30 +115,30 @@ impl Session {
         let read = match self.read_of(text, &command, execution.as_ref(), &settings).await? {
             Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
             Ok(None) => return Ok(Some(command)),
-            Ok(Some(_)) | Err(_) => return self.read_untold(text, command).await.map(|()| None),
+            Ok(Some(_)) | Err(_) => return self.run_opaque_locking_read(text, command).await.map(|()| None),
         };
-        let alone = self.state.autocommits();
-        let taken = match self.take_free(&read, alone, usize::MAX).await? {
+        let autocommit = self.state.autocommits();
+        let taken = match self.lock_and_wait(&read, autocommit, usize::MAX).await? {
             Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
-            Err(NotTaken::Server(error)) => return self.failed(error, alone).await.map(|()| None),
-            Err(NotTaken::Refused(failure)) => {
-                self.roll_back_locally().await?;
-                self.touched.clear();
-                let failure = if alone { failure } else { failure.of_all() };
+            Err(LockFailure::Server(error)) => return self.failed(error, autocommit).await.map(|()| None),
+            Err(LockFailure::Refused(failure)) => {
+                self.roll_back_local().await?;
+                self.local_writes.clear();
+                let failure = if autocommit { failure } else { failure.for_whole_transaction() };
                 return self.fail(&failure).await.map(|()| None);
             }
-            Ok(_) | Err(NotTaken::Unreadable(_)) => {
-                if alone {
-                    self.roll_back_locally().await?;
+            Ok(_) | Err(LockFailure::Unreadable(_)) => {
+                if autocommit {
+                    self.roll_back_local().await?;
                 }
-                return self.read_untold(text, command).await.map(|()| None);
+                return self.run_opaque_locking_read(text, command).await.map(|()| None);
             }
         };
-        self.backside.found = None;
-        let (relayed, end, run) = self.give(&read, &taken, alone).await?;
+        self.server.found = None;
+        let (relayed, end, run) = self.give(&read, &taken, autocommit).await?;
         let failed = relayed.outcome.error.is_some();
-        let mut more = Touched::default();
-        let warned = has_warnings(&end.payload, self.backside.capabilities & DEPRECATE_EOF != 0);
+        let mut more = WriteSet::default();
+        let warned = has_warnings(&end.payload, self.server.capabilities & DEPRECATE_EOF != 0);
         let others = match failed {
             true => Ok(false),
             // Asked again, the server would forget what it has warned of.
@@ -148,17 +150,17 @@ impl Session {
             Err(error) => {
                 // Its rows are out: the error ends them.
                 self.client.send(&error.payload, end.sequence).await?;
-                return match alone {
-                    true => self.roll_back_locally().await.map(|()| None),
+                return match autocommit {
+                    true => self.roll_back_local().await.map(|()| None),
                     false => self.check_local_transaction(error.code).await.map(|()| None),
                 };
             }
         };
         if others {
-            more.add(vec![Mark::Reach(Reach::only(read.names()))]);
+            more.add(vec![WriteEntry::Reach(Reach::only(read.names()))]);
         }
-        if alone {
-            self.backside.found = (!failed).then_some(relayed.rows.cast_signed());
+        if autocommit {
+            self.server.found = (!failed).then_some(relayed.rows.cast_signed());
             self.finish_relayed(&more, Vec::new(), end.sequence, &end.payload, failed).await?;
             return Ok(None);
         }
@@ -169,19 +171,19 @@ impl Session {
     pub async fn end_read(
         &mut self,
         relayed: &relay::Relayed,
-        more: &Touched,
+        more: &WriteSet,
         end: &crate::net::Packet,
     ) -> Result<(), End> {
         if let Some(status) = relayed.outcome.status {
             self.state.status = status;
         }
         if let Err(failure) = self.check(more).await? {
-            self.roll_back_locally().await?;
-            self.touched.clear();
-            return Ok(self.client.send(&failure.of_all().payload(), end.sequence).await?);
+            self.roll_back_local().await?;
+            self.local_writes.clear();
+            return Ok(self.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
         }
-        self.backside.tracked.read();
-        self.tell_end(&end.payload, end.sequence).await?;
+        self.server.tracked.read();
+        self.send_last_packet(&end.payload, end.sequence).await?;
         match relayed.outcome.error {
             Some(code) => self.check_local_transaction(code).await,
             None => Ok(()),
@@ -189,14 +191,14 @@ impl Session {
     }
 
     /// A locking read inside a global transaction.
-    pub async fn bound_read(
+    pub async fn run_global_locking_read(
         &mut self,
         text: &Bytes,
         command: Command,
         execution: Execution,
         settings: &Settings,
     ) -> Result<(), End> {
-        let alone = self.state.autocommits();
+        let autocommit = self.state.autocommits();
         let read = match self.read_of(text, &command, Some(&execution), settings).await? {
             Ok(Some(read)) => read,
             // Of a temporary table.
@@ -213,20 +215,20 @@ impl Session {
                 return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
             };
             // None of their rows can be locked; but somebody may hold what was locked before.
-            let wanted = Wanted::tables(Tables::only(keyless.clone()));
+            let wanted = LockRequest::tables(Tables::only(keyless.clone()));
             return match self.await_free(wanted, self.lock_wait()).await {
                 Ok(()) => self.relay(command).await.map(drop),
-                Err(failure) => self.stop_read(failure, alone).await,
+                Err(failure) => self.stop_read(failure, autocommit).await,
             };
         }
         let most = self.resource.max_rows.saturating_sub(self.branch.as_ref().map_or(0, Branch::rows));
-        let taken = match self.take_free(&read, alone, most).await? {
+        let taken = match self.lock_and_wait(&read, autocommit, most).await? {
             Ok(taken) => taken,
-            Err(NotTaken::Server(error)) => return self.failed(error, alone).await,
-            Err(NotTaken::Refused(failure)) => return self.stop_read(failure, alone).await,
-            Err(NotTaken::Unreadable(why)) => {
-                if alone {
-                    self.roll_back_locally().await?;
+            Err(LockFailure::Server(error)) => return self.failed(error, autocommit).await,
+            Err(LockFailure::Refused(failure)) => return self.stop_read(failure, autocommit).await,
+            Err(LockFailure::Unreadable(why)) => {
+                if autocommit {
+                    self.roll_back_local().await?;
                 }
                 let what = format!("a locking read whose rows cannot be asked for first ({why})");
                 return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
@@ -239,48 +241,48 @@ impl Session {
             let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
             branch.changes.push(Change::Locked { table, key, shared });
         }
-        if alone {
+        if autocommit {
             self.client.hold();
         }
-        self.backside.found = None;
-        let given = self.give(&read, &taken, alone).await;
-        let held = if alone { self.client.release() } else { Vec::new() };
+        self.server.found = None;
+        let given = self.give(&read, &taken, autocommit).await;
+        let held = if autocommit { self.client.release() } else { Vec::new() };
         let (relayed, end, run) = given?;
         if relayed.outcome.error.is_none()
             && self.found_others(&read, &relayed, &taken, run).await?.unwrap_or(true)
         {
-            let failure = ClientError::moved(&read.first(), taken.count, relayed.rows);
-            if !alone {
+            let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
+            if !autocommit {
                 // Its rows are out: an error ends them.
-                self.roll_back_locally().await?;
-                self.state.dead = Some(failure.clone());
+                self.roll_back_local().await?;
+                self.state.aborted = Some(failure.clone());
                 return Ok(self.client.send(&failure.payload(), end.sequence).await?);
             }
-            return self.stop_read(failure, alone).await;
+            return self.stop_read(failure, autocommit).await;
         }
-        if !alone {
-            return self.end_read(&relayed, &Touched::default(), &end).await;
+        if !autocommit {
+            return self.end_read(&relayed, &WriteSet::default(), &end).await;
         }
-        self.end_bound_alone(relayed.outcome.error.is_some(), held, end).await
+        self.commit_autocommit_read(relayed.outcome.error.is_some(), held, end).await
     }
 
     /// A locking read that is its own local transaction: its locks are registered before its rows are given.
-    async fn end_bound_alone(
+    async fn commit_autocommit_read(
         &mut self,
         failed: bool,
         held: Vec<u8>,
         end: crate::net::Packet,
     ) -> Result<(), End> {
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let warned =
             failed || !deprecate_eof || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
-        let echo = Echo::keep(&mut self.backside, NO_ROWS, warned).await?;
+        let diagnostics = Diagnostics::keep(&mut self.server, NO_ROWS, warned).await?;
         let branch = self.branch.take().filter(|branch| !branch.changes.is_empty() && !failed);
         let mut lost = false;
         match branch {
-            None => self.roll_back_locally().await?,
-            Some(branch) => match self.settle(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
-                Ok(answer) => lost = answer.is_none(),
+            None => self.roll_back_local().await?,
+            Some(branch) => match self.commit_branch(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
+                Ok(result) => lost = result.is_none(),
                 Err((failure, lost)) => {
                     self.fail(&failure).await?;
                     return if lost { Err(End::Done) } else { Ok(()) };
@@ -288,16 +290,16 @@ impl Session {
             },
         }
         self.state.status = outside(self.state.status);
-        self.diagnostics.saved = Some(echo.outside(deprecate_eof));
-        let told = ended_outside(&end.payload, failed, deprecate_eof);
+        self.diagnostics.saved = Some(diagnostics.outside(deprecate_eof));
+        let reply = ended_outside(&end.payload, failed, deprecate_eof);
         self.client.write(&held).await?;
-        self.tell_end(&told, end.sequence).await?;
+        self.send_last_packet(&reply, end.sequence).await?;
         if lost { Err(End::Done) } else { Ok(()) }
     }
 
-    async fn stop_read(&mut self, failure: ClientError, alone: bool) -> Result<(), End> {
-        self.roll_back_locally().await?;
-        self.state.dead = (!alone).then(|| failure.clone());
+    async fn stop_read(&mut self, failure: ClientError, autocommit: bool) -> Result<(), End> {
+        self.roll_back_local().await?;
+        self.state.aborted = (!autocommit).then(|| failure.clone());
         self.fail(&failure).await
     }
 
@@ -345,7 +347,7 @@ impl Session {
         let limit = locking.limit.as_ref().map(|limit| limit.start);
         let literals = params::literals(given, &locking.params, limit, &settings.charset);
         let mysql = self.frontend.mysql.clone();
-        let planner = Planner { mysql: &mysql, settings, only_keys: None };
+        let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
         let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
         for locked in &locking.tables {
             match planner.keyed(&locked.name).await {
@@ -366,39 +368,39 @@ impl Session {
     }
 
     /// Locks the rows, and waits until nobody else holds them globally.
-    async fn take_free(
+    async fn lock_and_wait(
         &mut self,
         read: &Read<'_>,
-        alone: bool,
+        autocommit: bool,
         most: usize,
-    ) -> Result<Result<Taken, NotTaken>, End> {
+    ) -> Result<Result<Taken, LockFailure>, End> {
         if read.locking.skips {
-            return Box::pin(self.skip_locked(read, alone, most)).await;
+            return Box::pin(self.skip_locked(read, autocommit, most)).await;
         }
-        Ok(match self.take_few(read, alone, most, &[]).await? {
+        Ok(match self.lock_bounded(read, autocommit, most, &[]).await? {
             Ok(taken) => {
-                let free = self.await_free(wanted(read, &taken), read.patience(self.lock_wait())).await;
-                free.map(|()| taken).map_err(NotTaken::Refused)
+                let free = self.await_free(wanted(read, &taken), read.wait_limit(self.lock_wait())).await;
+                free.map(|()| taken).map_err(LockFailure::Refused)
             }
             not => not,
         })
     }
 
     /// Locks so many rows at most, if each must be told.
-    pub async fn take_few(
+    pub async fn lock_bounded(
         &mut self,
         read: &Read<'_>,
-        alone: bool,
+        autocommit: bool,
         most: usize,
         passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, NotTaken>, End> {
-        let taken = self.take(read, alone, passed).await?;
+    ) -> Result<Result<Taken, LockFailure>, End> {
+        let taken = self.take(read, autocommit, passed).await?;
         let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
         Ok(match taken {
             Ok(taken) if !few(&taken) => {
                 let most = self.resource.max_rows;
                 let what = format!("the read would lock over {most} rows (max_rows)");
-                Err(NotTaken::Refused(ClientError::too_large(&what)))
+                Err(LockFailure::Refused(ClientError::too_large(&what)))
             }
             taken => taken,
         })
@@ -409,37 +411,37 @@ impl Session {
     pub async fn take(
         &mut self,
         read: &Read<'_>,
-        alone: bool,
+        autocommit: bool,
         passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, NotTaken>, End> {
+    ) -> Result<Result<Taken, LockFailure>, End> {
         let tables = read.tables.as_deref().unwrap_or_default();
         let Some(query) = read.keys(passed) else {
-            return Ok(Err(NotTaken::Unreadable("it is not UTF-8, or a key is damaged".into())));
+            return Ok(Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())));
         };
         let mut queries = vec![query];
-        if alone {
+        if autocommit {
             queries.insert(0, "BEGIN".into());
         }
-        let mut answers = self.backside.ask(&queries).await?;
-        let keys = answers.pop();
-        match answers.pop() {
-            Some(Answer::Error(error)) => return Ok(Err(NotTaken::Server(error))),
-            Some(Answer::Ok(ok, _)) => self.state.status = ok.status,
+        let mut results = self.server.query(&queries).await?;
+        let keys = results.pop();
+        match results.pop() {
+            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Server(error))),
+            Some(QueryResult::Ok(ok, _)) => self.state.status = ok.status,
             _ => {}
         }
         let mut taken = Taken::default();
         let rows = match keys {
-            Some(Answer::Rows(rows)) => rows,
-            Some(Answer::Error(error)) if LOCKED.contains(&error.code) => {
-                return Ok(Err(NotTaken::Server(error)));
+            Some(QueryResult::Rows(rows)) => rows,
+            Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
+                return Ok(Err(LockFailure::Server(error)));
             }
-            Some(Answer::Error(error)) => return Ok(Err(NotTaken::Unreadable(error.message()))),
-            Some(Answer::TooMany) => {
+            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Unreadable(error.message()))),
+            Some(QueryResult::TooMany) => {
                 taken.whole = read.names();
                 taken.count = u64::MAX;
                 return Ok(Ok(taken));
             }
-            Some(Answer::Ok(..)) | None => return Err(End::Done),
+            Some(QueryResult::Ok(..)) | None => return Err(End::Done),
         };
         taken.count = rows.len() as u64;
         for mut row in rows {
@@ -482,16 +484,16 @@ impl Read<'_> {
         self.names().into_iter().next().unwrap_or_default()
     }
 
-    fn patience(&self, wait: Duration) -> Duration {
+    fn wait_limit(&self, wait: Duration) -> Duration {
         if self.locking.waits { wait } else { Duration::ZERO }
     }
 }
 
-pub fn wanted(read: &Read<'_>, taken: &Taken) -> Wanted {
+pub fn wanted(read: &Read<'_>, taken: &Taken) -> LockRequest {
     let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
-    let mut wanted = Wanted::tables(Tables::only(taken.whole.clone()));
+    let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
     *(match read.locking.exclusive {
-        true => &mut wanted.locks.alone,
+        true => &mut wanted.locks.exclusive,
         false => &mut wanted.locks.shared,
     }) = keys;
     wanted

@@ -5,18 +5,18 @@
 //! that is not sure it is every table. A session that has never named the variable pays nothing.
 
 use super::{
-    local_writes::{Mark, Touched, begin::BEGIN, kind},
-    read_kind::{Words, names_setting, reads_nothing, words, wrong_value},
+    local_writes::{WriteEntry, WriteSet, begin::BEGIN, kind},
+    read_kind::{ReadKind, invalid_value, names_setting, read_kind_of, reads_nothing},
 };
 use crate::{
     backend::Reach,
     isolation::{
         lock_check::{CheckError, ReadCheck},
-        read_committed::{self, HOLD_LIMIT, READS},
+        read_committed::{self, BUFFER_LIMIT, MAX_READS},
     },
     mysql::{
-        Answer, Command, End, Session, Settings, control,
-        multi_statement::{Parts, may_be_several, parts},
+        Command, End, QueryResult, Session, Settings, control,
+        multi_statement::{Parts, may_be_multi_statement, parts},
         relay,
     },
     txn::ClientError,
@@ -39,7 +39,7 @@ pub const SETTING: &str = "@atone_isolation";
 #[derive(Default)]
 pub struct Reads {
     /// It has named the variable.
-    pub watched: bool,
+    pub enabled: bool,
     /// The statement under way may set it.
     pub named: bool,
     /// Known before the local transaction began.
@@ -51,9 +51,9 @@ pub struct Reads {
 /// A read to be checked.
 struct Reading {
     reach: Reach,
-    /// It locks rows, and waits for nobody if it `hurries`.
+    /// It locks rows, and waits for nobody if it `nowait`.
     locks: bool,
-    hurries: bool,
+    nowait: bool,
     /// It calls functions, which may write.
     calls: bool,
     /// It may be done twice.
@@ -62,12 +62,16 @@ struct Reading {
 
 impl Reading {
     fn failure(&self, xid: Option<Xid>, error: &CallError) -> ClientError {
-        if self.locks { ClientError::guarded(error) } else { ClientError::read(SETTING, xid, error) }
+        if self.locks {
+            ClientError::local_write_check(error)
+        } else {
+            ClientError::read(SETTING, xid, error)
+        }
     }
 }
 
 /// What a command is here.
-enum Look {
+enum Inspection {
     /// Nothing to be checked.
     Other,
     Read(Reading),
@@ -84,18 +88,18 @@ fn is_being_undone(error: &CallError) -> bool {
 
 impl Session {
     /// A text that names us. A value that cannot be is refused.
-    pub fn hear_of_settings(&mut self, text: &[u8]) -> Result<(), ClientError> {
+    pub fn inspect_settings(&mut self, text: &[u8]) -> Result<(), ClientError> {
         if names_setting(text) {
-            (self.reads.watched, self.reads.named) = (true, true);
+            (self.reads.enabled, self.reads.named) = (true, true);
         }
-        match wrong_value(text) {
-            Some(why) => Err(ClientError::wrong_value(&why)),
+        match invalid_value(text) {
+            Some(why) => Err(ClientError::invalid_value(&why)),
             None => Ok(()),
         }
     }
 
     /// A command of a session that has named the variable.
-    pub async fn dispatch_watched(&mut self, command: Command) -> Result<(), End> {
+    pub async fn dispatch_checking_reads(&mut self, command: Command) -> Result<(), End> {
         if !self.state.in_transaction() {
             let resource = self.resource.clone();
             let text = self.text_of(&command).unwrap_or_default();
@@ -106,43 +110,45 @@ impl Session {
             resource.refresh_mark(begins).await;
             self.reads.since = resource.marks.known();
         }
-        match self.look_at_read(&command).await? {
-            Look::Other => self.dispatch_plain(command).await,
-            Look::Refused(failure) => self.fail(&failure).await,
-            Look::Several(text, parts) => Box::pin(self.several(&text, parts, command)).await,
+        match self.classify_read(&command).await? {
+            Inspection::Other => self.dispatch_plain(command).await,
+            Inspection::Refused(failure) => self.fail(&failure).await,
+            Inspection::Several(text, parts) => {
+                Box::pin(self.run_multi_statement(&text, parts, command)).await
+            }
             // A BEGIN would end LOCK TABLES; inside a global transaction calls are refused.
-            Look::Read(reading)
+            Inspection::Read(reading)
                 if reading.calls
                     && self.state.autocommits()
                     && !self.state.tables_locked
                     && !self.binding.is_bound() =>
             {
                 let payload = command.payload.clone();
-                let attributes = self.backside.capabilities & QUERY_ATTRIBUTES != 0;
+                let attributes = self.server.capabilities & QUERY_ATTRIBUTES != 0;
                 self.statements.note_types(&payload, attributes);
-                let done = self.checked_alone(&reading, command).await;
+                let done = self.checked_autocommit_read(&reading, command).await;
                 self.statements.forget_long_data(&payload);
                 done
             }
-            Look::Read(reading) => self.checked(&reading, command).await,
+            Inspection::Read(reading) => self.checked(&reading, command).await,
         }
     }
 
-    async fn look_at_read(&mut self, command: &Command) -> Result<Look, End> {
+    async fn classify_read(&mut self, command: &Command) -> Result<Inspection, End> {
         let text = match command.code() {
             command::QUERY => self.text_at(command).map(|at| command.payload.slice(at..)),
             command::STMT_EXECUTE | command::STMT_BULK_EXECUTE => {
                 if self.statements.control(&command.payload).is_some() {
-                    return Ok(Look::Other);
+                    return Ok(Inspection::Other);
                 }
                 self.statements.text(&command.payload)
             }
-            _ => return Ok(Look::Other),
+            _ => return Ok(Inspection::Other),
         };
         let unknown =
             command.code() == command::QUERY || params::statement_id(&command.payload) == Some(u32::MAX);
         if text.as_ref().is_some_and(|text| reads_nothing(text)) || text.is_none() && !unknown {
-            return Ok(Look::Other);
+            return Ok(Inspection::Other);
         }
         if let Some(text) = text.as_ref().filter(|text| mentions_atone(text)) {
             // It may be set behind a statement that sets nothing else.
@@ -150,59 +156,59 @@ impl Session {
             // Behind the setting stand reads.
             if names_setting(text)
                 && command.code() == command::QUERY
-                && self.backside.multi_statements
-                && may_be_several(text)
+                && self.server.multi_statements
+                && may_be_multi_statement(text)
                 && let Some(parts) = parts(text, self.settings().await?.mode)
                 && parts.ranges.len() > 1
             {
-                return Ok(Look::Several(text.clone(), parts));
+                return Ok(Inspection::Several(text.clone(), parts));
             }
             // The first are answered by us, the second are refused as ever.
             if control::read(text).is_some() || names_schema(text) {
-                return Ok(Look::Other);
+                return Ok(Inspection::Other);
             }
         }
         let wants = self.wants_committed().await?;
         if let Ok(false) = wants {
-            return Ok(Look::Other);
+            return Ok(Inspection::Other);
         }
-        let uncheckable = |what: &str| Ok(Look::Refused(ClientError::uncheckable(SETTING, what)));
+        let uncheckable = |what: &str| Ok(Inspection::Refused(ClientError::uncheckable(SETTING, what)));
         let Some(text) = text else { return uncheckable("a statement that the proxy has not seen") };
         let settings = self.settings().await?;
         if let Err(failure) = wants {
             // Whatever it is that the variable is, it can be set again, and what is open can be ended.
-            let reads = !matches!(words(&text, settings.mode), Words::Other)
+            let reads = !matches!(read_kind_of(&text, settings.mode), ReadKind::Other)
                 && !first_word(&text).eq_ignore_ascii_case(b"SET");
-            return Ok(if reads { Look::Refused(failure) } else { Look::Other });
+            return Ok(if reads { Inspection::Refused(failure) } else { Inspection::Other });
         }
         if !settings.readable(&text) {
             return uncheckable("text beyond ASCII in a character set that may hide quotes");
         }
         let is_query = command.code() == command::QUERY;
-        if is_query && may_be_several(&text) {
+        if is_query && may_be_multi_statement(&text) {
             match parts(&text, settings.mode) {
-                Some(parts) if self.backside.multi_statements => return Ok(Look::Several(text, parts)),
+                Some(parts) if self.server.multi_statements => return Ok(Inspection::Several(text, parts)),
                 // The server does not take them.
-                Some(parts) if parts.ranges.len() > 1 => return Ok(Look::Other),
+                Some(parts) if parts.ranges.len() > 1 => return Ok(Inspection::Other),
                 Some(_) => {}
-                None if kind::defines_routine(&text, settings.mode) => return Ok(Look::Other),
+                None if kind::defines_routine(&text, settings.mode) => return Ok(Inspection::Other),
                 None if kind::ends_plainly(&text, settings.mode) => {}
                 None => return uncheckable("several statements in one text that cannot be told apart"),
             }
         }
-        let read = match words(&text, settings.mode) {
-            Words::Other => return Ok(Look::Other),
+        let read = match read_kind_of(&text, settings.mode) {
+            ReadKind::Other => return Ok(Inspection::Other),
             // Inside a global transaction it locks globally what it locks, and is refused where that cannot be told.
-            Words::Locks if self.binding.is_bound() || self.only_locks(&text, command, &settings) => {
-                return Ok(Look::Other);
+            ReadKind::Locks if self.binding.is_bound() || self.only_locks(&text, command, &settings) => {
+                return Ok(Inspection::Other);
             }
-            Words::Uncheckable(what) => return uncheckable(what),
-            Words::Read | Words::Locks => text,
-            Words::Executes => match self.executed(&text).cloned() {
-                Some(prepared) => match words(&prepared, settings.mode) {
-                    Words::Read if !self.calls_writers(&prepared).await? => prepared,
-                    Words::Other => return Ok(Look::Other),
-                    Words::Read | Words::Locks | Words::Executes | Words::Uncheckable(_) => {
+            ReadKind::Uncheckable(what) => return uncheckable(what),
+            ReadKind::Read | ReadKind::Locks => text,
+            ReadKind::Executes => match self.executed(&text).cloned() {
+                Some(prepared) => match read_kind_of(&prepared, settings.mode) {
+                    ReadKind::Read if !self.calls_writers(&prepared).await? => prepared,
+                    ReadKind::Other => return Ok(Inspection::Other),
+                    ReadKind::Read | ReadKind::Locks | ReadKind::Executes | ReadKind::Uncheckable(_) => {
                         return uncheckable(
                             "EXECUTE of a statement that calls functions, or cannot be read,",
                         );
@@ -216,11 +222,11 @@ impl Session {
         }
         let reach = self.reach_of(&read, command).await?;
         if reach.is_nothing() {
-            return Ok(Look::Other);
+            return Ok(Inspection::Other);
         }
         let calls = self.calls_writers(&read).await?;
         let repeats = !self.statements.sent_ahead(&command.payload);
-        Ok(Look::Read(Reading { reach, locks: false, hurries: false, calls, repeats }))
+        Ok(Inspection::Read(Reading { reach, locks: false, nowait: false, calls, repeats }))
     }
 
     /// Does the session want to see only what is decided? Asked again whenever its settings may have changed.
@@ -233,14 +239,14 @@ impl Session {
         }
         let level =
             if self.frontend.mysql.is_mariadb() { "@@tx_isolation" } else { "@@transaction_isolation" };
-        let answer = self.backside.ask_one(&format!("SELECT {SETTING}, {level}")).await?;
-        let Answer::Rows(rows) = answer else { return Err(End::Done) };
+        let result = self.server.query_one(&format!("SELECT {SETTING}, {level}")).await?;
+        let QueryResult::Rows(rows) = result else { return Err(End::Done) };
         let text = |at: usize| {
             let value = rows.first()?.get(at)?.as_deref()?;
             Some(String::from_utf8_lossy(value).into_owned())
         };
         let wants = match read_committed::read(SETTING, text(0).as_deref()) {
-            Err(why) => Err(ClientError::wrong_value(&why)),
+            Err(why) => Err(ClientError::invalid_value(&why)),
             Ok(true) if text(1).is_some_and(|level| level.eq_ignore_ascii_case("READ-UNCOMMITTED")) => {
                 let what = "a read at isolation level READ UNCOMMITTED, which shows what is not even committed locally,";
                 Err(ClientError::uncheckable(SETTING, what))
@@ -252,13 +258,13 @@ impl Session {
     }
 
     /// Ok(None): what was read is the client's. Ok(Some): it may be gone.
-    async fn ask_about(
+    async fn check_read(
         &mut self,
         reading: &Reading,
         since: Option<UndoMark>,
         holds_rows: bool,
     ) -> Result<Result<Option<UndoMark>, CallError>, End> {
-        let wait = if reading.hurries { Duration::ZERO } else { self.lock_wait() };
+        let wait = if reading.nowait { Duration::ZERO } else { self.lock_wait() };
         match self.lock_check().read(ReadCheck { reach: &reading.reach, since, holds_rows }, wait).await {
             Ok(undone) => Ok(Ok(undone)),
             Err(CheckError::Call(error) | CheckError::Unskippable(error)) => Ok(Err(*error)),
@@ -269,7 +275,7 @@ impl Session {
     /// May a text set it in front of others?
     pub fn sets_before_others(&self, command: &Command) -> bool {
         let text = self.text_at(command).map(|at| &command.payload[at..]).unwrap_or_default();
-        command.code() == command::QUERY && may_be_several(text) && names_setting(text)
+        command.code() == command::QUERY && may_be_multi_statement(text) && names_setting(text)
     }
 
     /// What is known now, before a local transaction begins: the session may want it later on.
@@ -281,28 +287,30 @@ impl Session {
 
     /// A read whose own words write nothing. In a local transaction the snapshot is taken already: there it is not read again.
     async fn checked(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
-        let alone = self.state.autocommits();
+        let autocommit = self.state.autocommits();
         for round in 1.. {
-            let since = if alone { self.resource.marks.known() } else { self.reads.since };
-            self.client.hold_up_to(HOLD_LIMIT);
+            let since = if autocommit { self.resource.marks.known() } else { self.reads.since };
+            self.client.hold_up_to(BUFFER_LIMIT);
             let done = Box::pin(self.dispatch_plain(command.clone())).await;
             let held = self.client.release_whole();
             done?;
             let Some(held) = held else {
-                return self.stop_checked(ClientError::too_much_held(Some(SETTING)), alone).await;
+                return self.stop_checked(ClientError::result_too_large(Some(SETTING)), autocommit).await;
             };
             if held.get(packet::HEADER) == Some(&0xff) {
                 return Ok(self.client.write(&held).await?);
             }
-            match self.ask_about(reading, since, !alone).await? {
+            match self.check_read(reading, since, !autocommit).await? {
                 Ok(None) => return Ok(self.client.write(&held).await?),
-                Ok(Some(_)) if alone && reading.repeats && !reading.calls && round < READS => {
+                Ok(Some(_)) if autocommit && reading.repeats && !reading.calls && round < MAX_READS => {
                     self.diagnostics.saved = None
                 }
-                Ok(Some(_)) => return self.stop_checked(ClientError::undone(SETTING, alone), alone).await,
+                Ok(Some(_)) => {
+                    return self.stop_checked(ClientError::undone(SETTING, autocommit), autocommit).await;
+                }
                 Err(error) => {
                     let failure = reading.failure(self.binding.xid(), &error);
-                    return self.stop_checked(failure, alone).await;
+                    return self.stop_checked(failure, autocommit).await;
                 }
             }
         }
@@ -311,36 +319,39 @@ impl Session {
 
     /// One that calls functions, which may write: in a local transaction of ours, that can be taken back. Row locks of its must
     /// not keep an undo waiting, so it is taken back first where somebody is being undone, and run again afterwards.
-    async fn checked_alone(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
+    async fn checked_autocommit_read(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
         for round in 1.. {
             let since = self.resource.marks.known();
-            if let Answer::Error(error) = self.backside.ask_one(BEGIN).await? {
-                return self.tell(&error.payload).await;
+            if let QueryResult::Error(error) = self.server.query_one(BEGIN).await? {
+                return self.send_reply(&error.payload).await;
             }
-            self.client.hold_up_to(HOLD_LIMIT);
-            let run = relay::relay_but_end(&mut self.client, &mut self.backside, &command, true).await;
+            self.client.hold_up_to(BUFFER_LIMIT);
+            let run = relay::relay_but_end(&mut self.client, &mut self.server, &command, true).await;
             let held = self.client.release_whole();
             let (relayed, end) = run?;
             let Some(held) = held else {
-                return self.stop_checked(ClientError::too_much_held(Some(SETTING)), false).await;
+                return self.stop_checked(ClientError::result_too_large(Some(SETTING)), false).await;
             };
             let failed = relayed.outcome.error.is_some();
             self.note_counts(&command, failed);
-            let mut asked =
-                if failed && reading.locks { Ok(None) } else { self.ask_about(reading, since, true).await? };
+            let mut asked = if failed && reading.locks {
+                Ok(None)
+            } else {
+                self.check_read(reading, since, true).await?
+            };
             if let Ok(None) = asked {
-                let mut touched = Touched::default();
-                if self.guarding() && reading.calls {
-                    touched.add(vec![Mark::Reach(reading.reach.clone())]);
+                let mut local_writes = WriteSet::default();
+                if self.checks_local_writes() && reading.calls {
+                    local_writes.add(vec![WriteEntry::Reach(reading.reach.clone())]);
                 }
-                return self.finish_relayed(&touched, held, end.sequence, &end.payload, failed).await;
+                return self.finish_relayed(&local_writes, held, end.sequence, &end.payload, failed).await;
             }
-            self.roll_back_locally().await?;
+            self.roll_back_local().await?;
             if asked.as_ref().is_err_and(is_being_undone) {
-                asked = self.ask_about(reading, since, false).await?;
+                asked = self.check_read(reading, since, false).await?;
             }
             match asked {
-                Ok(_) if reading.repeats && round < READS => {}
+                Ok(_) if reading.repeats && round < MAX_READS => {}
                 Ok(_) => return self.stop_checked(ClientError::undone(SETTING, true), true).await,
                 Err(error) => {
                     let failure = reading.failure(self.binding.xid(), &error);
@@ -353,50 +364,50 @@ impl Session {
 
     /// A read outside global transactions that locks rows and does not tell which: it is given when all are decided who hold rows of
     /// the tables that it may reach.
-    pub async fn read_untold(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
+    pub async fn run_opaque_locking_read(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         if self.state.tables_locked {
-            return self.run_unread(text, command).await;
+            return self.run_unparsed(text, command).await;
         }
         let reach = self.reach_of(text, &command).await?;
         if reach.is_nothing() {
             return self.relay(command).await.map(drop);
         }
-        let hurries = mentions(text, b"NOWAIT");
+        let nowait = mentions(text, b"NOWAIT");
         let repeats = !self.statements.sent_ahead(&command.payload);
-        let reading = Reading { reach, locks: true, hurries, calls: false, repeats };
+        let reading = Reading { reach, locks: true, nowait, calls: false, repeats };
         if self.state.autocommits() {
-            return self.checked_alone(&reading, command).await;
+            return self.checked_autocommit_read(&reading, command).await;
         }
         let since = self.resource.marks.known();
-        self.client.hold_up_to(HOLD_LIMIT);
-        let run = relay::relay_but_end(&mut self.client, &mut self.backside, &command, false).await;
+        self.client.hold_up_to(BUFFER_LIMIT);
+        let run = relay::relay_but_end(&mut self.client, &mut self.server, &command, false).await;
         let held = self.client.release_whole();
         let (relayed, end) = run?;
         let failed = relayed.outcome.error.is_some();
         self.note_counts(&command, failed);
         let Some(held) = held else {
-            return self.stop_checked(ClientError::too_much_held(Some(SETTING)), false).await;
+            return self.stop_checked(ClientError::result_too_large(Some(SETTING)), false).await;
         };
         if !failed {
-            let wait = if reading.hurries { Duration::ZERO } else { self.lock_wait() };
+            let wait = if reading.nowait { Duration::ZERO } else { self.lock_wait() };
             match self.lock_check().await_holders(&reading.reach, since, wait).await {
                 Ok(()) => {}
                 Err(CheckError::ClientGone) => return Err(End::Done),
-                Err(error) => return self.stop_checked(self.not_free(&error), false).await,
+                Err(error) => return self.stop_checked(self.lock_error(&error), false).await,
             }
         }
         self.client.write(&held).await?;
-        self.end_read(&relayed, &Touched::default(), &end).await
+        self.end_read(&relayed, &WriteSet::default(), &end).await
     }
 
-    async fn stop_checked(&mut self, failure: ClientError, alone: bool) -> Result<(), End> {
+    async fn stop_checked(&mut self, failure: ClientError, autocommit: bool) -> Result<(), End> {
         self.diagnostics.saved = None;
-        let failure = if alone { failure } else { failure.of_all() };
-        if !alone {
+        let failure = if autocommit { failure } else { failure.for_whole_transaction() };
+        if !autocommit {
             let wrapped = self.state.autocommits();
-            self.roll_back_locally().await?;
-            self.touched.clear();
-            self.state.dead = (self.binding.is_bound() && !wrapped).then(|| failure.clone());
+            self.roll_back_local().await?;
+            self.local_writes.clear();
+            self.state.aborted = (self.binding.is_bound() && !wrapped).then(|| failure.clone());
         }
         self.fail(&failure).await
     }

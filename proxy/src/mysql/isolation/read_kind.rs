@@ -17,7 +17,7 @@ use atone_undo_log::{
 pub const WAIT: &str = "@atone_lock_wait_ms";
 
 /// What a statement's words say.
-pub enum Words {
+pub enum ReadKind {
     Other,
     Read,
     /// A read that locks rows.
@@ -27,18 +27,19 @@ pub enum Words {
     Uncheckable(&'static str),
 }
 
-pub fn words(text: &[u8], mode: SqlMode) -> Words {
+pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
     let Ok(all) = tokens(text, mode) else {
-        return Words::Uncheckable("a text that the proxy cannot read");
+        return ReadKind::Uncheckable("a text that the proxy cannot read");
     };
-    let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
-    let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return Words::Other };
+    let says =
+        |read_kind_of: &[&str]| all.iter().any(|t| read_kind_of.iter().any(|word| t.is_word(text, word)));
+    let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
     let gives = ["SELECT", "TABLE", "VALUES"];
     if first.kind != TokenKind::Word {
         return if says(&gives) {
-            Words::Uncheckable("a text that begins with no word")
+            ReadKind::Uncheckable("a text that begins with no word")
         } else {
-            Words::Other
+            ReadKind::Other
         };
     }
     let writes = || says(&["INSERT", "UPDATE", "DELETE", "REPLACE"]);
@@ -47,27 +48,27 @@ pub fn words(text: &[u8], mode: SqlMode) -> Words {
             let locking = may_lock(text) && locks(text, mode) != Locks::None;
             let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
             match classify(text, mode) {
-                Class::Write | Class::Control(_) => Words::Other,
-                _ if with => Words::Other,
-                _ if locking => Words::Locks,
+                Class::Write | Class::Control(_) => ReadKind::Other,
+                _ if with => ReadKind::Other,
+                _ if locking => ReadKind::Locks,
                 _ if keeps(text, &all) => {
-                    Words::Uncheckable("a read that keeps what it finds in a variable or a file")
+                    ReadKind::Uncheckable("a read that keeps what it finds in a variable or a file")
                 }
-                _ => Words::Read,
+                _ => ReadKind::Read,
             }
         }
-        b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => Words::Read,
-        b"ANALYZE" if says(&gives[..1]) && !writes() => Words::Read,
+        b"EXPLAIN" | b"DESC" | b"DESCRIBE" if says(&["ANALYZE"]) && !writes() => ReadKind::Read,
+        b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
         b"EXECUTE" => match kind::executes(text, mode) {
-            Some(_) => Words::Executes,
-            None => Words::Uncheckable("EXECUTE of no name"),
+            Some(_) => ReadKind::Executes,
+            None => ReadKind::Uncheckable("EXECUTE of no name"),
         },
-        b"HANDLER" => Words::Uncheckable("HANDLER"),
-        b"SET" if says(&["STATEMENT"]) && says(&gives) => Words::Uncheckable("SET STATEMENT … FOR a read"),
-        b"SET" if says(&["TRANSACTION"]) && says(&["UNCOMMITTED"]) => Words::Uncheckable(
+        b"HANDLER" => ReadKind::Uncheckable("HANDLER"),
+        b"SET" if says(&["STATEMENT"]) && says(&gives) => ReadKind::Uncheckable("SET STATEMENT … FOR a read"),
+        b"SET" if says(&["TRANSACTION"]) && says(&["UNCOMMITTED"]) => ReadKind::Uncheckable(
             "the isolation level READ UNCOMMITTED, which shows what is not even committed locally,",
         ),
-        _ => Words::Other,
+        _ => ReadKind::Other,
     }
 }
 
@@ -108,7 +109,7 @@ pub fn reads_nothing(text: &[u8]) -> bool {
 }
 
 /// A value that `SET @atone_isolation = '…'` or `SET @atone_lock_wait_ms = …` may not have.
-pub fn wrong_value(text: &[u8]) -> Option<String> {
+pub fn invalid_value(text: &[u8]) -> Option<String> {
     if !first_word(text).eq_ignore_ascii_case(b"SET") {
         return None;
     }
@@ -131,13 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_tell_reads_from_the_rest() {
-        let of = |sql: &str| match words(sql.as_bytes(), SqlMode::default()) {
-            Words::Other => "other",
-            Words::Read => "read",
-            Words::Locks => "locks",
-            Words::Executes => "executes",
-            Words::Uncheckable(_) => "uncheckable",
+    fn reads_are_classified() {
+        let of = |sql: &str| match read_kind_of(sql.as_bytes(), SqlMode::default()) {
+            ReadKind::Other => "other",
+            ReadKind::Read => "read",
+            ReadKind::Locks => "locks",
+            ReadKind::Executes => "executes",
+            ReadKind::Uncheckable(_) => "uncheckable",
         };
         for (sql, expected) in [
             ("SELECT * FROM t", "read"),
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_table_needs_no_look() {
+    fn a_read_without_tables_needs_no_check() {
         for sql in ["SELECT 1", "SELECT FOUND_ROWS()", "select last_insert_id(), @@version"] {
             assert!(reads_nothing(sql.as_bytes()), "{sql}");
         }
@@ -183,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_none_is_told_from_the_statement() {
+    fn an_invalid_setting_value_is_detected() {
         for sql in [
             "SET @atone_isolation = 'x'",
             "set @Atone_Isolation := \"serializable\"",
             "SET @atone_lock_wait_ms = 60000",
         ] {
-            assert!(wrong_value(sql.as_bytes()).is_some(), "{sql}");
+            assert!(invalid_value(sql.as_bytes()).is_some(), "{sql}");
         }
         for sql in [
             "SET @atone_isolation = 'read_committed'",
@@ -200,7 +201,7 @@ mod tests {
             "SET @atone_lock_wait_ms = '2s'",
             "SET @atone_lock_wait_ms = @other",
         ] {
-            assert_eq!(wrong_value(sql.as_bytes()), None, "{sql}");
+            assert_eq!(invalid_value(sql.as_bytes()), None, "{sql}");
         }
     }
 }

@@ -7,11 +7,11 @@
 //! read is all of it. Elsewhere they are kept, as are those of any row that InnoDB has looked at, and the rows are left out by their
 //! keys. That is the second choice: the undo of those who hold the rows waits for the end of the local transaction then.
 
-use super::locking_reads::{NotTaken, Read, Taken, wanted};
+use super::locking_reads::{LockFailure, Read, Taken, wanted};
 use crate::{
     backend::{Entry, Hold},
-    isolation::{lock_check::HELD_ROWS_PER_ATTEMPT, locks::lock_key, skip_locked::Encounters},
-    mysql::{Answer, Command, End, Session},
+    isolation::{lock_check::HELD_ROWS_PER_ATTEMPT, locks::lock_key, skip_locked::SkipAttempts},
+    mysql::{Command, End, QueryResult, Session},
     txn::ClientError,
     wire::{
         mysql::{
@@ -35,7 +35,7 @@ const OPENS: [&str; 5] = [
 
 /// How the local transaction was opened, as long as nothing else was said in it.
 #[derive(Debug, Default)]
-pub struct Opened {
+pub struct TransactionStart {
     /// The last command opened it by these words.
     last: Option<&'static str>,
     /// So did the one before that which is under way.
@@ -48,7 +48,7 @@ pub struct Opened {
     saved: bool,
 }
 
-impl Opened {
+impl TransactionStart {
     /// Does the command that is under way come first in a local transaction?
     pub fn begins(&self) -> bool {
         self.by.is_some()
@@ -62,7 +62,7 @@ impl Opened {
 
 /// How row locks are let go of.
 #[derive(Clone, Copy)]
-enum LetGo {
+enum LockRelease {
     /// By a ROLLBACK; what comes next opens a local transaction by itself.
     RollBack,
     /// And by opening another by these words.
@@ -70,7 +70,7 @@ enum LetGo {
 }
 
 /// Rows that others hold globally.
-struct Met {
+struct HeldLocks {
     rows: Vec<usize>,
     /// What the client is told if they cannot be passed over.
     failure: ClientError,
@@ -91,20 +91,20 @@ impl Session {
             return;
         }
         let in_one = self.state.in_transaction();
-        let ended = std::mem::replace(&mut self.opened.in_one, in_one) && !in_one;
-        self.opened.characterized &= !ended;
-        self.opened.saved &= !ended;
-        self.opened.by = self.opened.last.take();
+        let ended = std::mem::replace(&mut self.transaction_start.in_one, in_one) && !in_one;
+        self.transaction_start.characterized &= !ended;
+        self.transaction_start.saved &= !ended;
+        self.transaction_start.by = self.transaction_start.last.take();
         if let Some(text) = self.text_of(command) {
-            self.opened.characterized |= characterizes(&text);
-            self.opened.saved |= mentions(&text, b"SAVEPOINT");
+            self.transaction_start.characterized |= characterizes(&text);
+            self.transaction_start.saved |= mentions(&text, b"SAVEPOINT");
         }
     }
 
     /// A command was passed on, and was done.
     pub fn note_opened(&mut self, command: &Command) {
         if command.code() == command::QUERY && self.state.in_transaction() {
-            self.opened.last = self.text_of(command).and_then(|text| opens(&text));
+            self.transaction_start.last = self.text_of(command).and_then(|text| opens(&text));
         }
     }
 
@@ -112,37 +112,37 @@ impl Session {
     pub async fn skip_locked(
         &mut self,
         read: &Read<'_>,
-        alone: bool,
+        autocommit: bool,
         most: usize,
-    ) -> Result<Result<Taken, NotTaken>, End> {
-        let how = self.how_to_let_go(alone).await?;
+    ) -> Result<Result<Taken, LockFailure>, End> {
+        let how = self.lock_release(autocommit).await?;
         let mut hold = None;
-        let taken = self.take_others(read, (alone, most), how, &mut hold).await;
+        let taken = self.lock_free_rows(read, (autocommit, most), how, &mut hold).await;
         if let Some(hold) = hold {
             hold.end().await;
         }
         taken
     }
 
-    async fn take_others(
+    async fn lock_free_rows(
         &mut self,
         read: &Read<'_>,
-        (alone, most): (bool, usize),
-        mut how: Option<LetGo>,
+        (autocommit, most): (bool, usize),
+        mut how: Option<LockRelease>,
         hold: &mut Option<Hold>,
-    ) -> Result<Result<Taken, NotTaken>, End> {
-        let (mut encounters, mut passed, mut begins) = (Encounters::default(), Vec::new(), alone);
+    ) -> Result<Result<Taken, LockFailure>, End> {
+        let (mut attempts, mut passed, mut begins) = (SkipAttempts::default(), Vec::new(), autocommit);
         loop {
             let (taken, met) =
-                match Hold::during(hold, self.take_and_ask(read, begins, most, &passed)).await? {
+                match Hold::during(hold, self.lock_and_check(read, begins, most, &passed)).await? {
                     Ok((taken, None)) => return Ok(Ok(taken)),
                     Ok((taken, Some(met))) => (taken, met),
                     Err(not) => return Ok(Err(not)),
                 };
             let key = |at: &usize| lock_key(&taken.rows[*at].0.name, &taken.rows[*at].1.key);
-            if let Some(way) = how.filter(|_| encounters.with(met.rows.iter().map(key)).is_ok()) {
-                if let Err(why) = Hold::during(hold, self.let_go(way)).await? {
-                    return Ok(Err(NotTaken::Refused(met.failure.because(&why))));
+            if let Some(way) = how.filter(|_| attempts.with(met.rows.iter().map(key)).is_ok()) {
+                if let Err(why) = Hold::during(hold, self.release_row_locks(way)).await? {
+                    return Ok(Err(LockFailure::Refused(met.failure.because(&why))));
                 }
                 if !self.hold_rows(read, &taken, &met, hold).await {
                     how = None;
@@ -153,69 +153,69 @@ impl Session {
             passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
             if passed.len() > self.resource.max_rows {
                 let why = format!("SKIP LOCKED met over {} such rows (max_rows)", self.resource.max_rows);
-                return Ok(Err(NotTaken::Refused(met.failure.because(&why))));
+                return Ok(Err(LockFailure::Refused(met.failure.because(&why))));
             }
         }
     }
 
-    async fn take_and_ask(
+    async fn lock_and_check(
         &mut self,
         read: &Read<'_>,
-        alone: bool,
+        autocommit: bool,
         most: usize,
         passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<(Taken, Option<Met>), NotTaken>, End> {
-        let taken = match self.take_few(read, alone, most, passed).await? {
+    ) -> Result<Result<(Taken, Option<HeldLocks>), LockFailure>, End> {
+        let taken = match self.lock_bounded(read, autocommit, most, passed).await? {
             Ok(taken) => taken,
             Err(not) => return Ok(Err(not)),
         };
-        let met = self.meets(read, &taken).await;
-        Ok(met.map(|met| (taken, met)).map_err(NotTaken::Refused))
+        let met = self.find_held(read, &taken).await;
+        Ok(met.map(|met| (taken, met)).map_err(LockFailure::Refused))
     }
 
     /// Asked before the read, which may open a local transaction. None: they cannot be let go of, since it has done more than this
     /// read, or would not be the same if it were opened again.
-    async fn how_to_let_go(&mut self, alone: bool) -> Result<Option<LetGo>, End> {
-        if self.opened.characterized || self.state.tracked {
+    async fn lock_release(&mut self, autocommit: bool) -> Result<Option<LockRelease>, End> {
+        if self.transaction_start.characterized || self.state.tracked {
             return Ok(None);
         }
-        if alone {
-            return Ok(Some(LetGo::RollBack));
+        if autocommit {
+            return Ok(Some(LockRelease::RollBack));
         }
-        let nothing = self.branch.is_none() && self.touched.is_clear() && self.state.dead.is_none();
+        let nothing = self.branch.is_none() && self.local_writes.is_clear() && self.state.aborted.is_none();
         if self.state.in_transaction() {
-            return Ok(self.opened.by.filter(|_| nothing).map(LetGo::Reopen));
+            return Ok(self.transaction_start.by.filter(|_| nothing).map(LockRelease::Reopen));
         }
         // Without autocommit. An error would not have told that something is open.
         let ping = packet::frames(&[command::PING], 0).0;
-        let Answer::Ok(ok, _) = self.backside.run_raw(&ping).await? else { return Err(End::Done) };
-        let none = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !self.opened.saved;
-        Ok((none && nothing).then_some(LetGo::RollBack))
+        let QueryResult::Ok(ok, _) = self.server.run_raw(&ping).await? else { return Err(End::Done) };
+        let none = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !self.transaction_start.saved;
+        Ok((none && nothing).then_some(LockRelease::RollBack))
     }
 
-    async fn let_go(&mut self, how: LetGo) -> Result<Result<(), String>, End> {
+    async fn release_row_locks(&mut self, how: LockRelease) -> Result<Result<(), String>, End> {
         let mut statements = vec!["ROLLBACK AND NO CHAIN NO RELEASE"];
-        if let LetGo::Reopen(by) = how {
+        if let LockRelease::Reopen(by) = how {
             statements.push(by);
         }
-        for answer in self.backside.ask(&statements).await? {
-            match answer {
-                Answer::Ok(ok, _) => self.state.status = ok.status,
-                Answer::Error(error) => {
+        for result in self.server.query(&statements).await? {
+            match result {
+                QueryResult::Ok(ok, _) => self.state.status = ok.status,
+                QueryResult::Error(error) => {
                     return Ok(Err(format!("It could not be let go of: {}", error.message())));
                 }
-                Answer::Rows(_) | Answer::TooMany => return Err(End::Done),
+                QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
             }
         }
         Ok(Ok(()))
     }
 
     /// Finds the rows that global transactions hold. `None`: all are free.
-    async fn meets(&mut self, read: &Read<'_>, taken: &Taken) -> Result<Option<Met>, ClientError> {
+    async fn find_held(&mut self, read: &Read<'_>, taken: &Taken) -> Result<Option<HeldLocks>, ClientError> {
         let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
         let held = self.lock_check().held_rows(wanted(read, taken), keys, HELD_ROWS_PER_ATTEMPT).await;
-        let held = held.map_err(|error| self.not_free(&error))?;
-        Ok(held.map(|held| Met { rows: held.rows, failure: self.not_free(&held.conflict) }))
+        let held = held.map_err(|error| self.lock_error(&error))?;
+        Ok(held.map(|held| HeldLocks { rows: held.rows, failure: self.lock_error(&held.conflict) }))
     }
 
     /// Our own account locks these rows, those that nobody else has locked. False: it cannot, or not any longer.
@@ -223,7 +223,7 @@ impl Session {
         &mut self,
         read: &Read<'_>,
         taken: &Taken,
-        met: &Met,
+        met: &HeldLocks,
         hold: &mut Option<Hold>,
     ) -> bool {
         if hold.is_none() {
@@ -245,9 +245,9 @@ impl Session {
 /// The words by which a statement opens a local transaction.
 fn opens(text: &[u8]) -> Option<&'static str> {
     let text = std::str::from_utf8(text).ok()?.trim().trim_end_matches(';');
-    let words: Vec<String> = text.split_ascii_whitespace().map(str::to_ascii_uppercase).collect();
-    let words = words.join(" ");
-    OPENS.into_iter().find(|opens| *opens == words)
+    let read_kind_of: Vec<String> = text.split_ascii_whitespace().map(str::to_ascii_uppercase).collect();
+    let read_kind_of = read_kind_of.join(" ");
+    OPENS.into_iter().find(|opens| *opens == read_kind_of)
 }
 
 /// May it say how the next local transaction is to be, and only that one?
@@ -257,9 +257,9 @@ fn characterizes(text: &[u8]) -> bool {
         return false;
     }
     let comment = says(b"/*") || says(b"--") || says(b"#");
-    let mut words = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-    let set = words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"SET"));
-    let scope = words.next().unwrap_or_default();
+    let mut read_kind_of = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let set = read_kind_of.next().is_some_and(|word| word.eq_ignore_ascii_case(b"SET"));
+    let scope = read_kind_of.next().unwrap_or_default();
     let of_session = scope.eq_ignore_ascii_case(b"SESSION") || scope.eq_ignore_ascii_case(b"GLOBAL");
     let starts = scan::first_word(text).eq_ignore_ascii_case(b"SET") || comment && says(b"SET");
     let more = comment || says(b",");
@@ -271,7 +271,7 @@ mod tests {
     use super::{characterizes, opens};
 
     #[test]
-    fn only_a_plain_begin_can_be_done_again() {
+    fn only_a_plain_begin_is_repeatable() {
         assert_eq!(opens(b" begin ;"), Some("BEGIN"));
         assert_eq!(opens(b"START  TRANSACTION\nREAD ONLY"), Some("START TRANSACTION READ ONLY"));
         for other in [
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_the_next_local_transaction_is_noticed() {
+    fn next_transaction_characteristics_are_detected() {
         for text in [
             &b"SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"[..],
             b"set @@transaction_isolation = 'SERIALIZABLE'",

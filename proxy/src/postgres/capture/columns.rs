@@ -1,7 +1,7 @@
 //! The columns that we have added to the rows of a write or of a locking read: ours are taken out, the client gets its own.
 
 use crate::{
-    postgres::pipeline::Seen,
+    postgres::pipeline::CapturedRow,
     wire::postgres::{
         build,
         message::{HEADER, Message, row},
@@ -14,15 +14,20 @@ fn invalid(what: &'static str) -> io::Error {
 }
 
 /// So many columns of each table are ours; they stand last.
-pub const OURS: usize = 4;
+pub const ADDED_COLUMNS: usize = 4;
 
 /// The rows that a row of a write, or of a read that locks rows of so many tables, tells of.
-pub fn capture(message: &Message, write: usize, reads: usize, answer: &mut Vec<u8>) -> io::Result<Vec<Seen>> {
+pub fn capture(
+    message: &Message,
+    write: usize,
+    reads: usize,
+    reply: &mut Vec<u8>,
+) -> io::Result<Vec<CapturedRow>> {
     let malformed = || invalid("a malformed row of a write");
     let values = row(message.body()).ok_or_else(malformed)?;
-    let at = values.len().checked_sub(OURS * reads.max(1)).ok_or_else(malformed)?;
+    let at = values.len().checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
     let mut seen = Vec::new();
-    for ours in values[at..].chunks(OURS) {
+    for ours in values[at..].chunks(ADDED_COLUMNS) {
         let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
         let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
         if reads > 0 && ours[1].is_none() {
@@ -37,20 +42,20 @@ pub fn capture(message: &Message, write: usize, reads: usize, answer: &mut Vec<u
             (Some(_), Some("")) => None,
             (Some(_), hex) => Some(Some(hex.and_then(unhex).ok_or_else(malformed)?)),
         };
-        seen.push(Seen { write, meant, found, row, old });
+        seen.push(CapturedRow { write, meant, found, row, old });
     }
     if at > 0 || reads > 0 {
-        build::data_row(answer, &values[..at]);
+        build::data_row(reply, &values[..at]);
     }
     Ok(seen)
 }
 
 /// The description of the client's own columns; it awaits NoData in place of none.
-pub fn describe(message: &Message, reads: usize, answer: &mut Vec<u8>) -> io::Result<()> {
+pub fn describe(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
     let body = message.body();
     let malformed = || invalid("a malformed description of rows");
     let count = body.get(..2).map(|c| usize::from(u16::from_be_bytes([c[0], c[1]]))).ok_or_else(malformed)?;
-    let own = count.checked_sub(OURS * reads.max(1)).ok_or_else(malformed)?;
+    let own = count.checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
     if own == 0 && reads == 0 {
         return Ok(());
     }
@@ -67,7 +72,7 @@ pub fn describe(message: &Message, reads: usize, answer: &mut Vec<u8>) -> io::Re
     frame.extend((own as u16).to_be_bytes());
     frame.extend(&body[2..end]);
     debug_assert!(frame.len() > HEADER);
-    answer.extend(frame);
+    reply.extend(frame);
     Ok(())
 }
 

@@ -1,17 +1,17 @@
 //! Where a local transaction of a global one ends: at the client's COMMIT, or at the Sync that ends an implicit one.
 
-use super::{counters::Question, key_changes};
+use super::{counters::InternalQuery, key_changes};
 use crate::{
     backend::{Entry, Postgres, UNDO_LOG},
     postgres::{
         End, IDLE, Session,
-        multi_statement::alone,
-        pipeline::{Ask, Fate, Pipeline, Ran},
+        multi_statement::queue_internal,
+        pipeline::{Expected, Pipeline, ReplyAction, RunResult},
         sync::Due,
     },
     txn::{
-        AfterImages, BRANCH_BYTES, Branch, Change, ClientError, Committing, Local, ServerError, SettleError,
-        Settlement, Settler, UndoRows,
+        AfterImages, BRANCH_BYTES, Branch, Change, ClientError, CommitAttempt, CommitError, CommitOutcome,
+        Local, PhaseOne, ServerError, UndoRows,
     },
     wire::postgres::{Bind, Fault},
 };
@@ -28,16 +28,16 @@ const INTERNAL_ERROR: &str = "XX000";
 const ROW_LIMIT: usize = 256 << 20;
 
 /// The local transaction as its settlement needs it.
-pub struct Ending<'a> {
+pub struct LocalCommit<'a> {
     pub session: &'a mut Session,
     /// The messages that execute the client's COMMIT; None: a Sync ends it.
     pub commit: Option<&'a [u8]>,
 }
 
 /// A local transaction that was not committed.
-pub struct Unsettled {
+pub struct FailedCommit {
     /// What the client is told.
-    pub told: Vec<u8>,
+    pub response: Vec<u8>,
     /// The database is lost.
     pub lost: bool,
     /// It is the database's own word.
@@ -56,14 +56,14 @@ impl Session {
             return self.end_refused().await;
         }
         self.count_what_is_deferred().await;
-        if !self.writes.guard_is_up() && self.expects_counts() && !self.guarding() {
+        if !self.writes.may_have_written() && self.expects_counts() && !self.checks_local_writes() {
             // Proven and ended in one go.
-            self.ask_counters(Question::Proof);
+            self.queue_counters(InternalQuery::Proof);
         } else {
             if self.expects_counts() {
                 self.fire_deferred();
             }
-            match self.guarding() {
+            match self.checks_local_writes() {
                 true => self.check_before().await?,
                 // The undo record comes before what was gathered.
                 false => self.check_counters().await?,
@@ -78,26 +78,26 @@ impl Session {
         let Some(branch) = branch else {
             // Nothing was written, or all of it is void: the server answers COMMIT or ROLLBACK as it is.
             self.state.ended = None;
-            self.pipeline.give(frame, Ask::Execute, self.fate_of_commit());
+            self.pipeline.give(frame, Expected::Execute, self.commit_action());
             self.send().await?;
             self.writes.counters.forget();
             if self.state.skipping {
                 return self.end_if_refused().await;
             }
-            self.state.ended_well(chain);
+            self.state.set_block(chain);
             self.statements.end_of_transaction();
             return Ok(());
         };
-        match self.settle(branch, Some(frame)).await? {
-            Ok(answer) => {
-                self.reply.bytes.extend(&answer);
-                self.state.ended_well(chain);
+        match self.commit_branch(branch, Some(frame)).await? {
+            Ok(reply) => {
+                self.reply.bytes.extend(&reply);
+                self.state.set_block(chain);
                 // Whatever becomes of what stands behind it in the same message, this is done.
-                if self.state.last { Ok(()) } else { self.hand_over().await }
+                if self.state.last { Ok(()) } else { self.flush_reply().await }
             }
-            Err(Unsettled { told, lost, .. }) => {
+            Err(FailedCommit { response, lost, .. }) => {
                 self.state.block = false;
-                self.reply.bytes.extend(told);
+                self.reply.bytes.extend(response);
                 if lost {
                     return Err(End::Done);
                 }
@@ -108,8 +108,8 @@ impl Session {
     }
 
     /// The client does not hear of a COMMIT of ours.
-    fn fate_of_commit(&self) -> Fate {
-        if self.state.text_block { Fate::DropUnlessError } else { Fate::Pass }
+    fn commit_action(&self) -> ReplyAction {
+        if self.state.text_block { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
     }
 
     /// An error before the COMMIT means that it was skipped; one of the counters' refuses it.
@@ -120,35 +120,35 @@ impl Session {
     /// A COMMIT that was refused ends the local transaction all the same.
     async fn end_refused(&mut self) -> Result<(), End> {
         self.state.synced = None;
-        self.pipeline.sync(Fate::Drop);
+        self.pipeline.sync(ReplyAction::Drop);
         self.state.poisoned = false;
-        let ran = self.run_unheard().await?;
+        let ran = self.run_internal().await?;
         if ran.ready.is_some_and(|status| status != IDLE) {
-            self.ask_alone("ROLLBACK").await?;
+            self.query_alone("ROLLBACK").await?;
         }
         self.writes.branch = None;
-        self.state.ended_well(false);
+        self.state.set_block(false);
         self.writes.counters.forget();
         self.statements.end_of_transaction();
         Ok(())
     }
 
     /// Ok: what the client is told of the commit. Err: what it is told instead, and whether the database is lost.
-    pub async fn settle(
+    pub async fn commit_branch(
         &mut self,
         branch: Branch,
         commit: Option<&[u8]>,
-    ) -> Result<Result<Vec<u8>, Unsettled>, End> {
-        let Some(xid) = self.binding.xid() else { return self.settle_guarded(branch, commit).await };
+    ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
+        let Some(xid) = self.binding.xid() else { return self.commit_checked(branch, commit).await };
         self.binding.start_phase_one();
         let resource = self.resource.clone();
         self.close_gate().await;
         // From here to the end a request to cancel would meet statements of ours.
         let _ours = self.server.cancellable.ours().await;
         let (primary, number, lock_wait) = (self.server.identity.clone(), self.server.id, self.lock_wait());
-        let mut ending = Ending { session: self, commit };
-        let mut settler = Settler {
-            local: &mut ending,
+        let mut local_commit = LocalCommit { session: self, commit };
+        let mut phase_one = PhaseOne {
+            local: &mut local_commit,
             backend: &resource.backend,
             coordinator: &resource.coordinator,
             primary: &primary,
@@ -156,11 +156,11 @@ impl Session {
             lock_wait,
             session: number,
         };
-        let settled = Box::pin(settler.settle(branch)).await;
+        let settled = Box::pin(phase_one.commit_branch(branch)).await;
         self.writes.counters.forget();
         Ok(match settled {
-            Ok(Settlement::Committed(answer)) => Ok(answer.to_vec()),
-            Ok(Settlement::CommittedUnheard) => {
+            Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),
+            Ok(CommitOutcome::CommittedWithoutReply) => {
                 let mut told = Vec::new();
                 // Where the client has said COMMIT itself.
                 if commit.is_some() {
@@ -170,16 +170,16 @@ impl Session {
             }
             Err(error) => {
                 let lost = error.ends_session();
-                let by_database = matches!(error, SettleError::Database(_));
-                Err(Unsettled { told: told(Some(xid), error), lost, by_database })
+                let by_database = matches!(error, CommitError::Database(_));
+                Err(FailedCommit { response: commit_error_response(Some(xid), error), lost, by_database })
             }
         })
     }
 }
 
 /// The ErrorResponse for a failed local commit. The server's own error is passed on unchanged.
-pub fn told(xid: Option<Xid>, error: SettleError) -> Vec<u8> {
-    if let SettleError::Database(error) = error {
+pub fn commit_error_response(xid: Option<Xid>, error: CommitError) -> Vec<u8> {
+    if let CommitError::Database(error) = error {
         return error.payload.to_vec();
     }
     ClientError::commit_failed(xid, &error).response()
@@ -206,7 +206,7 @@ const READ_AT_ONCE: usize = 1_000;
 /// How the rows were before the local transaction.
 type Before = BTreeMap<(usize, Vec<u8>), Captured>;
 
-async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, SettleError> {
+async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
     for left in left(branch) {
         wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
@@ -216,11 +216,11 @@ async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, SettleErr
         let rows: Vec<&Captured> = rows.into_values().collect();
         for rows in rows.chunks(READ_AT_ONCE) {
             let found = backend.before_images(&branch.tables[table], rows).await;
-            let found = found.map_err(SettleError::Backend)?;
+            let found = found.map_err(CommitError::Backend)?;
             // What a statement leaves may be small, and what was there large.
             bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
             if bytes > BRANCH_BYTES {
-                return Err(SettleError::TooLarge);
+                return Err(CommitError::TooLarge);
             }
             before.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
         }
@@ -236,18 +236,18 @@ enum Replayed {
     Moved(String),
 }
 
-fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, SettleError> {
+fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
     let (mut changes, mut after) = (Vec::new(), AfterImages::new());
     for left in left(branch) {
         let id = (left.table, left.row.key.bytes.clone());
         let entry = &branch.tables[left.table];
         match (state.remove(&id), left.gone) {
-            (None, true) => return Err(SettleError::Malformed("a row was deleted that was not there")),
+            (None, true) => return Err(CommitError::Malformed("a row was deleted that was not there")),
             (None, false) if left.new => {
                 changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
             }
             (None, false) if entry.fires => return Ok(Replayed::Moved(entry.name.clone())),
-            (None, false) => return Err(SettleError::Malformed("a row was updated that was not there")),
+            (None, false) => return Err(CommitError::Malformed("a row was updated that was not there")),
             (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
             (Some(was), false) => changes.push(Change::Updated(left.table, was)),
         }
@@ -268,43 +268,43 @@ struct Left<'a> {
     new: bool,
 }
 
-impl Ending<'_> {
-    pub async fn run(&mut self, pipeline: &mut Pipeline, answer: &mut Vec<u8>) -> io::Result<Ran> {
+impl LocalCommit<'_> {
+    pub async fn run(&mut self, pipeline: &mut Pipeline, reply: &mut Vec<u8>) -> io::Result<RunResult> {
         let Session { client, server, .. } = &mut *self.session;
-        let mut ran = pipeline.run(&mut server.packets, client, answer).await?;
-        self.session.hear(&mut ran);
+        let mut ran = pipeline.run(&mut server.packets, client, reply).await?;
+        self.session.observe(&mut ran);
         Ok(ran)
     }
 }
 
-impl Local for Ending<'_> {
+impl Local for LocalCommit<'_> {
     /// Without other unique keys than the rows' own, and triggers that may assign keys, what a row was before has the same
     /// keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain =
             |entry: &Arc<Entry>| !entry.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique());
-        let told = branch.unseen.is_empty() && branch.moved.is_empty() && !branch.relinked;
+        let told = branch.uncaptured.is_empty() && branch.moved.is_empty() && !branch.relinked;
         told && branch.tables.iter().all(plain)
     }
 
     /// What each row was before is read from outside, where the local transaction does not show yet; its row locks keep it
     /// as it is. Where rows were changed that no statement told of, all are looked for.
-    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, SettleError> {
+    async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         let resource = self.session.resource.clone();
         let backend =
-            resource.backend.postgres().ok_or(SettleError::Malformed("not a PostgreSQL database"))?;
+            resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let mut after = AfterImages::new();
         for name in std::mem::take(&mut branch.moved) {
-            if !branch.unseen.contains(&name) && !key_changes::settle(branch, &name, &mut after) {
-                branch.unseen.insert(name);
+            if !branch.uncaptured.contains(&name) && !key_changes::collapse(branch, &name, &mut after) {
+                branch.uncaptured.insert(name);
             }
         }
         let told = branch.changes.extract_if(.., |change| !matches!(change, Change::Left { .. }));
         let told: Vec<Change> = told.collect();
         let mut more = loop {
-            let (unseen, tables) = (&branch.unseen, &branch.tables);
+            let (uncaptured, tables) = (&branch.uncaptured, &branch.tables);
             branch.changes.retain(|change| match change {
-                Change::Left { table, .. } => !unseen.contains(&tables[*table].name),
+                Change::Left { table, .. } => !uncaptured.contains(&tables[*table].name),
                 _ => true,
             });
             let before = before(backend, branch).await?;
@@ -313,7 +313,7 @@ impl Local for Ending<'_> {
                     branch.changes = changes;
                     break after;
                 }
-                Replayed::Moved(name) => branch.unseen.insert(name),
+                Replayed::Moved(name) => branch.uncaptured.insert(name),
             };
         };
         branch.changes.extend(told);
@@ -334,7 +334,7 @@ impl Local for Ending<'_> {
         ROW_LIMIT
     }
 
-    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<Committing> {
+    async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let mut pipeline = Pipeline::default();
         crate::postgres::multi_statement::be_durable(&mut pipeline, &self.session.server.own_name());
         let name = self.session.server.own_name();
@@ -342,7 +342,7 @@ impl Local for Ending<'_> {
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ($1, $2, $3, $4, 'NORMAL', $5)"
         );
         // text, int8, int2, int2, bytea
-        pipeline.parse(&name, &sql, &[25, 20, 21, 21, 17], Fate::Drop);
+        pipeline.parse(&name, &sql, &[25, 20, 21, 21, 17], ReplyAction::Drop);
         for (at, part) in undo.parts.iter().enumerate().rev() {
             let bind = Bind {
                 portal: name.clone().into_bytes(),
@@ -357,38 +357,38 @@ impl Local for Ending<'_> {
                 ],
                 results: Vec::new(),
             };
-            pipeline.bind(&bind, Fate::Drop);
-            pipeline.execute(&name, Fate::Drop);
+            pipeline.bind(&bind, ReplyAction::Drop);
+            pipeline.execute(&name, ReplyAction::Drop);
             pipeline.close(b'P', &name);
         }
         pipeline.close(b'S', &name);
         self.finish(pipeline).await
     }
 
-    async fn undo_locally(&mut self) {
+    async fn roll_back_local_transaction(&mut self) {
         let mut pipeline = Pipeline::default();
         pipeline.poison();
-        pipeline.sync(Fate::Drop);
+        pipeline.sync(ReplyAction::Drop);
         // If the connection is lost the server rolls back by itself.
-        let ran = self.session.unheard(&mut pipeline).await;
+        let ran = self.session.internal(&mut pipeline).await;
         if ran.is_ok_and(|ran| ran.ready.is_some_and(|status| status != IDLE)) {
-            let _ = self.session.ask_alone("ROLLBACK").await;
+            let _ = self.session.query_alone("ROLLBACK").await;
         }
     }
 }
 
-impl Ending<'_> {
+impl LocalCommit<'_> {
     /// Runs what was gathered, and the client's COMMIT or the Sync that stands for it.
-    pub async fn finish(&mut self, mut pipeline: Pipeline) -> io::Result<Committing> {
-        let mut answer = Vec::new();
+    pub async fn finish(&mut self, mut pipeline: Pipeline) -> io::Result<CommitAttempt> {
+        let mut reply = Vec::new();
         let in_block = self.session.state.text_block;
         let syncs =
             self.commit.is_some() && self.session.state.last && !in_block && !self.session.state.pipelined();
         match self.commit {
             Some(frame) => {
-                pipeline.give(frame, Ask::Execute, self.session.fate_of_commit());
+                pipeline.give(frame, Expected::Execute, self.session.commit_action());
                 if syncs {
-                    pipeline.sync(Fate::Drop);
+                    pipeline.sync(ReplyAction::Drop);
                 }
             }
             None => {
@@ -396,17 +396,22 @@ impl Ending<'_> {
                     pipeline.query_nothing();
                 }
                 if in_block {
-                    alone(&mut pipeline, &self.session.server.own_name(), "COMMIT", Fate::DropUnlessError);
+                    queue_internal(
+                        &mut pipeline,
+                        &self.session.server.own_name(),
+                        "COMMIT",
+                        ReplyAction::DropUnlessError,
+                    );
                 }
-                pipeline.sync(Fate::Drop);
+                pipeline.sync(ReplyAction::Drop);
             }
         }
-        let ran = self.run(&mut pipeline, &mut answer).await?;
+        let ran = self.run(&mut pipeline, &mut reply).await?;
         self.session.state.synced = ran.ready.filter(|_| syncs);
         if let Some((error, _)) = ran.error {
             // An error at or before the commit is definite: the server has rolled back.
-            self.session.pass_unasked(&answer);
-            return Ok(Committing::Refused(ServerError { code: 0, payload: error.frame }));
+            self.session.forward_async(&reply);
+            return Ok(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame }));
         }
         // A failed transaction answers ROLLBACK, without an error.
         let committed = ran.tags.last().is_some_and(|t| t == "COMMIT" || t == "PREPARE TRANSACTION");
@@ -422,28 +427,28 @@ impl Ending<'_> {
         {
             return Ok(undone);
         }
-        let answer = Bytes::from(answer);
+        let reply = Bytes::from(reply);
         Ok(match (done, ran.doubtful) {
-            (true, false) => Committing::Done(answer),
+            (true, false) => CommitAttempt::Done(reply),
             // The replication of the commit was not waited for: it is not known to be one yet.
-            (true, true) => Committing::Unsure(answer),
-            (false, _) => Committing::Doubt,
+            (true, true) => CommitAttempt::Unconfirmed(reply),
+            (false, _) => CommitAttempt::InDoubt,
         })
     }
 
     /// Behind a Query within a pipeline PostgreSQL 18 answers a Sync as if it had committed. The next message fails then, and
     /// undoes all of it. So one of ours comes next, which changes nothing: only if it passes is there a commit.
-    async fn undone(&mut self) -> io::Result<Option<Committing>> {
+    async fn undone(&mut self) -> io::Result<Option<CommitAttempt>> {
         let (mut probe, name) = (Pipeline::default(), self.session.server.own_name());
-        probe.parse(&name, "", &[], Fate::Drop);
+        probe.parse(&name, "", &[], ReplyAction::Drop);
         probe.close(b'S', &name);
-        probe.sync(Fate::Drop);
+        probe.sync(ReplyAction::Drop);
         let ran = self.run(&mut probe, &mut Vec::new()).await?;
         let Some((error, _)) = ran.error else { return Ok(None) };
         if Fault::read(error.body()).state != INTERNAL_ERROR {
-            return Ok(Some(Committing::Doubt));
+            return Ok(Some(CommitAttempt::InDoubt));
         }
         self.session.state.due = Some(Due { frame: error.frame.to_vec(), at_sync: false });
-        Ok(Some(Committing::Refused(ServerError { code: 0, payload: error.frame })))
+        Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
     }
 }

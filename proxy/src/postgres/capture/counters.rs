@@ -39,7 +39,7 @@ pub const PORTAL: &str = "atone counts";
 
 /// What the counters are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Question {
+pub enum InternalQuery {
     /// The counts before the first statement; the server keeps them too, until the end of the local transaction.
     Baseline,
     /// The counts now.
@@ -56,7 +56,7 @@ pub enum Question {
     Path,
 }
 
-impl Question {
+impl InternalQuery {
     fn sql(self) -> &'static str {
         match self {
             Self::Baseline => concat!(
@@ -115,15 +115,15 @@ pub struct Counters {
     /// So many writes of those gathered stand before the question for the baseline, which counts them.
     pub before: usize,
     /// The rows told of now are of one of them.
-    pub deaf: bool,
+    pub before_baseline: bool,
     /// A statement was run of which only the counts tell what it wrote.
     alone: bool,
     /// They were forgotten within a local transaction: what is deferred may still come.
     within: bool,
     /// The questions are prepared under these names.
-    statements: BTreeMap<Question, String>,
+    statements: BTreeMap<InternalQuery, String>,
     /// Asked for the first time since the last answer: if that was an error, they may not be prepared.
-    fresh: Vec<Question>,
+    fresh: Vec<InternalQuery>,
     /// Names given up, to be closed.
     stale: Vec<String>,
     /// Names used up.
@@ -132,7 +132,7 @@ pub struct Counters {
 
 /// A table of which other rows were changed than captured.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unseen {
+pub struct UncapturedChange {
     /// Its number.
     pub oid: u32,
     /// `schema.table`
@@ -183,9 +183,9 @@ impl Counters {
 
     /// The answers came: prepared questions stay so, unless there was an error.
     pub fn answered(&mut self, error: bool) {
-        for question in std::mem::take(&mut self.fresh) {
+        for query in std::mem::take(&mut self.fresh) {
             if error {
-                self.stale.extend(self.statements.remove(&question));
+                self.stale.extend(self.statements.remove(&query));
             }
         }
     }
@@ -197,23 +197,23 @@ impl Counters {
 
     /// Rows were captured.
     pub fn captured(&mut self, table: u32, rows: u64) {
-        if !self.deaf {
+        if !self.before_baseline {
             *self.captured.entry(table).or_default() += rows;
         }
     }
 
     /// The messages that ask: a Parse if need be, and a Bind; Execute of the same portal follows.
-    pub fn ask(&mut self, question: Question) -> (Option<(String, &'static str)>, Bind) {
-        let known = self.statements.get(&question).cloned();
+    pub fn ask(&mut self, query: InternalQuery) -> (Option<(String, &'static str)>, Bind) {
+        let known = self.statements.get(&query).cloned();
         let parse = known.is_none();
         let name = known.unwrap_or_else(|| {
             self.names += 1;
             format!("atone counts {}", self.names)
         });
         if parse {
-            self.fresh.push(question);
+            self.fresh.push(query);
         }
-        self.statements.insert(question, name.clone());
+        self.statements.insert(query, name.clone());
         let bind = Bind {
             portal: PORTAL.into(),
             statement: name.clone().into_bytes(),
@@ -221,7 +221,7 @@ impl Counters {
             values: Vec::new(),
             results: Vec::new(),
         };
-        (parse.then(|| (name, question.sql())), bind)
+        (parse.then(|| (name, query.sql())), bind)
     }
 
     /// `atone.lock_wait`, which either question asks for too.
@@ -229,7 +229,7 @@ impl Counters {
         std::str::from_utf8(rows.first()?.last()?.as_deref()?).ok()
     }
 
-    /// The answer to [`Question::Counts`]. Counts that are off would prove nothing: None.
+    /// The answer to [`InternalQuery::Counts`]. Counts that are off would prove nothing: None.
     pub fn read(rows: &[Vec<Option<Vec<u8>>>]) -> Option<Counts> {
         let mut counts = Counts::new();
         for row in rows {
@@ -242,7 +242,7 @@ impl Counters {
         Some(counts)
     }
 
-    /// The answer to [`Question::Baseline`].
+    /// The answer to [`InternalQuery::Baseline`].
     pub fn read_baseline(rows: &[Vec<Option<Vec<u8>>>]) -> Option<Counts> {
         let text = |at: usize| std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok();
         if text(1)? != "on" {
@@ -255,7 +255,7 @@ impl Counters {
         text(0)?.split(',').filter(|pair| !pair.is_empty()).map(count).collect()
     }
 
-    /// Has this local transaction written anything, by the answer to [`Question::Counts`]? Only then has it a number.
+    /// Has this local transaction written anything, by the answer to [`InternalQuery::Counts`]? Only then has it a number.
     pub fn has_written(rows: &[Vec<Option<Vec<u8>>>]) -> bool {
         rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
     }
@@ -268,33 +268,33 @@ impl Counters {
     }
 
     /// The same where they cannot be asked for: all that is counted may have been written from here on.
-    pub fn begin_unasked(&mut self) {
+    pub fn begin_without_baseline(&mut self) {
         self.begin(Counts::new());
         self.old = true;
     }
 
     /// The tables in which other rows were changed than those captured. What follows is compared with these counts. `written`: has
     /// the local transaction written at all?
-    pub fn check(&mut self, counts: Counts, written: bool) -> Vec<Unseen> {
-        let mut unseen = Vec::new();
+    pub fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
+        let mut uncaptured = Vec::new();
         if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
             for (oid, (table, now)) in &counts {
                 let counted = now.saturating_sub(before.get(oid).map_or(0, |b| b.1));
                 let captured = self.captured.get(oid).copied().unwrap_or_default();
                 if counted != captured {
-                    unseen.push(Unseen { oid: *oid, table: table.clone(), captured, counted });
+                    uncaptured.push(UncapturedChange { oid: *oid, table: table.clone(), captured, counted });
                 }
             }
             // A table that is captured but not counted is gone, or was never there.
             let gone = |(oid, captured): (&u32, &u64)| {
                 let gone = *captured > 0 && !counts.contains_key(oid);
                 let table = format!("number {oid}");
-                gone.then_some(Unseen { oid: *oid, table, captured: *captured, counted: 0 })
+                gone.then_some(UncapturedChange { oid: *oid, table, captured: *captured, counted: 0 })
             };
-            unseen.extend(self.captured.iter().filter_map(gone));
+            uncaptured.extend(self.captured.iter().filter_map(gone));
         }
         self.begin(counts);
-        unseen
+        uncaptured
     }
 }
 
@@ -323,12 +323,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_before_is_not_asked_about_again() {
+    fn old_counts_are_ignored_if_nothing_was_written() {
         let mut counters = Counters::default();
-        counters.begin_unasked();
+        counters.begin_without_baseline();
         assert!(counters.check(counts(&[(1, 5)]), false).is_empty());
         assert_eq!(counters.check(counts(&[(1, 6)]), true)[0].counted, 1);
-        counters.begin_unasked();
+        counters.begin_without_baseline();
         assert_eq!(counters.check(counts(&[(1, 5)]), true)[0].counted, 5);
     }
 

@@ -1,7 +1,7 @@
 //! What the server's counts are asked, and when; and statements of which nothing else tells what they wrote.
 
 use super::{
-    counters::{Counters, Counts, Question, Unseen},
+    counters::{Counters, Counts, InternalQuery, UncapturedChange},
     write::{NOT_KEPT, UNCOUNTED},
 };
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     isolation::lock_wait,
     postgres::{
         End, Session,
-        pipeline::{Ask, Fate},
+        pipeline::{Expected, ReplyAction},
         prepared::Prepared,
         scan::first_word,
     },
@@ -26,7 +26,7 @@ impl Session {
     /// Before the first statement of a local transaction that may change rows, the counters are asked.
     pub fn begin_counting(&mut self) {
         if !self.writes.counters.known() && !self.writes.counters.requested && !self.state.failed() {
-            self.ask_counters(Question::Baseline);
+            self.queue_counters(InternalQuery::Baseline);
             self.writes.counters.before = self.writes.running.len();
         }
     }
@@ -45,27 +45,27 @@ impl Session {
     /// Must the counts prove this to be a read? SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
     pub fn proves_read(&self, prepared: &Prepared) -> bool {
         let shows = || first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
-        !self.guarding() && *prepared.class() == Class::Read && !shows()
+        !self.checks_local_writes() && *prepared.class() == Class::Read && !shows()
     }
 
     /// Only the counts will tell what the next statement has written.
     pub fn rely_on_counts(&mut self, procedure: bool) {
         let first = !self.state.block
             && !self.state.text_block
-            && !self.writes.guard_is_up()
+            && !self.writes.may_have_written()
             && !self.writes.counters.requested;
-        if procedure && first && self.guarding() && !self.writes.counters.known() {
+        if procedure && first && self.checks_local_writes() && !self.writes.counters.known() {
             // From PostgreSQL 18 on it could not commit by itself behind a question of ours.
-            self.writes.counters.begin_unasked();
+            self.writes.counters.begin_without_baseline();
         }
         self.begin_counting();
         self.writes.counters.rely();
     }
 
-    /// Asks the counters; [`Session::absorb`] hears the answer.
-    pub fn ask_counters(&mut self, question: Question) {
-        let fate = if question == Question::Proof { Fate::Drop } else { Fate::Keep };
-        self.ask_around(question, fate);
+    /// Asks the counters; [`Session::process_results`] hears the answer.
+    pub fn queue_counters(&mut self, query: InternalQuery) {
+        let action = if query == InternalQuery::Proof { ReplyAction::Drop } else { ReplyAction::Keep };
+        self.queue_query(query, action);
         self.writes.counters.requested = true;
     }
 
@@ -89,7 +89,7 @@ impl Session {
             return self.refuse(&failure).await;
         }
         if self.expects_counts() {
-            self.ask_counters(Question::Counts);
+            self.queue_counters(InternalQuery::Counts);
         }
         self.send().await
     }
@@ -105,24 +105,24 @@ impl Session {
     /// What is deferred fires at the COMMIT, and must be counted though the counts were forgotten before.
     pub async fn count_what_is_deferred(&mut self) {
         let fires =
-            |branch: &Branch| !branch.unseen.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
+            |branch: &Branch| !branch.uncaptured.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
         let missing = self.writes.counters.are_missing() && self.writes.branch.as_ref().is_some_and(fires);
-        if missing && (!self.guarding() || self.may_defer().await) {
+        if missing && (!self.checks_local_writes() || self.may_defer().await) {
             self.begin_counting();
         }
     }
 
     /// SAVEPOINT or RELEASE: what came before can be told apart from what comes after only now.
     pub async fn mark(&mut self, frame: &[u8]) -> Result<(), End> {
-        if self.guarding() && self.expects_counts() {
+        if self.checks_local_writes() && self.expects_counts() {
             // Whatever they say nothing is refused, so that they can be heard behind it.
-            self.ask_counters(Question::Counts);
-            self.pipeline.pass(frame, Ask::Execute);
+            self.queue_counters(InternalQuery::Counts);
+            self.pipeline.pass(frame, Expected::Execute);
             return self.send_last().await;
         }
         self.check_before().await?;
         if !self.state.skipping {
-            self.pipeline.pass(frame, Ask::Execute);
+            self.pipeline.pass(frame, Expected::Execute);
         }
         Ok(())
     }
@@ -138,9 +138,9 @@ impl Session {
             values: Vec::new(),
             results: Vec::new(),
         };
-        self.pipeline.parse(&name, "SET CONSTRAINTS ALL IMMEDIATE", &[], Fate::Drop);
-        self.pipeline.bind(&bind, Fate::Drop);
-        self.pipeline.execute(&name, Fate::Commits);
+        self.pipeline.parse(&name, "SET CONSTRAINTS ALL IMMEDIATE", &[], ReplyAction::Drop);
+        self.pipeline.bind(&bind, ReplyAction::Drop);
+        self.pipeline.execute(&name, ReplyAction::Commits);
         self.pipeline.close(b'S', &name);
     }
 
@@ -158,7 +158,7 @@ impl Session {
     }
 
     pub async fn uncountable(&mut self) -> Result<(), End> {
-        if self.guarding() {
+        if self.checks_local_writes() {
             // What statements tell is checked; nothing is refused.
             self.writes.counters.begin(Counts::new());
             return Ok(());
@@ -175,8 +175,8 @@ impl Session {
         rows: &[Vec<Option<Vec<u8>>>],
         last_complete: Option<usize>,
     ) -> Result<(), End> {
-        for unseen in self.writes.counters.check(counts, Counters::has_written(rows)) {
-            if let Err(failure) = self.unseen(&unseen).await {
+        for uncaptured in self.writes.counters.check(counts, Counters::has_written(rows)) {
+            if let Err(failure) = self.uncaptured(&uncaptured).await {
                 self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
                 self.state.refused = true;
                 self.reply.error(&failure);
@@ -187,25 +187,25 @@ impl Session {
     }
 
     /// Rows of this table were changed that no statement told of: they will be looked for at the end.
-    pub async fn unseen(&mut self, unseen: &Unseen) -> Result<(), ClientError> {
-        if self.guarding() {
-            return self.guard_unseen(unseen).await;
+    pub async fn uncaptured(&mut self, uncaptured: &UncapturedChange) -> Result<(), ClientError> {
+        if self.checks_local_writes() {
+            return self.record_uncaptured(uncaptured).await;
         }
-        let refused = |why: &str| ClientError::unseen(&unseen.table, why);
-        if unseen.counted < unseen.captured {
-            let why = format!("{} rows were told of and {} counted", unseen.captured, unseen.counted);
+        let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
+        if uncaptured.counted < uncaptured.captured {
+            let why = format!("{} rows were told of and {} counted", uncaptured.captured, uncaptured.counted);
             return Err(refused(&why));
         }
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
-        let entry = backend.entry(unseen.oid).await.map_err(|e| ClientError::backend(&e))?;
+        let entry = backend.entry(uncaptured.oid).await.map_err(|e| ClientError::backend(&e))?;
         let entry = entry.ok_or_else(|| refused(NOT_KEPT))?;
         protectable(&entry).map_err(|why| refused(&why))?;
         let branch = self.writes.open_branch();
-        branch.written.insert(unseen.oid, entry.name.clone());
-        branch.unseen.insert(entry.name.clone());
-        branch.counted += usize::try_from(unseen.counted).unwrap_or(usize::MAX);
-        self.few_enough(0)
+        branch.written.insert(uncaptured.oid, entry.name.clone());
+        branch.uncaptured.insert(entry.name.clone());
+        branch.counted += usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
+        self.check_row_limit(0)
     }
 
     /// A statement of which only the counts tell what it writes. `frame` executes it.
@@ -215,7 +215,7 @@ impl Session {
             return Ok(());
         }
         let refused = match how {
-            _ if self.guarding() => None,
+            _ if self.checks_local_writes() => None,
             Counted::Plain | Counted::Copy => None,
             Counted::Execute(name) if self.statements.locks(name) => {
                 Some("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)".to_owned())
@@ -226,7 +226,7 @@ impl Session {
             }
             // The protocol's statements can be executed in SQL too, and may be of any kind.
             Counted::Execute(name) => match self.statements.statement(name.as_bytes()) {
-                None if self.statements.forgetful => {
+                None if self.statements.incomplete => {
                     Some("EXECUTE of a statement that may have been prepared too long ago".to_owned())
                 }
                 None => None,
@@ -247,10 +247,10 @@ impl Session {
             }
         }
         let reads = matches!(how, Counted::Execute(name) if self.statements.reads(name));
-        if !(reads && self.guarding()) {
+        if !(reads && self.checks_local_writes()) {
             self.rely_on_counts(*how == Counted::Procedure);
         }
-        self.pipeline.pass(frame, Ask::Execute);
+        self.pipeline.pass(frame, Expected::Execute);
         if *how == Counted::Copy {
             // What comes next from the client are the rows.
             self.send().await?;

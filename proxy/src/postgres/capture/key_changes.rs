@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// Replaces what statements did to the rows of this name by what became of them; false, and nothing is changed, where that was not
 /// told of all.
-pub fn settle(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
+pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
     let mut at = None;
     // How each row is now, and from which row of before it came.
     let mut now: BTreeMap<Vec<u8>, (Captured, Option<usize>)> = BTreeMap::new();

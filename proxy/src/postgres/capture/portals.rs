@@ -3,7 +3,7 @@
 
 use super::write::{Asked, Running};
 use crate::{
-    postgres::{End, Session, pipeline::Fate, prepared::Prepared},
+    postgres::{End, Session, pipeline::ReplyAction, prepared::Prepared},
     wire::postgres::{
         Bind, build,
         message::{HEADER, command_tag},
@@ -69,7 +69,8 @@ impl Session {
         if self.state.skipping {
             return Ok(true);
         }
-        let capture = Fate::Capture { write: self.writes.running.len(), most, reads: locking.tables.len() };
+        let capture =
+            ReplyAction::Capture { write: self.writes.running.len(), most, reads: locking.tables.len() };
         self.pipeline.execute_some(&own.name, most, capture);
         let (statement, entries) = (portal.prepared.clone(), own.entries.clone());
         self.writes.running.push(Running { statement, portal: name.to_vec(), entries });

@@ -1,8 +1,8 @@
 //! The rows that a write inside a global transaction has returned become changes of its branch.
 
-use super::{counters::Unseen, counting::protectable, write::NOT_KEPT};
+use super::{counters::UncapturedChange, counting::protectable, write::NOT_KEPT};
 use crate::{
-    postgres::{Session, pipeline::Seen},
+    postgres::{Session, pipeline::CapturedRow},
     txn::{BRANCH_BYTES, ClientError, size},
 };
 use atone_undo_log::{Unsupported, postgres::Verb};
@@ -12,7 +12,7 @@ impl Session {
     pub async fn change(
         &mut self,
         (verb, assigned): (Verb, Vec<String>),
-        rows: Vec<Seen>,
+        rows: Vec<CapturedRow>,
     ) -> Result<(), ClientError> {
         let Some(meant) = rows.first().map(|r| r.meant) else {
             // Its triggers may have written all the same.
@@ -42,16 +42,16 @@ impl Session {
         let moves = assigned.iter().any(|a| key(&a) || Some(a) == always) || upsert && entry.fires;
         let own = rows.iter().filter(|row| row.found == row.meant || layout.partitioned);
         let folds =
-            backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(Seen::records))).await;
+            backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(CapturedRow::records))).await;
         let folds = folds.map_err(|e| ClientError::backend(&e))?;
-        let mut unseen = moves && !told;
+        let mut uncaptured = moves && !told;
         let mut moved = false;
-        let (mut captured, mut heirs) = (Vec::with_capacity(rows.len()), BTreeSet::new());
+        let (mut captured, mut children) = (Vec::with_capacity(rows.len()), BTreeSet::new());
         for row in &rows {
             self.writes.counters.captured(row.found, 1);
             if row.found != row.meant && !layout.partitioned {
                 // A table that inherits from it, with a key and columns of its own.
-                heirs.insert(row.found);
+                children.insert(row.found);
                 continue;
             }
             let changed =
@@ -71,11 +71,12 @@ impl Session {
         }
         let branch = self.writes.open_branch();
         // Under two names, a partition's and its parent's, the same row may have been written.
-        unseen |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
-        let own = rows.iter().filter(|row| !heirs.contains(&row.found));
+        uncaptured |=
+            branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
+        let own = rows.iter().filter(|row| !children.contains(&row.found));
         branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
-        if unseen {
-            branch.unseen.insert(entry.name.clone());
+        if uncaptured {
+            branch.uncaptured.insert(entry.name.clone());
         } else if moved {
             branch.moved.insert(entry.name.clone());
         }
@@ -83,15 +84,15 @@ impl Session {
         if bytes > BRANCH_BYTES {
             return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
         }
-        self.few_enough(captured.len())?;
+        self.check_row_limit(captured.len())?;
         let Some(branch) = self.writes.branch.as_mut() else { return Ok(()) };
         let at = branch.table(&entry);
         branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
-        for heir in heirs {
-            let rows = rows.iter().filter(|row| row.found == heir).count() as u64;
+        for child in children {
+            let rows = rows.iter().filter(|row| row.found == child).count() as u64;
             let table = format!("a table that inherits from {}", entry.name);
-            let unseen = Unseen { oid: heir, table, captured: 0, counted: rows };
-            self.unseen(&unseen).await?;
+            let uncaptured = UncapturedChange { oid: child, table, captured: 0, counted: rows };
+            self.uncaptured(&uncaptured).await?;
         }
         Ok(())
     }

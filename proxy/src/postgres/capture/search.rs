@@ -4,11 +4,11 @@
 //! A row that the local transaction made is one that it sees and whose maker has not ended. A row that it took away is one
 //! that stands outside before and after it is asked, and that it does not see: nobody else can have deleted it by then.
 
-use super::{commit::Ending, counting::protectable, key_changes};
+use super::{commit::LocalCommit, counting::protectable, key_changes};
 use crate::{
     backend::{Entry, HELD_LIMIT, Places, Postgres},
-    postgres::pipeline::{Fate, Pipeline},
-    txn::{AfterImages, BRANCH_BYTES, Branch, ServerError, SettleError},
+    postgres::pipeline::{Pipeline, ReplyAction},
+    txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, ServerError},
     wire::postgres::Bind,
 };
 use atone_undo_log::{
@@ -18,7 +18,7 @@ use atone_undo_log::{
 use std::sync::Arc;
 
 /// A question to the local transaction, and its parameters.
-type Question = (String, Vec<String>);
+type InternalQuery = (String, Vec<String>);
 /// The rows of its answer.
 type Answer = Vec<Vec<Option<Vec<u8>>>>;
 
@@ -31,66 +31,66 @@ const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'),
     WHERE c.oid = ANY ($1::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
     AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
 
-impl Ending<'_> {
+impl LocalCommit<'_> {
     /// Adds to the branch what was changed in tables where no statement told of it.
-    pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), SettleError> {
-        if branch.unseen.is_empty() {
+    pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), CommitError> {
+        if branch.uncaptured.is_empty() {
             return Ok(());
         }
         let resource = self.session.resource.clone();
         let backend =
-            resource.backend.postgres().ok_or(SettleError::Malformed("not a PostgreSQL database"))?;
+            resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let entries = written(backend, branch).await?;
         let tables: Vec<&Table> = entries.iter().filter_map(|e| e.table.as_ref().ok()).collect();
-        let newest = backend.newest_transaction().await.map_err(SettleError::Backend)?;
-        self.may_look(&entries).await?;
-        let questions: Vec<Question> =
+        let newest = backend.newest_transaction().await.map_err(CommitError::Backend)?;
+        self.check_searchable(&entries).await?;
+        let questions: Vec<InternalQuery> =
             tables.iter().map(|table| (own_rows(table, newest), Vec::new())).collect();
-        let answers = self.questions(&questions, &entries).await?;
+        let answers = self.run_queries(&questions, &entries).await?;
         let mut questions = Vec::new();
         for (entry, table) in entries.iter().zip(&tables) {
             let held = match backend.held(table).await {
                 Err(error) if error.is_lock_wait() => {
                     let why = "it is locked as a whole, by LOCK TABLE or the like".to_owned();
-                    return Err(SettleError::Unsearchable(entry.name.clone(), why));
+                    return Err(CommitError::Unsearchable(entry.name.clone(), why));
                 }
-                held => held.map_err(SettleError::Backend)?,
+                held => held.map_err(CommitError::Backend)?,
             };
             let Some(places) = held else {
                 let why = format!("over {HELD_LIMIT} of its rows are, or once were, locked");
-                return Err(SettleError::Unsearchable(entry.name.clone(), why));
+                return Err(CommitError::Unsearchable(entry.name.clone(), why));
             };
             questions.push((not_seen(table), vec![places.at, places.by]));
         }
-        let gone = self.questions(&questions, &entries).await?;
+        let gone = self.run_queries(&questions, &entries).await?;
         for (((entry, table), made), gone) in entries.iter().zip(&tables).zip(answers).zip(gone) {
             let made = rows(backend, entry, table, made).await?;
             let taken = match texts(gone).as_deref() {
                 Some([at, by]) => {
                     let places = Places { at: at.clone(), by: by.clone() };
-                    backend.rows_at(entry, &places).await.map_err(SettleError::Backend)?
+                    backend.rows_at(entry, &places).await.map_err(CommitError::Backend)?
                 }
                 _ => Vec::new(),
             };
             let keys: Vec<&Captured> = made.iter().collect();
-            let before = backend.before_images(entry, &keys).await.map_err(SettleError::Backend)?;
+            let before = backend.before_images(entry, &keys).await.map_err(CommitError::Backend)?;
             let at = branch.table(entry);
             key_changes::record(branch, at, net(table, &made, before, taken));
             after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
         }
         let bytes: usize = after.values().map(|row| row.row.size()).sum();
         if branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
-            return Err(SettleError::TooLarge);
+            return Err(CommitError::TooLarge);
         }
         Ok(())
     }
 
     /// Can what it sees in these tables be told from what others do, and may it see that? An error would end it.
-    async fn may_look(&mut self, entries: &[Arc<Entry>]) -> Result<(), SettleError> {
+    async fn check_searchable(&mut self, entries: &[Arc<Entry>]) -> Result<(), CommitError> {
         let oids: Vec<String> =
             entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string())).collect();
         let first = (FIRST.to_owned(), vec![format!("{{{}}}", oids.join(","))]);
-        let row = self.questions(&[first], entries).await?.pop().and_then(|mut rows| rows.pop());
+        let row = self.run_queries(&[first], entries).await?.pop().and_then(|mut rows| rows.pop());
         let mut values = row.unwrap_or_default().into_iter();
         let mut text = || values.next().flatten().and_then(|value| String::from_utf8(value).ok());
         let (isolation, _, closed) = (text().unwrap_or_default(), text(), text());
@@ -100,15 +100,15 @@ impl Ending<'_> {
             None => format!("at isolation level {isolation} they cannot be told from those of others"),
         };
         let name = entries.first().map_or_else(String::new, |e| e.name.clone());
-        Err(SettleError::Unsearchable(name, why))
+        Err(CommitError::Unsearchable(name, why))
     }
 
     /// Asks the local transaction, in one go.
-    pub async fn questions(
+    pub async fn run_queries(
         &mut self,
-        questions: &[Question],
+        questions: &[InternalQuery],
         entries: &[Arc<Entry>],
-    ) -> Result<Vec<Answer>, SettleError> {
+    ) -> Result<Vec<Answer>, CommitError> {
         let mut pipeline = Pipeline::default();
         for (sql, params) in questions {
             let name = self.session.server.own_name();
@@ -119,9 +119,9 @@ impl Ending<'_> {
                 values: params.iter().map(|value| Some(value.clone().into_bytes())).collect(),
                 results: Vec::new(),
             };
-            pipeline.parse(&name, sql, &[], Fate::Drop);
-            pipeline.bind(&bind, Fate::Drop);
-            pipeline.execute(&name, Fate::Keep);
+            pipeline.parse(&name, sql, &[], ReplyAction::Drop);
+            pipeline.bind(&bind, ReplyAction::Drop);
+            pipeline.execute(&name, ReplyAction::Keep);
             pipeline.close(b'P', &name);
             pipeline.close(b'S', &name);
         }
@@ -131,21 +131,21 @@ impl Ending<'_> {
             let said = crate::wire::postgres::Fault::read(error.body());
             // Timeouts, cancels, and what is to be tried again.
             if ["40", "55", "57"].iter().any(|class| said.state.starts_with(class)) {
-                return Err(SettleError::Database(ServerError { code: 0, payload: error.frame }));
+                return Err(CommitError::Database(ServerError { code: 0, payload: error.frame }));
             }
             let why = format!("they cannot be looked for: {} ({})", said.message, said.state);
-            return Err(SettleError::Unsupported(names.join(", "), why));
+            return Err(CommitError::Unsupported(names.join(", "), why));
         }
         Ok(ran.kept)
     }
 }
 
 /// The tables and partitions that were written under the names to search.
-async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>, SettleError> {
+async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>, CommitError> {
     let mut entries = Vec::new();
-    for (oid, name) in branch.written.iter().filter(|(_, name)| branch.unseen.contains(*name)) {
-        let refused = |why: &str| SettleError::Unsearchable(name.clone(), why.to_owned());
-        let entry = backend.entry(*oid).await.map_err(SettleError::Backend)?;
+    for (oid, name) in branch.written.iter().filter(|(_, name)| branch.uncaptured.contains(*name)) {
+        let refused = |why: &str| CommitError::Unsearchable(name.clone(), why.to_owned());
+        let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
         let entry = entry.ok_or_else(|| refused("it is gone"))?;
         protectable(&entry).map_err(|why| refused(&why))?;
         entries.push(entry);
@@ -158,8 +158,8 @@ async fn rows(
     entry: &Entry,
     table: &Table,
     answer: Answer,
-) -> Result<Vec<Captured>, SettleError> {
-    let changed = || SettleError::Changed(entry.name.clone());
+) -> Result<Vec<Captured>, CommitError> {
+    let changed = || CommitError::Changed(entry.name.clone());
     let layout = entry.layout.as_ref().ok_or_else(changed)?;
     let record = |values: &Vec<Option<Vec<u8>>>| {
         super::columns::unhex(std::str::from_utf8(values.first()?.as_deref()?).ok()?)
@@ -167,7 +167,7 @@ async fn rows(
     let records: Option<Vec<Vec<u8>>> = answer.iter().map(record).collect();
     let records = records.ok_or_else(changed)?;
     let asked: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-    let folds = backend.folds_and_index_values(entry, &asked).await.map_err(SettleError::Backend)?;
+    let folds = backend.folds_and_index_values(entry, &asked).await.map_err(CommitError::Backend)?;
     records.iter().map(|record| layout.decode(table, record, &folds).ok_or_else(changed)).collect()
 }
 

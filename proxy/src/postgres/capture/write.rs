@@ -7,7 +7,7 @@ use crate::{
     postgres::{
         End, Session,
         isolation::local_writes::key_parts,
-        pipeline::{Fate, Ran, Seen},
+        pipeline::{CapturedRow, ReplyAction, RunResult},
         prepared::Prepared,
         query::QUERY,
         statements::Own,
@@ -52,7 +52,7 @@ pub struct Running {
 }
 
 /// A write or a locking read as we run it.
-pub struct Respelt {
+pub struct Rewritten {
     /// The client's.
     pub prepared: Arc<Prepared>,
     /// With formats for our columns too.
@@ -78,7 +78,7 @@ impl Running {
 
 impl Session {
     /// RETURNING tells what a row was before, from PostgreSQL 18 on.
-    fn tells_old(&self) -> bool {
+    fn returns_old(&self) -> bool {
         self.settings.major() >= 18
     }
 
@@ -106,7 +106,7 @@ impl Session {
         let entries = self.targets_of(prepared).await;
         if planted(Bug::CheckBeforeRowLock)
             && reads == 0
-            && self.guarding()
+            && self.checks_local_writes()
             && let Err(failure) = self.check_early(&entries).await
         {
             return self.refuse(&failure).await;
@@ -114,16 +114,16 @@ impl Session {
         let mut results = bind.results.clone();
         if results.len() > 1 {
             // One format per column of the client's; ours are text in any format.
-            results.extend(vec![0; super::columns::OURS * reads.max(1)]);
+            results.extend(vec![0; super::columns::ADDED_COLUMNS * reads.max(1)]);
         }
-        self.pipeline.most = self.guarding().then_some(self.resource.max_rows);
+        self.pipeline.most = self.checks_local_writes().then_some(self.resource.max_rows);
         let keys: Vec<_> =
             entries.iter().map(|entry| Some(key_parts(entry.as_deref()?, reads == 0))).collect();
         let sql = match prepared.class() {
             Class::Locking(Some(locking)) => locking.with_rows(&prepared.text, &keys),
             Class::Write(write) => {
                 let keys = keys.first().and_then(Option::as_ref);
-                write.with_returning(&prepared.text, self.tells_old(), keys)
+                write.with_returning(&prepared.text, self.returns_old(), keys)
             }
             _ => prepared.text.clone(),
         };
@@ -134,20 +134,20 @@ impl Session {
         };
         let simple = asked == Asked::Query;
         let (prepared, bind) = (prepared.clone(), Bind { results, ..bind.clone() });
-        let write = Respelt { prepared, bind, sql, entries, most, reads, simple };
+        let write = Rewritten { prepared, bind, sql, entries, most, reads, simple };
         match write.prepared.class() {
             Class::Locking(Some(locking)) if locking.skips => Box::pin(self.skip_locked(&write)).await?,
-            _ => self.gather(&write, None),
+            _ => self.queue_write(&write, None),
         }
         Ok(())
     }
 
     /// Gathers the messages of a write or a locking read; a savepoint of ours stands before it, if it has a name.
-    pub fn gather(&mut self, write: &Respelt, savepoint: Option<&str>) {
-        let Respelt { prepared, bind, sql, entries, most, reads, simple } = write;
+    pub fn queue_write(&mut self, write: &Rewritten, savepoint: Option<&str>) {
+        let Rewritten { prepared, bind, sql, entries, most, reads, simple } = write;
         let (simple, reads) = (*simple, *reads);
         let calls = matches!(prepared.class(), Class::Locking(_)) && prepared.calls();
-        if self.binding.is_bound() || calls || reads == 0 && !self.tells_all(prepared, entries) {
+        if self.binding.is_bound() || calls || reads == 0 && !self.returns_all_changes(prepared, entries) {
             self.begin_counting();
         }
         if calls {
@@ -155,7 +155,7 @@ impl Session {
             self.writes.counters.rely();
         }
         if let Some(name) = savepoint {
-            self.gather_alone(&format!("SAVEPOINT {name}"));
+            self.queue_statement(&format!("SAVEPOINT {name}"));
         }
         let name = self.server.own_name();
         // A statement that the client keeps is kept by us too.
@@ -175,20 +175,20 @@ impl Session {
         }
         if new {
             // What the server says of our re-spelling of the client's statement is for the client, unless it has said it already.
-            let mut fate = if simple { Fate::DropUnlessSaid } else { Fate::DropUnlessError };
+            let mut action = if simple { ReplyAction::DropUnlessSaid } else { ReplyAction::DropUnlessError };
             if simple && reads > 0 {
                 // Our columns are not at its end: of its errors it tells itself, with their places.
-                self.pipeline.parse(QUERY, &prepared.text, &[], fate);
+                self.pipeline.parse(QUERY, &prepared.text, &[], action);
                 self.pipeline.close(b'S', QUERY);
-                fate = Fate::DropUnlessError;
+                action = ReplyAction::DropUnlessError;
             }
-            self.pipeline.parse(&statement, sql, &prepared.types, fate);
+            self.pipeline.parse(&statement, sql, &prepared.types, action);
         }
         let own =
             Bind { portal: name.clone().into_bytes(), statement: statement.into_bytes(), ..bind.clone() };
-        self.pipeline.bind(&own, Fate::DropUnlessError);
+        self.pipeline.bind(&own, ReplyAction::DropUnlessError);
         let number = self.writes.running.len();
-        let capture = Fate::Capture { write: number, most: *most, reads };
+        let capture = ReplyAction::Capture { write: number, most: *most, reads };
         if simple {
             self.pipeline.describe(&name, capture.clone());
         }
@@ -212,12 +212,12 @@ impl Session {
     }
 
     /// Takes in what came of running: errors, rows of writes, counts.
-    pub async fn absorb(&mut self, mut ran: Ran) -> Result<(), End> {
-        self.hear(&mut ran);
-        let Ran { kept, seen, flood, writes, error, last_complete, .. } = ran;
-        let Ran { mut rest, suspended, refused, handed_over, .. } = ran;
+    pub async fn process_results(&mut self, mut ran: RunResult) -> Result<(), End> {
+        self.observe(&mut ran);
+        let RunResult { kept, seen, overflow, writes, error, last_complete, .. } = ran;
+        let RunResult { mut rest, suspended, refused, flushed, .. } = ran;
         self.state.refused |= refused;
-        self.reply.complete = last_complete.or(self.reply.complete.filter(|_| !handed_over));
+        self.reply.complete = last_complete.or(self.reply.complete.filter(|_| !flushed));
         if let (Some((error, true)), true, Some(at)) =
             (&error, self.state.querying && refused, self.reply.complete)
         {
@@ -252,12 +252,12 @@ impl Session {
             match Counters::read_baseline(&rows) {
                 Some(counts) => self.writes.counters.begin(counts),
                 // What statements tell is checked; nothing is refused.
-                None if self.guarding() => self.writes.counters.begin(Counts::new()),
+                None if self.checks_local_writes() => self.writes.counters.begin(Counts::new()),
                 None if error.is_none() => return self.uncountable().await,
                 None => {}
             }
         }
-        if let Err((at, failure)) = self.take_in(&writes, seen, flood).await {
+        if let Err((at, failure)) = self.capture_rows(&writes, seen, overflow).await {
             self.reply.bytes.truncate(at);
             self.reply.error(&failure);
             if error.is_some() {
@@ -273,7 +273,7 @@ impl Session {
             self.state.refused |= !own;
             let fault = crate::wire::postgres::Fault::read(error.body());
             let told = ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state));
-            if !own && !told && writes.is_empty() && self.targets.presumed.is_some() {
+            if !own && !told && writes.is_empty() && self.targets.speculative.is_some() {
                 (self.state.skipping, self.targets.wrong) = (true, true);
                 return Ok(());
             }
@@ -301,7 +301,7 @@ impl Session {
             } else if !own {
                 if let Some(table) = disproved(&fault.message) {
                     self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
-                    self.reply.error(&ClientError::unseen_by_read(table));
+                    self.reply.error(&ClientError::written_by_read(table));
                     (self.state.skipping, self.state.refused) = (true, true);
                     return Ok(());
                 }
@@ -333,7 +333,7 @@ impl Session {
     }
 
     /// Would these be too many rows?
-    pub fn few_enough(&self, more: usize) -> Result<(), ClientError> {
+    pub fn check_row_limit(&self, more: usize) -> Result<(), ClientError> {
         let most = self.resource.max_rows;
         let rows = self.writes.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
         if rows.saturating_add(more) <= most {
@@ -344,11 +344,11 @@ impl Session {
     }
 
     /// The rows of writes become changes of the branch. An error stands where the write's result began.
-    async fn take_in(
+    async fn capture_rows(
         &mut self,
         writes: &[(usize, usize, u64)],
-        seen: Vec<Seen>,
-        mut flood: BTreeMap<usize, BTreeMap<u32, u64>>,
+        seen: Vec<CapturedRow>,
+        mut overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
     ) -> Result<(), (usize, ClientError)> {
         let mut seen = seen.into_iter().peekable();
         let before = std::mem::take(&mut self.writes.counters.before);
@@ -358,12 +358,14 @@ impl Session {
                 rows.push(row);
             }
             let Some(running) = self.writes.running.get(*number) else { continue };
-            self.writes.counters.deaf = *number < before;
+            self.writes.counters.before_baseline = *number < before;
             let (statement, entries) = (running.statement.clone(), running.entries.clone());
             let entries: Vec<Arc<Entry>> = entries.into_iter().flatten().collect();
             if let Class::Locking(Some(locking)) = statement.class() {
-                let flood = flood.remove(number).unwrap_or_default();
-                self.locked_rows(locking, &rows, &flood, &entries).await.map_err(|failure| (*at, failure))?;
+                let overflow = overflow.remove(number).unwrap_or_default();
+                self.locked_rows(locking, &rows, &overflow, &entries)
+                    .await
+                    .map_err(|failure| (*at, failure))?;
                 if self.skip_locked.met.is_some() {
                     // Others hold some of them: none is given.
                     self.reply.bytes.truncate(*at);
@@ -373,15 +375,15 @@ impl Session {
             }
             let Some(write) = running.write() else { continue };
             let verb = (write.verb, write.assigned.clone());
-            if let Some(flood) = flood.remove(number) {
-                self.guard_flood(verb.0, &flood).await.map_err(|failure| (*at, failure))?;
+            if let Some(overflow) = overflow.remove(number) {
+                self.record_overflow(verb.0, &overflow).await.map_err(|failure| (*at, failure))?;
             } else if rows.len() as u64 != *counted {
                 let what = format!("{} rows were told of {counted} that were written", rows.len());
                 return Err((*at, ClientError::internal(&what)));
             }
-            if self.guarding() {
+            if self.checks_local_writes() {
                 let (verb, assigned) = (verb.0, verb.1.as_slice());
-                self.guard_rows(verb, assigned, &rows, &entries).await.map_err(|failure| (*at, failure))?;
+                self.record_keys(verb, assigned, &rows, &entries).await.map_err(|failure| (*at, failure))?;
                 continue;
             }
             self.change(verb, rows).await.map_err(|failure| (*at, failure))?;

@@ -26,7 +26,7 @@ impl WriteSet {
     }
 
     /// Whether any statement so far has written or may have.
-    pub fn guard_is_up(&self) -> bool {
+    pub fn may_have_written(&self) -> bool {
         self.branch.is_some() || self.counters.relied_on() || !self.running.is_empty()
     }
 }
@@ -38,10 +38,10 @@ mod tests {
     #[test]
     fn a_counted_statement_may_have_written_without_captured_changes() {
         let mut writes = WriteSet::default();
-        assert!(!writes.guard_is_up());
+        assert!(!writes.may_have_written());
         writes.counters.rely();
-        assert!(writes.guard_is_up() && !writes.has_changes());
-        writes.open_branch().unseen.insert("s.t".into());
+        assert!(writes.may_have_written() && !writes.has_changes());
+        writes.open_branch().uncaptured.insert("s.t".into());
         assert!(writes.has_changes());
     }
 }

@@ -4,15 +4,15 @@
 
 use crate::{
     backend::Tables,
-    isolation::lock_check::Wanted,
+    isolation::lock_check::LockRequest,
     postgres::{
         End, IDLE, Session,
-        capture::commit::Ending,
-        pipeline::Ask,
+        capture::commit::LocalCommit,
+        pipeline::Expected,
         scan::{counts, first_word, sets_savepoint},
         statements::may_define,
     },
-    txn::SettleError,
+    txn::CommitError,
     wire::text::mentions,
 };
 use atone_undo_log::postgres::tokens;
@@ -84,13 +84,13 @@ fn named(text: &str) -> Option<String> {
 impl Session {
     /// A statement outside global transactions that our reading does not understand, or that defines things. Never refused;
     /// if it may write rows, the counts tell which tables to ask about.
-    pub async fn unread(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
+    pub async fn run_unparsed(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
         if sets_savepoint(text) {
             self.mark(frame).await?;
             self.send().await?;
             if let Some(branch) = &mut self.writes.branch {
                 // No ROLLBACK TO tells any more which of their rows it takes back.
-                branch.unseen.extend(branch.tables.iter().map(|entry| entry.name.clone()));
+                branch.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
             }
             return Ok(());
         }
@@ -108,12 +108,12 @@ impl Session {
         }
         self.targets.defines |= may_define(text.as_bytes());
         self.targets.forget(text.as_bytes());
-        self.pipeline.pass(frame, Ask::Execute);
+        self.pipeline.pass(frame, Expected::Execute);
         Ok(())
     }
 
     /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.
-    pub fn catalogue_written(&mut self, oid: u32) {
+    pub fn catalog_written(&mut self, oid: u32) {
         if DEFINITIONS.contains(&oid) {
             self.writes.open_branch().takes_tables = true;
         }
@@ -131,11 +131,11 @@ impl Session {
     }
 }
 
-impl Ending<'_> {
+impl LocalCommit<'_> {
     /// Waits until no global transaction holds a row of the tables that this local transaction has taken, nor the existence of one
     /// that new foreign keys may refer to.
-    pub async fn check_tables(&mut self, named: &[String]) -> Result<(), SettleError> {
-        let rows = self.questions(&[(TAKEN.to_owned(), vec![named.join("\n")])], &[]).await?;
+    pub async fn check_tables(&mut self, named: &[String]) -> Result<(), CommitError> {
+        let rows = self.run_queries(&[(TAKEN.to_owned(), vec![named.join("\n")])], &[]).await?;
         let (mut taken, mut named, mut referred) = (Vec::new(), Vec::new(), Vec::new());
         for row in rows.into_iter().flatten() {
             let text = |at: usize| std::str::from_utf8(row.get(at)?.as_deref()?).ok();
@@ -149,12 +149,12 @@ impl Ending<'_> {
         let resource = self.session.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
         // As they were called before: the service account does not see what is not committed.
-        let names = async |tables: &[u32]| backend.locked_as(tables).await.map_err(SettleError::Backend);
+        let names = async |tables: &[u32]| backend.locked_as(tables).await.map_err(CommitError::Backend);
         let (named, wait) = (names(&named).await?, self.session.lock_wait());
-        self.session.outlast(named, wait).await?;
+        self.session.await_holders(named, wait).await?;
         let written = names(&taken).await?.into_iter().collect();
         let tables = Tables { written, referred: names(&referred).await?.into_iter().collect() };
-        Ok(self.session.lock_check().await_free(Wanted::tables(tables), wait).await?)
+        Ok(self.session.lock_check().await_free(LockRequest::tables(tables), wait).await?)
     }
 }
 
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_takes_tables_is_told_by_its_first_words() {
+    fn destructive_ddl_is_recognized() {
         for text in [
             "TRUNCATE t",
             "truncate table only t, u cascade",

@@ -4,14 +4,14 @@
 //!
 //! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
 
-use super::local_writes::FIRST_OF_USERS;
+use super::local_writes::FIRST_USER_OID;
 use crate::{
     backend::{Follow, Reach},
     isolation::fence::Fence,
     postgres::{
         End, FAILED, IDLE, Session,
-        capture::counters::Question,
-        pipeline::{Fate, Ran},
+        capture::counters::InternalQuery,
+        pipeline::{ReplyAction, RunResult},
         scan::first_word,
     },
     txn::ClientError,
@@ -32,7 +32,7 @@ pub const PATH: &str = "SHOW search_path";
 pub struct Fences {
     pub standing: Vec<(Reach, Fence)>,
     /// So many of them are of statements that have succeeded.
-    earned: usize,
+    succeeded: usize,
     /// Its search path, if nothing was run since it was asked for.
     path: Option<String>,
 }
@@ -96,7 +96,7 @@ fn need(sql: &[u8]) -> Option<Need> {
 }
 
 /// The answer to [`PATH`].
-fn told(ran: &mut Ran) -> Option<String> {
+fn told(ran: &mut RunResult) -> Option<String> {
     let path = std::mem::take(&mut ran.kept).into_iter().flatten().flatten().flatten().next()?;
     String::from_utf8(path).ok()
 }
@@ -114,15 +114,15 @@ fn naming(text: &[u8]) -> String {
 
 impl Session {
     /// Puts up what the statements of a Query or Bind need. True: they are not to run.
-    pub async fn attend_to_fences(&mut self, message: &Message) -> Result<bool, End> {
+    pub async fn raise_fences(&mut self, message: &Message) -> Result<bool, End> {
         let tag = message.tag;
         if matches!(tag, b'E' | b'S' | b'Q') {
             self.fences.path = None;
         }
-        if tag == b'F' && self.guarding() {
+        if tag == b'F' && self.checks_local_writes() {
             return self.fence_call(message).await;
         }
-        if !matches!(tag, b'Q' | b'P' | b'B') || !self.guarding() {
+        if !matches!(tag, b'Q' | b'P' | b'B') || !self.checks_local_writes() {
             return Ok(false);
         }
         let field = fields(message.body()).nth(usize::from(tag != b'Q')).unwrap_or_default();
@@ -145,7 +145,7 @@ impl Session {
     async fn fence_call(&mut self, message: &Message) -> Result<bool, End> {
         let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
         let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_OF_USERS) else {
+        let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_USER_OID) else {
             return Ok(false);
         };
         let fenced = match backend.call_of(oid).await {
@@ -173,7 +173,7 @@ impl Session {
         if procedure && (self.state.block || !backend.commits(text).await.unwrap_or(true)) {
             return Ok(Ok(()));
         }
-        self.ask_path().await?;
+        self.query_search_path().await?;
         if !run {
             return Ok(Ok(()));
         }
@@ -185,12 +185,12 @@ impl Session {
             Ok(reach) => reach,
             Err(error) => return Ok(Err(ClientError::backend(&error))),
         };
-        if procedure && self.writes.guard_is_up() {
+        if procedure && self.writes.may_have_written() {
             // It commits what was written before it in its pipeline.
             self.check_counters().await?;
             if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.writes.branch) {
                 branch.tables.iter().for_each(|entry| tables.whole(entry));
-                tables.written.extend(branch.unseen.iter().cloned());
+                tables.written.extend(branch.uncaptured.iter().cloned());
                 tables.referred.extend(branch.referred.iter().cloned());
             }
         }
@@ -208,14 +208,14 @@ impl Session {
                 fence.map(|fence| self.fences.standing.push((reach, fence)))
             }
         };
-        Ok(free.map_err(|error| ClientError::guarded(&error)))
+        Ok(free.map_err(|error| ClientError::local_write_check(&error)))
     }
 
     /// With a Sync of its own, since such statements do not run behind another in a pipeline: so only where that ends nothing.
-    async fn ask_path(&mut self) -> Result<(), End> {
+    async fn query_search_path(&mut self) -> Result<(), End> {
         let begun = self.state.unsynced || self.state.pipelined() || self.skip_locked.bound_unseen;
         if self.reads.ended && !begun && self.pipeline.is_empty() {
-            self.fences.path = told(&mut self.ask_alone(PATH).await?);
+            self.fences.path = told(&mut self.query_alone(PATH).await?);
         }
         Ok(())
     }
@@ -229,24 +229,24 @@ impl Session {
         if self.state.skipping {
             return Ok(None);
         }
-        self.ask_around(Question::Path, Fate::Keep);
+        self.queue_query(InternalQuery::Path, ReplyAction::Keep);
         let mut ran = self.run_pipeline().await?;
         let path = told(&mut ran);
-        self.absorb(ran).await?;
+        self.process_results(ran).await?;
         Ok(path)
     }
 
     /// The client has been told that the server is ready: if its local transaction is over, so are its fences; if it has failed,
     /// those of its last statements.
     pub async fn lift_fences(&mut self) {
-        let Fences { standing, earned, .. } = &mut self.fences;
-        *earned = match self.state.status {
+        let Fences { standing, succeeded, .. } = &mut self.fences;
+        *succeeded = match self.state.status {
             _ if self.state.skipping => return,
             IDLE => 0,
-            FAILED => *earned,
+            FAILED => *succeeded,
             _ => standing.len(),
         };
-        for (_, fence) in standing.split_off(*earned) {
+        for (_, fence) in standing.split_off(*succeeded) {
             fence.lift().await;
         }
     }
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_about_at_its_end() {
+    fn statements_that_need_a_fence_are_recognized() {
         for (text, need) in [
             ("DO $$BEGIN COMMIT; END$$;", Some(Need::Fence(Follow::Writes))),
             ("CALL p(); CALL p()", None),

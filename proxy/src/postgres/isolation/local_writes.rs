@@ -7,18 +7,18 @@
 use super::ddl::{links, takes_tables};
 use crate::{
     backend::{BackendError, Entry, Tables},
-    isolation::{lock_check::Wanted, locks::Locks},
+    isolation::{lock_check::LockRequest, locks::Locks},
     postgres::{
         End, Session,
         capture::{
-            commit::{Ending, Unsettled, told},
-            counters::Unseen,
+            commit::{FailedCommit, LocalCommit, commit_error_response},
+            counters::UncapturedChange,
         },
-        pipeline::Seen,
+        pipeline::CapturedRow,
         prepared::Prepared,
         scan::{counts, prepares_transaction, sets_savepoint},
     },
-    txn::{AfterImages, Branch, Change, ClientError, Committing, Local, SettleError},
+    txn::{AfterImages, Branch, Change, ClientError, CommitAttempt, CommitError, Local},
 };
 use atone_protocol::planted::{Bug, WINDOW, planted};
 use atone_undo_log::{
@@ -33,22 +33,22 @@ use std::{
 };
 
 /// What comes with the server has smaller numbers.
-pub const FIRST_OF_USERS: u32 = 16_384;
+pub const FIRST_USER_OID: u32 = 16_384;
 
 impl Session {
     /// In no global transaction, and what it writes is checked.
-    pub fn guarding(&self) -> bool {
-        self.settings.guards && !self.binding.is_bound()
+    pub fn checks_local_writes(&self) -> bool {
+        self.settings.checks_writes && !self.binding.is_bound()
     }
 
     /// Writes are captured, for whatever end.
     pub fn captures(&self) -> bool {
-        self.settings.guards || self.binding.is_bound()
+        self.settings.checks_writes || self.binding.is_bound()
     }
 
     /// Must a simple Query of these statements be run by us? Otherwise it is passed on as it came.
-    pub fn guard_concerns(&self, statements: &[Arc<Prepared>]) -> bool {
-        let up = self.writes.guard_is_up();
+    pub fn needs_interception(&self, statements: &[Arc<Prepared>]) -> bool {
+        let up = self.writes.may_have_written();
         if up && !self.state.block {
             // It ends the implicit local transaction of the pipeline that it stands in; not so a read that is a part of it.
             let read = matches!(statements, [one] if *one.class() == Class::Read);
@@ -56,7 +56,7 @@ impl Session {
         }
         let one = |p: &Arc<Prepared>| match p.class() {
             Class::Write(_) | Class::Locking(_) => true,
-            Class::Read if self.locks_untold(p) => true,
+            Class::Read if self.locks_opaquely(p) => true,
             Class::Counted(Counted::Execute(name)) if self.statements.reads(name) => {
                 up && statements.len() > 1
             }
@@ -91,12 +91,12 @@ impl Session {
     }
 
     /// The rows that a write left: their keys are kept.
-    pub async fn guard_rows(
+    pub async fn record_keys(
         &mut self,
         verb: Verb,
         assigned: &[String],
-        rows: &[Seen],
-        told: &[Arc<Entry>],
+        rows: &[CapturedRow],
+        requested: &[Arc<Entry>],
     ) -> Result<(), ClientError> {
         let Some(meant) = rows.first().map(|r| r.meant) else {
             self.rely_if_counted();
@@ -104,7 +104,7 @@ impl Session {
         };
         let gone = verb == Verb::Delete;
         rows.iter().for_each(|row| self.writes.counters.captured(row.found, 1));
-        let Some(entry) = self.guarded_table(meant).await? else {
+        let Some(entry) = self.shared_table(meant).await? else {
             self.rely_if_counted();
             return Ok(());
         };
@@ -116,7 +116,7 @@ impl Session {
         let mut found = BTreeSet::new();
         let mut keys = Vec::with_capacity(rows.len());
         let own = rows.iter().filter(|row| row.found == meant || layout.partitioned);
-        let folds = match self.folds_of(told, &entry, own, true).await {
+        let folds = match self.folds_of(requested, &entry, own, true).await {
             Err(BackendError::Uncomputed(..)) => {
                 self.whole_table(meant, &entry, gone);
                 Folds::default()
@@ -124,7 +124,7 @@ impl Session {
             folds => folds.map_err(|e| ClientError::backend(&e))?,
         };
         let key_of = |bytes: &Vec<u8>| {
-            let captured = keys_of(told, &entry, bytes, &folds)?;
+            let captured = keys_of(requested, &entry, bytes, &folds)?;
             Some(Captured { row: Row(Vec::new()), ..captured })
         };
         for row in rows {
@@ -147,14 +147,14 @@ impl Session {
         let always = table.auto_increment.map(|c| &table.columns[c].name);
         let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
             || entry.fires && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
-        let tells_old = rows.iter().all(|row| row.old.is_some());
-        let many = self.few_enough(keys.len()).is_err();
+        let returns_old = rows.iter().all(|row| row.old.is_some());
+        let many = self.check_row_limit(keys.len()).is_err();
         for oid in found {
-            if let Some(heir) = self.guarded_table(oid).await? {
-                self.whole_table(oid, &heir, gone);
+            if let Some(child) = self.shared_table(oid).await? {
+                self.whole_table(oid, &child, gone);
             }
         }
-        if many || may_move && !tells_old {
+        if many || may_move && !returns_old {
             self.whole_table(meant, &entry, gone);
         }
         if !many {
@@ -180,14 +180,14 @@ impl Session {
     /// What is needed to tell the keys of these rows; all that unique indexes hold only where they were `written`.
     pub async fn folds_of<'r>(
         &self,
-        told: &[Arc<Entry>],
+        requested: &[Arc<Entry>],
         entry: &Entry,
-        rows: impl Iterator<Item = &'r Seen>,
+        rows: impl Iterator<Item = &'r CapturedRow>,
         written: bool,
     ) -> Result<Folds, BackendError> {
         let Some(backend) = self.resource.backend.postgres() else { return Ok(Folds::default()) };
-        let records: Vec<&[u8]> = rows.flat_map(Seen::records).collect();
-        match known(told, entry) {
+        let records: Vec<&[u8]> = rows.flat_map(CapturedRow::records).collect();
+        match known(requested, entry) {
             (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
             // They came with the rows.
             (entry, _) => backend.folds(entry, &records).await,
@@ -198,7 +198,9 @@ impl Session {
     /// ones needs.
     pub async fn targets_of(&self, prepared: &Prepared) -> Vec<Option<Arc<Entry>>> {
         let resource = self.resource.clone();
-        let (Some(backend), true) = (resource.backend.postgres(), self.guarding()) else { return Vec::new() };
+        let (Some(backend), true) = (resource.backend.postgres(), self.checks_local_writes()) else {
+            return Vec::new();
+        };
         let names: Vec<&str> = match prepared.class() {
             Class::Write(write) => vec![&prepared.text[write.table.clone()]],
             Class::Locking(Some(locking)) => {
@@ -218,25 +220,29 @@ impl Session {
 
     /// Does this write of a local transaction outside global ones surely do nothing but what it tells? Then the counts need not
     /// be asked, which costs more than most writes.
-    pub fn tells_all(&self, prepared: &Prepared, targets: &[Option<Arc<Entry>>]) -> bool {
+    pub fn returns_all_changes(&self, prepared: &Prepared, targets: &[Option<Arc<Entry>>]) -> bool {
         let Class::Write(_) = prepared.class() else { return false };
         let alone = matches!(targets, [Some(entry)] if entry.alone && entry.layout.is_some());
-        self.guarding() && alone && !prepared.calls() && !self.targets.says_wait
+        self.checks_local_writes() && alone && !prepared.calls() && !self.targets.sets_lock_wait
     }
 
     /// A planted bug: what is asked before a write runs, when its rows are not known yet.
     pub async fn check_early(&mut self, targets: &[Option<Arc<Entry>>]) -> Result<(), ClientError> {
         let tables = targets.iter().flatten().map(|entry| entry.name.clone()).collect();
-        self.await_free(Wanted::tables(Tables::only(tables)), self.lock_wait()).await?;
+        self.await_free(LockRequest::tables(Tables::only(tables)), self.lock_wait()).await?;
         tokio::time::sleep(WINDOW).await;
         Ok(())
     }
 
     /// More rows were written than are kept, of these tables.
-    pub async fn guard_flood(&mut self, verb: Verb, flood: &BTreeMap<u32, u64>) -> Result<(), ClientError> {
-        for (oid, rows) in flood {
+    pub async fn record_overflow(
+        &mut self,
+        verb: Verb,
+        overflow: &BTreeMap<u32, u64>,
+    ) -> Result<(), ClientError> {
+        for (oid, rows) in overflow {
             self.writes.counters.captured(*oid, *rows);
-            if let Some(entry) = self.guarded_table(*oid).await? {
+            if let Some(entry) = self.shared_table(*oid).await? {
                 self.whole_table(*oid, &entry, verb == Verb::Delete);
             }
         }
@@ -244,19 +250,19 @@ impl Session {
     }
 
     /// The counts tell of rows that no statement told of.
-    pub async fn guard_unseen(&mut self, unseen: &Unseen) -> Result<(), ClientError> {
-        if unseen.oid < FIRST_OF_USERS {
-            self.catalogue_written(unseen.oid);
+    pub async fn record_uncaptured(&mut self, uncaptured: &UncapturedChange) -> Result<(), ClientError> {
+        if uncaptured.oid < FIRST_USER_OID {
+            self.catalog_written(uncaptured.oid);
             return Ok(());
         }
-        if let Some(entry) = self.guarded_table(unseen.oid).await? {
-            self.whole_table(unseen.oid, &entry, false);
+        if let Some(entry) = self.shared_table(uncaptured.oid).await? {
+            self.whole_table(uncaptured.oid, &entry, false);
         }
         Ok(())
     }
 
     /// None: temporary, or made in this local transaction, and so nobody else's, whatever its rows may refer to.
-    async fn guarded_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
+    async fn shared_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(None) };
         let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
@@ -270,40 +276,40 @@ impl Session {
     fn whole_table(&mut self, oid: u32, entry: &Entry, gone: bool) {
         let branch = self.writes.open_branch();
         branch.written.insert(oid, entry.name.clone());
-        branch.unseen.insert(entry.name.clone());
+        branch.uncaptured.insert(entry.name.clone());
         if !gone {
             branch.referred.extend(entry.parents.iter().cloned());
         }
     }
 
     /// Ends a guarded local transaction, as `settle` does one of a global transaction.
-    pub async fn settle_guarded(
+    pub async fn commit_checked(
         &mut self,
         mut branch: Branch,
         commit: Option<&[u8]>,
-    ) -> Result<Result<Vec<u8>, Unsettled>, End> {
+    ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
         // From here to the end a request to cancel would meet statements of ours.
         let _ours = self.server.cancellable.ours().await;
-        let mut ending = Ending { session: self, commit };
-        let settled = match ending.check(&mut branch).await {
-            Ok(()) => match ending.finish_gathered().await? {
-                Committing::Done(answer) | Committing::Unsure(answer) => Ok(answer.to_vec()),
-                Committing::Refused(error) => {
-                    Err(Unsettled { told: error.payload.to_vec(), lost: false, by_database: true })
+        let mut local_commit = LocalCommit { session: self, commit };
+        let settled = match local_commit.check(&mut branch).await {
+            Ok(()) => match local_commit.commit_queued().await? {
+                CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => Ok(reply.to_vec()),
+                CommitAttempt::Refused(error) => {
+                    Err(FailedCommit { response: error.payload.to_vec(), lost: false, by_database: true })
                 }
-                Committing::LostBefore | Committing::Doubt => {
-                    Err(Unsettled { told: Vec::new(), lost: true, by_database: false })
+                CommitAttempt::LostBefore | CommitAttempt::InDoubt => {
+                    Err(FailedCommit { response: Vec::new(), lost: true, by_database: false })
                 }
             },
             Err(error) => {
                 // What prepares the COMMIT is answered before it is refused.
-                let mut said = Vec::new();
-                let mut gathered = ending.session.pipeline.split();
-                let prepared = ending.run(&mut gathered, &mut said).await;
-                ending.undo_locally().await;
-                let lost = matches!(error, SettleError::Lost) || prepared.is_err();
-                said.extend(told(None, error));
-                Err(Unsettled { told: said, lost, by_database: false })
+                let mut messages = Vec::new();
+                let mut queued = local_commit.session.pipeline.split();
+                let prepared = local_commit.run(&mut queued, &mut messages).await;
+                local_commit.roll_back_local_transaction().await;
+                let lost = matches!(error, CommitError::Lost) || prepared.is_err();
+                messages.extend(commit_error_response(None, error));
+                Err(FailedCommit { response: messages, lost, by_database: false })
             }
         };
         self.writes.counters.forget();
@@ -319,43 +325,43 @@ pub fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
 
 /// The keys of a row: of its key columns alone, if it was asked for those of one of these tables. So much of it as was asked for
 /// is there, too.
-pub fn keys_of(told: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
-    let (known, only_keys) = known(told, entry);
+pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
+    let (known, keys_only_mode) = known(requested, entry);
     let (Ok(table), Some(layout)) = (&known.table, &known.layout) else { return None };
-    match only_keys {
+    match keys_only_mode {
         true => layout.decode_keys(table, &known.index_values, bytes, folds),
         false => layout.decode(table, bytes, folds),
     }
 }
 
 /// The table as it was when rows were asked for, and whether only keys were.
-fn known<'e>(told: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
+fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
     let number = |entry: &Entry| entry.layout.as_ref().map(|layout| layout.oid);
-    let found = told.iter().find(|told| number(told) == number(entry));
+    let found = requested.iter().find(|requested| number(requested) == number(entry));
     found.map_or((entry, false), |found| (&**found, true))
 }
 
-impl Ending<'_> {
+impl LocalCommit<'_> {
     /// Commits, together with what prepares that.
-    async fn finish_gathered(&mut self) -> io::Result<Committing> {
-        let gathered = self.session.pipeline.split();
-        self.finish(gathered).await
+    async fn commit_queued(&mut self) -> io::Result<CommitAttempt> {
+        let queued = self.session.pipeline.split();
+        self.finish(queued).await
     }
 
     /// Waits until no global transaction holds a key of the rows written.
-    async fn check(&mut self, branch: &mut Branch) -> Result<(), SettleError> {
+    async fn check(&mut self, branch: &mut Branch) -> Result<(), CommitError> {
         if planted(Bug::CheckBeforeRowLock) {
             return Ok(());
         }
         if branch.takes_tables {
             self.check_tables(&branch.named).await?;
         }
-        let tables = Tables { written: branch.unseen.clone(), referred: branch.referred.clone() };
+        let tables = Tables { written: branch.uncaptured.clone(), referred: branch.referred.clone() };
         let mut after = None;
         let held = match self
             .session
             .lock_check()
-            .await_free(Wanted::tables(tables.clone()), Duration::ZERO)
+            .await_free(LockRequest::tables(tables.clone()), Duration::ZERO)
             .await
         {
             Ok(()) => false,
@@ -368,25 +374,25 @@ impl Ending<'_> {
             match self.search(branch, &mut found).await {
                 Ok(()) => {
                     // Which tells all that statements told of these tables, and what was there before.
-                    let Branch { changes, unseen, tables, .. } = &mut *branch;
+                    let Branch { changes, uncaptured, tables, .. } = &mut *branch;
                     changes.retain(|change| match change {
-                        Change::Left { table, .. } => !unseen.contains(&tables[*table].name),
+                        Change::Left { table, .. } => !uncaptured.contains(&tables[*table].name),
                         _ => true,
                     });
                     after = Some(found);
                 }
                 Err(
-                    SettleError::Unsearchable(..)
-                    | SettleError::TooLarge
-                    | SettleError::Backend(BackendError::Uncomputed(..)),
+                    CommitError::Unsearchable(..)
+                    | CommitError::TooLarge
+                    | CommitError::Backend(BackendError::Uncomputed(..)),
                 ) => {
                     let wait = self.session.lock_wait();
-                    self.session.lock_check().await_free(Wanted::tables(tables), wait).await?;
+                    self.session.lock_check().await_free(LockRequest::tables(tables), wait).await?;
                 }
                 Err(error) => return Err(error),
             }
         }
-        let wanted = Wanted { locks: Locks::of(branch, after.as_ref()), ..Wanted::default() };
+        let wanted = LockRequest { locks: Locks::of(branch, after.as_ref()), ..LockRequest::default() };
         let wait = self.session.lock_wait();
         Ok(self.session.lock_check().await_free(wanted, wait).await?)
     }

@@ -8,10 +8,10 @@ use super::{
 use crate::{
     backend::{Entry, Reach, Tables},
     isolation::{
-        lock_check::{CheckError, LockCheck, Wanted},
+        lock_check::{CheckError, LockCheck, LockRequest},
         locks::lock_key,
     },
-    postgres::{Session, pipeline::Seen, prepared::Prepared},
+    postgres::{Session, pipeline::CapturedRow, prepared::Prepared},
     txn::{Change, ClientError},
 };
 use atone_undo_log::postgres::{Class, Counted, Locking};
@@ -24,7 +24,7 @@ use std::{
 impl Session {
     /// Outside global transactions: does it give rows that it may have locked, and not tell which? Then its answer is held back
     /// until nobody holds any row of the tables in which it has locked some (`checked`).
-    pub fn locks_untold(&self, prepared: &Prepared) -> bool {
+    pub fn locks_opaquely(&self, prepared: &Prepared) -> bool {
         let locks = match prepared.class() {
             Class::Locking(_) => true,
             Class::Read => self.statements.cursor_locks && is_fetch(prepared),
@@ -35,7 +35,7 @@ impl Session {
         let fenced = *prepared.class() == Class::Counted(Counted::Procedure)
             && !self.state.block
             && !self.fences.standing.is_empty();
-        self.guarding()
+        self.checks_local_writes()
             && !self.state.failed()
             && (prepared.locks_within() && !fenced || locks && gives_rows(prepared))
     }
@@ -44,12 +44,12 @@ impl Session {
     pub async fn locked_rows(
         &mut self,
         locking: &Locking,
-        rows: &[Seen],
-        flood: &BTreeMap<u32, u64>,
-        told: &[Arc<Entry>],
+        rows: &[CapturedRow],
+        overflow: &BTreeMap<u32, u64>,
+        requested: &[Arc<Entry>],
     ) -> Result<(), ClientError> {
         let bound = self.binding.is_bound();
-        if bound && !flood.is_empty() {
+        if bound && !overflow.is_empty() {
             let most = self.resource.max_rows;
             return Err(ClientError::too_large(&format!("the read would lock over {most} rows (max_rows)")));
         }
@@ -57,22 +57,25 @@ impl Session {
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
         let (mut tables, mut taken) = (BTreeSet::new(), Vec::new());
         let meant: BTreeSet<u32> = rows.iter().map(|row| row.meant).collect();
-        for oid in meant.iter().chain(flood.keys()) {
+        for oid in meant.iter().chain(overflow.keys()) {
             // One that is not known is temporary, or made in this local transaction.
             let entry = backend.entry(*oid).await.map_err(|e| ClientError::backend(&e))?;
             let Some(entry) = entry else { continue };
-            let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, flood.contains_key(oid)) else {
+            let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, overflow.contains_key(oid))
+            else {
                 tables.insert(entry.name.clone());
                 continue;
             };
             let of_table = || rows.iter().filter(|row| row.meant == *oid);
-            let folds =
-                self.folds_of(told, &entry, of_table(), false).await.map_err(|e| ClientError::backend(&e))?;
+            let folds = self
+                .folds_of(requested, &entry, of_table(), false)
+                .await
+                .map_err(|e| ClientError::backend(&e))?;
             for row in of_table() {
                 let captured = match row.found != row.meant && !layout.partitioned {
                     // A table that inherits from it, with a key of its own.
                     true => None,
-                    false => keys_of(told, &entry, &row.row, &folds),
+                    false => keys_of(requested, &entry, &row.row, &folds),
                 };
                 match captured {
                     Some(captured) => taken.push((entry.clone(), captured)),
@@ -84,17 +87,17 @@ impl Session {
             }
         }
         let shared = !locking.exclusive;
-        let mut wanted = Wanted::tables(Tables::only(tables));
+        let mut wanted = LockRequest::tables(Tables::only(tables));
         let keys = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key));
         if shared {
             wanted.locks.shared.extend(keys)
         } else {
-            wanted.locks.alone.extend(keys)
+            wanted.locks.exclusive.extend(keys)
         }
         if bound {
-            self.few_enough(taken.len())?;
+            self.check_row_limit(taken.len())?;
         }
-        if locking.skips && self.meets(&wanted, &taken).await? {
+        if locking.skips && self.find_held(&wanted, &taken).await? {
             return Ok(());
         }
         if bound {
@@ -122,13 +125,13 @@ impl Session {
     }
 
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
-    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), ClientError> {
+    pub async fn await_free(&mut self, wanted: LockRequest, wait: Duration) -> Result<(), ClientError> {
         let checked = self.lock_check().await_free(wanted, wait).await;
-        checked.map_err(|error| self.not_free(&error))
+        checked.map_err(|error| self.lock_error(&error))
     }
 
     /// The client's error for a failed lock check.
-    pub fn not_free(&self, error: &CheckError) -> ClientError {
+    pub fn lock_error(&self, error: &CheckError) -> ClientError {
         ClientError::lock_check(self.binding.xid(), error)
     }
 
@@ -136,7 +139,7 @@ impl Session {
     ///
     /// Waiting for the tables to be free could starve: FOR UPDATE and foreign keys do not conflict with the table locks of CREATE
     /// TRIGGER and CREATE INDEX. Rows that this session has locked cannot gain a new holder.
-    pub async fn outlast(&mut self, tables: Vec<String>, wait: Duration) -> Result<(), CheckError> {
+    pub async fn await_holders(&mut self, tables: Vec<String>, wait: Duration) -> Result<(), CheckError> {
         let (reach, since) = (Reach::only(tables.into_iter().collect()), self.resource.marks.known());
         self.lock_check().await_holders(&reach, since, wait).await
     }

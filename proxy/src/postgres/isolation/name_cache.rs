@@ -4,7 +4,7 @@
 
 use super::targets::plain;
 use crate::{
-    postgres::{End, Session, pipeline::Fate, prepared::Prepared, scan::first_word},
+    postgres::{End, Session, pipeline::ReplyAction, prepared::Prepared, scan::first_word},
     wire::{
         postgres::{
             Bind,
@@ -27,24 +27,24 @@ const CAPACITY: usize = 20_000;
 /// Our savepoint.
 const SAVEPOINT: &str = "\"atone presumed\"";
 /// Things of which a session has said something, remembered at once.
-const THINGS: usize = 32;
+const MAX_SETTINGS: usize = 32;
 /// A session that presumed something wrong asks so often before it presumes again.
-const DOUBTS: u8 = 8;
+const LOOKUPS_AFTER_MISS: u8 = 8;
 
 /// What is no plain table is looked at again after this: what is written to it the server's counts tell, whatever it has become.
-const OTHERWISE: Duration = Duration::from_secs(600);
+const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 
 /// What names meant, by how sessions had come to them, and the name.
-pub struct Meanings(Cache<(u64, String), Meaning>);
+pub struct NameCache(Cache<(u64, String), Resolution>);
 
-impl Default for Meanings {
+impl Default for NameCache {
     fn default() -> Self {
         Self(Cache::new(CAPACITY))
     }
 }
 
 #[derive(Clone, Copy)]
-struct Meaning {
+struct Resolution {
     /// Its number, if it is a plain table.
     number: Option<u32>,
     /// The session said how long it waits for locks.
@@ -54,21 +54,21 @@ struct Meaning {
 
 /// How a session came to what names mean in it.
 #[derive(Default)]
-pub struct Way {
+pub struct NameContext {
     /// As it signed in.
     origin: u64,
     /// Then, what was said last of each thing.
-    said: Said,
+    said: LastStatements,
     /// Some of it was said for the local transaction only: before.
-    before: Option<Said>,
+    before: Option<LastStatements>,
     /// So often it will ask first.
-    doubts: u8,
+    forced_lookups: u8,
 }
 
-type Said = BTreeMap<Vec<u8>, u64>;
+type LastStatements = BTreeMap<Vec<u8>, u64>;
 
 /// A write that was run by what its table presumably is.
-pub enum Again {
+pub enum Retry {
     /// Of a simple Query.
     Query(Arc<Prepared>),
     /// The Execute of a portal.
@@ -90,7 +90,7 @@ fn hashed(what: impl Hash) -> u64 {
     hasher.finish()
 }
 
-impl Way {
+impl NameContext {
     /// That of a new session.
     pub fn from(startup: &Startup) -> Self {
         let said = ["user", "options", "search_path", "role"].map(|name| startup.get(name));
@@ -102,7 +102,7 @@ impl Way {
     }
 
     /// This may have changed what names mean. Behind the name of a Parse it counts too.
-    pub fn say(&mut self, text: &[u8]) {
+    pub fn record(&mut self, text: &[u8]) {
         let said = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
         let words = said.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
         let words: Vec<Vec<u8>> = words.take(8).map(<[u8]>::to_ascii_uppercase).collect();
@@ -114,7 +114,7 @@ impl Way {
         if words.iter().any(|word| word == b"LOCAL") {
             self.before.get_or_insert_with(|| self.said.clone());
         }
-        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") || self.said.len() >= THINGS {
+        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") || self.said.len() >= MAX_SETTINGS {
             self.said.clear();
         }
         if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") {
@@ -136,44 +136,50 @@ impl Way {
 
 impl Session {
     /// Can a write to this name, outside global transactions, be captured as it is? Otherwise only counts tell of it.
-    pub async fn is_plain(&mut self, name: &str, again: impl FnOnce() -> Again) -> Result<bool, End> {
-        match self.presumes(name, again) {
+    pub async fn is_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Result<bool, End> {
+        match self.predict_plain(name, again) {
             Some(plain) => Ok(plain),
             None => self.plain_target(name).await,
         }
     }
 
     /// The same, presumably, if the write can be taken back.
-    fn presumes(&mut self, name: &str, again: impl FnOnce() -> Again) -> Option<bool> {
+    fn predict_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Option<bool> {
         let within = self.state.block
             && !self.state.text_block
             && !self.state.failed()
             && self.writes.running.is_empty();
         let alone = self.skip_locked.is_first
-            && !self.writes.guard_is_up()
+            && !self.writes.may_have_written()
             && self.pipeline.only_prepares()
             && self.statements.all_bound().is_some();
-        let may = self.guarding() && self.may_be_plain(name) && (self.state.last || !self.state.querying);
-        if !may || !(alone || within) || self.targets.way.doubts > 0 || self.targets.get(name).is_some() {
+        let may = self.checks_local_writes()
+            && self.may_be_plain(name)
+            && (self.state.last || !self.state.querying);
+        if !may
+            || !(alone || within)
+            || self.targets.context.forced_lookups > 0
+            || self.targets.get(name).is_some()
+        {
             return None;
         }
-        let key = (self.targets.way.key(), name.to_owned());
-        let meaning = self.targets.shared.0.get(&key)?;
-        let Some(number) = meaning.number else {
+        let key = (self.targets.context.key(), name.to_owned());
+        let resolution = self.targets.shared.0.get(&key)?;
+        let Some(number) = resolution.number else {
             // For this write alone: a read that locks rows is not checked where it goes by this.
-            return (meaning.asked.elapsed() < OTHERWISE).then_some(false);
+            return (resolution.asked.elapsed() < NON_PLAIN_TTL).then_some(false);
         };
-        self.targets.says_wait |= meaning.waits;
-        if !self.targets.says_wait {
+        self.targets.sets_lock_wait |= resolution.waits;
+        if !self.targets.sets_lock_wait {
             // This is confirmed, too.
             self.settings.lock_wait = None;
         }
         if within {
-            self.gather_alone(&format!("SAVEPOINT {SAVEPOINT}"));
+            self.queue_statement(&format!("SAVEPOINT {SAVEPOINT}"));
         }
         self.targets.savepoint = within;
         let own = self.server.own_name();
-        let values = [name.to_owned(), number.to_string(), self.targets.says_wait.to_string()];
+        let values = [name.to_owned(), number.to_string(), self.targets.sets_lock_wait.to_string()];
         let bind = Bind {
             portal: own.clone().into_bytes(),
             statement: own.clone().into_bytes(),
@@ -182,58 +188,58 @@ impl Session {
             results: Vec::new(),
         };
         // text, oid, bool
-        self.pipeline.parse(&own, CONFIRMED, &[25, 26, 16], Fate::Drop);
-        self.pipeline.bind(&bind, Fate::Drop);
-        self.pipeline.execute(&own, Fate::Drop);
+        self.pipeline.parse(&own, CONFIRMED, &[25, 26, 16], ReplyAction::Drop);
+        self.pipeline.bind(&bind, ReplyAction::Drop);
+        self.pipeline.execute(&own, ReplyAction::Drop);
         self.pipeline.close(b'P', &own);
         self.pipeline.close(b'S', &own);
         self.targets.learn(name.to_owned(), Some(number));
-        self.targets.presumed = Some(again());
+        self.targets.speculative = Some(again());
         Some(true)
     }
 
     /// What a name means was asked.
-    pub fn told_meaning(&mut self, name: &str, number: Option<u32>, waits: bool) {
-        let way = &mut self.targets.way;
-        way.doubts = way.doubts.saturating_sub(1);
-        let (all, key) = (&self.targets.shared.0, (way.key(), name.to_owned()));
+    pub fn cache_resolution(&mut self, name: &str, number: Option<u32>, waits: bool) {
+        let context = &mut self.targets.context;
+        context.forced_lookups = context.forced_lookups.saturating_sub(1);
+        let (all, key) = (&self.targets.shared.0, (context.key(), name.to_owned()));
 
-        all.insert(key, Meaning { number, waits, asked: Instant::now() });
+        all.insert(key, Resolution { number, waits, asked: Instant::now() });
     }
 
     /// Runs what was gathered. Was something wrong presumed? Then the write is gathered again, behind the question.
-    pub async fn disappointed(&mut self) -> Result<bool, End> {
-        self.gather_release();
+    pub async fn flush_speculation(&mut self) -> Result<bool, End> {
+        self.queue_release();
         self.send().await?;
-        self.was_wrong(false).await
+        self.retry_if_mispredicted(false).await
     }
 
     /// What stands before this will stay.
-    pub fn gather_release(&mut self) {
-        if self.targets.savepoint && self.targets.presumed.is_some() && !self.state.skipping {
-            self.gather_alone(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+    pub fn queue_release(&mut self) {
+        if self.targets.savepoint && self.targets.speculative.is_some() && !self.state.skipping {
+            self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
         }
     }
 
     /// The same when all that was gathered has run, and a Sync behind it or not (`synced`).
-    pub async fn was_wrong(&mut self, synced: bool) -> Result<bool, End> {
+    pub async fn retry_if_mispredicted(&mut self, synced: bool) -> Result<bool, End> {
         let wrong = std::mem::take(&mut self.targets.wrong);
         let savepoint = std::mem::take(&mut self.targets.savepoint);
-        let Some(again) = self.targets.presumed.take() else { return Ok(false) };
+        let Some(again) = self.targets.speculative.take() else { return Ok(false) };
         if self.state.skipping {
             // What met an error may not have been confirmed.
             self.targets.clear();
         }
         if wrong {
-            self.targets.way.doubts = DOUBTS;
+            self.targets.context.forced_lookups = LOOKUPS_AFTER_MISS;
             (self.state.skipping, self.state.refused) = (false, false);
             if savepoint {
                 if !synced {
                     // The server passes over all that comes before one, which ends nothing here.
-                    self.pipeline.sync(Fate::Drop);
+                    self.pipeline.sync(ReplyAction::Drop);
                 }
-                self.gather_alone(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
-                self.gather_alone(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+                self.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+                self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
             } else {
                 self.undo_implicit().await?;
             }
@@ -242,10 +248,10 @@ impl Session {
         Ok(wrong)
     }
 
-    async fn run_again(&mut self, again: Again) -> Result<(), End> {
+    async fn run_again(&mut self, again: Retry) -> Result<(), End> {
         match again {
-            Again::Query(prepared) => self.simple(&prepared).await,
-            Again::Execute(message) => {
+            Retry::Query(prepared) => self.simple(&prepared).await,
+            Retry::Execute(message) => {
                 let mut reader = Reader(message.body());
                 let (Some(name), Some(most)) = (reader.text(), reader.int()) else {
                     return self.malformed().await;
@@ -264,15 +270,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_words_lead_to_the_same() {
+    fn the_same_statements_give_the_same_context() {
         let startup = |user: &str| Startup { parameters: vec![("user".into(), user.into())] };
         let behind = |texts: &[&str]| {
-            let mut way = Way::from(&startup("app"));
-            texts.iter().for_each(|text| way.say(text.as_bytes()));
-            way
+            let mut context = NameContext::from(&startup("app"));
+            texts.iter().for_each(|text| context.record(text.as_bytes()));
+            context
         };
         let same = |some: &[&str], others: &[&str]| behind(some).key() == behind(others).key();
-        assert_ne!(behind(&[]).key(), Way::from(&startup("other")).key());
+        assert_ne!(behind(&[]).key(), NameContext::from(&startup("other")).key());
         assert!(same(&["SET search_path = a", "SET ROLE x", "DISCARD ALL"], &[]));
         assert!(same(&["SET search_path = a", "SET search_path = b"], &["SET search_path = b"]));
         assert!(!same(&["SET ROLE x", "SET search_path = b"], &["SET search_path = b"]));

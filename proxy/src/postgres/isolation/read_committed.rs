@@ -16,13 +16,13 @@ use crate::{
     isolation::{
         lock_check::{CheckError, ReadCheck},
         lock_wait,
-        read_committed::{self, READS},
+        read_committed::{self, MAX_READS},
     },
     postgres::{
         End, IDLE, Session,
-        capture::counters::{PORTAL, Question},
+        capture::counters::{InternalQuery, PORTAL},
         held_reply::Held,
-        pipeline::{Ask, Fate},
+        pipeline::{Expected, ReplyAction},
         prepared::Prepared,
         query::{QUERY, runs_first},
         scan::declares,
@@ -64,7 +64,7 @@ pub const SETTING: &str = "atone.isolation";
 #[derive(Debug)]
 pub struct Reads {
     /// It has named the setting.
-    pub watched: bool,
+    pub enabled: bool,
     /// Known before the local transaction began; None where that is not known.
     since: Option<UndoMark>,
     /// The message before this one ended what it stood in.
@@ -75,8 +75,8 @@ impl Reads {
     /// A session that begins like this, and perhaps was `given` the setting by its server.
     pub fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(SETTING);
-        let watched = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
-        Self { watched, since: None, ended: true }
+        let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
+        Self { enabled, since: None, ended: true }
     }
 }
 
@@ -99,23 +99,23 @@ struct Reading<'r> {
 }
 
 impl Reading<'_> {
-    fn question(&self) -> Question {
-        if self.locks { Question::Locking } else { Question::Reading }
+    fn query(&self) -> InternalQuery {
+        if self.locks { InternalQuery::Locking } else { InternalQuery::Reading }
     }
 
     /// Does it wait for nobody?
-    fn hurries(&self) -> bool {
+    fn nowait(&self) -> bool {
         self.prepared.is_some_and(|prepared| prepared.text.to_ascii_uppercase().contains("NOWAIT"))
     }
 }
 
 /// What the server told around a read.
-struct Told {
+struct ReadContext {
     /// The session wants to see only what is decided.
     committed: bool,
     wait: Option<String>,
     /// Each statement sees what was committed before it.
-    afresh: bool,
+    snapshot_per_statement: bool,
     written: bool,
     holdable: bool,
     tables: Vec<String>,
@@ -125,7 +125,7 @@ struct Told {
     unclear: Option<String>,
 }
 
-impl Told {
+impl ReadContext {
     /// None: not what was asked for. Err: the setting makes no sense.
     fn read(held: &Held) -> Option<Result<Self, String>> {
         let [before, behind] = held.told.as_slice() else { return None };
@@ -143,7 +143,10 @@ impl Told {
         let mut told = Self {
             committed,
             wait: text(before, 1),
-            afresh: matches!(text(before, 2)?.as_str(), "read committed" | "read uncommitted"),
+            snapshot_per_statement: matches!(
+                text(before, 2)?.as_str(),
+                "read committed" | "read uncommitted"
+            ),
             written: first.first()?.is_some(),
             holdable: first.get(1)?.is_some(),
             tables: Vec::new(),
@@ -177,14 +180,14 @@ fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
 impl Session {
     /// Takes note of what is known before a message that may begin a local transaction, and of our settings. True: the
     /// message was seen to.
-    pub async fn attend_to_settings(&mut self, message: &Message) -> Result<bool, End> {
+    pub async fn inspect_settings(&mut self, message: &Message) -> Result<bool, End> {
         let (tag, body) = (message.tag, message.body());
         if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
-            self.reads.watched |= names_setting(body);
+            self.reads.enabled |= names_setting(body);
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
             match set(text).filter(|_| !self.state.failed()) {
                 Some(Err(why)) => {
-                    self.refuse(&ClientError::wrong_value(&why)).await?;
+                    self.refuse(&ClientError::invalid_value(&why)).await?;
                     if tag == b'Q' {
                         self.on_sync().await?;
                     }
@@ -194,13 +197,13 @@ impl Session {
                 None => {}
             }
         }
-        self.reads.watched |= tag == b'B' && names_setting(body);
+        self.reads.enabled |= tag == b'B' && names_setting(body);
         let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
         let between = self.state.status == IDLE
             && !self.state.block
             && !self.state.unsynced
             && self.pipeline.is_empty();
-        if self.reads.watched && begins && between {
+        if self.reads.enabled && begins && between {
             let resource = self.resource.clone();
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
             let begins = matches!(tag, b'Q' | b'P') && begins_block(text);
@@ -212,7 +215,7 @@ impl Session {
 
     /// Is this a read to be checked, if the session wants that?
     pub fn is_checked(&self, prepared: &Prepared) -> bool {
-        self.reads.watched
+        self.reads.enabled
             && !self.state.failed()
             && gives_rows(prepared)
             && !(self.binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
@@ -226,32 +229,32 @@ impl Session {
 
     /// Does the session want to see only what is decided? Asked of the server where its words do not matter.
     pub async fn wants_committed(&mut self) -> Result<bool, End> {
-        if !self.reads.watched || self.state.failed() || self.state.skipping {
+        if !self.reads.enabled || self.state.failed() || self.state.skipping {
             return Ok(false);
         }
         self.send().await?;
         if self.state.skipping {
             return Ok(false);
         }
-        self.ask_around(Question::Reading, Fate::Gate);
+        self.queue_query(InternalQuery::Reading, ReplyAction::Gate);
         let mut ran = self.run_pipeline().await?;
         let held = std::mem::take(&mut ran.held);
-        self.absorb(ran).await?;
+        self.process_results(ran).await?;
         Ok(!held.passed)
     }
 
     /// A question of ours, with its answer's fate.
-    pub fn ask_around(&mut self, question: Question, fate: Fate) {
+    pub fn queue_query(&mut self, query: InternalQuery, action: ReplyAction) {
         for name in self.writes.counters.stale() {
             self.pipeline.close(b'S', &name);
         }
-        let (parse, bind) = self.writes.counters.ask(question);
+        let (parse, bind) = self.writes.counters.ask(query);
         self.statements.names_in_use = true;
         if let Some((name, sql)) = parse {
-            self.pipeline.parse(&name, sql, &[], Fate::Drop);
+            self.pipeline.parse(&name, sql, &[], ReplyAction::Drop);
         }
-        self.pipeline.bind(&bind, Fate::Drop);
-        self.pipeline.execute(PORTAL, fate);
+        self.pipeline.bind(&bind, ReplyAction::Drop);
+        self.pipeline.execute(PORTAL, action);
         self.pipeline.close(b'P', PORTAL);
     }
 
@@ -268,14 +271,14 @@ impl Session {
         let Some(portal) = self.statements.portal(name) else { return Ok(()) };
         let (since, begun) = (portal.since, std::mem::replace(&mut portal.begun, true));
         let again = (same && !begun).then_some(bind);
-        let (cursor, locks) = (is_fetch(prepared), self.locks_untold(prepared));
+        let (cursor, locks) = (is_fetch(prepared), self.locks_opaquely(prepared));
         let prepared = Some(prepared);
         self.checked(Reading { prepared, frame, since, again, simple: false, cursor, locks }).await
     }
 
     /// Execute of a portal that only the server knows: a cursor that was declared in SQL, for one.
     pub async fn checked_cursor(&mut self, frame: &[u8]) -> Result<(), End> {
-        let locks = self.statements.cursor_locks && self.guarding();
+        let locks = self.statements.cursor_locks && self.checks_local_writes();
         let reading =
             Reading { prepared: None, frame, since: None, again: None, simple: false, cursor: true, locks };
         self.checked(reading).await
@@ -297,12 +300,13 @@ impl Session {
             && cursor_of(prepared).is_some_and(|(name, _)| self.statements.binary_cursors.contains(&name));
         let none = &Bind { results: if binary { vec![1] } else { Vec::new() }, ..none.clone() };
         self.pipeline.close(b'S', QUERY);
-        self.pipeline.parse(QUERY, prepared.sent(), &[], Fate::DropUnlessSaid);
-        self.pipeline.bind(none, Fate::DropUnlessError);
-        self.pipeline.describe("", if runs_first(prepared) { Fate::Withhold } else { Fate::DropNoData });
+        self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
+        self.pipeline.bind(none, ReplyAction::DropUnlessError);
+        self.pipeline
+            .describe("", if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData });
         let mut frame = Vec::new();
         build::execute(&mut frame, "", 0);
-        let (cursor, locks) = (is_fetch(prepared), self.locks_untold(prepared));
+        let (cursor, locks) = (is_fetch(prepared), self.locks_opaquely(prepared));
         let (prepared, frame, again) = (Some(prepared), frame.as_slice(), Some(none));
         self.checked(Reading { prepared, frame, since, again, simple: true, cursor, locks }).await
     }
@@ -311,10 +315,10 @@ impl Session {
         if self.state.skipping {
             return Ok(());
         }
-        self.ask_around(reading.question(), Fate::Gate);
+        self.queue_query(reading.query(), ReplyAction::Gate);
         match reading.prepared {
             Some(prepared) if self.captures() => Box::pin(self.statement(prepared, reading.frame)).await?,
-            Some(_) | None => self.pipeline.pass(reading.frame, Ask::Execute),
+            Some(_) | None => self.pipeline.pass(reading.frame, Expected::Execute),
         }
         if self.state.skipping || !self.pipeline.hold_last() {
             return Ok(());
@@ -332,37 +336,37 @@ impl Session {
                 Ok(Some(undone)) => undone,
                 Err(failure) => return self.refuse(&failure).await,
             };
-            let Some(bind) = reading.again.filter(|_| round < READS && undone.repeats) else {
+            let Some(bind) = reading.again.filter(|_| round < MAX_READS && undone.repeats) else {
                 return self.refuse(&ClientError::undone(SETTING, undone.repeats)).await;
             };
             since = Some(undone.mark);
             if let (false, Some(portal)) = (reading.simple, self.statements.portal(&bind.portal)) {
                 portal.since = since;
             }
-            self.once_more(&reading, bind);
+            self.queue_reread(&reading, bind);
         }
         Ok(())
     }
 
     /// The same read again, within the same local transaction.
-    fn once_more(&mut self, reading: &Reading<'_>, bind: &Bind) {
+    fn queue_reread(&mut self, reading: &Reading<'_>, bind: &Bind) {
         if !bind.portal.is_empty() {
             self.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
         }
-        self.pipeline.bind(bind, Fate::DropUnlessError);
+        self.pipeline.bind(bind, ReplyAction::DropUnlessError);
         if reading.simple && reading.prepared.is_some_and(|p| runs_first(p)) {
-            self.pipeline.describe("", Fate::Withhold);
+            self.pipeline.describe("", ReplyAction::Withhold);
         }
-        self.ask_around(reading.question(), Fate::Gate);
-        self.pipeline.give(reading.frame, Ask::Execute, Fate::Hold);
+        self.queue_query(reading.query(), ReplyAction::Gate);
+        self.pipeline.give(reading.frame, Expected::Execute, ReplyAction::Hold);
     }
 
     /// None: there is nothing held back; an error came, or the session does not want it.
     async fn run_held(&mut self) -> Result<Option<Held>, End> {
-        self.ask_around(Question::Touched, Fate::Behind);
+        self.queue_query(InternalQuery::Touched, ReplyAction::Behind);
         let mut ran = self.run_pipeline().await?;
         let held = std::mem::take(&mut ran.held);
-        self.absorb(ran).await?;
+        self.process_results(ran).await?;
         Ok((!self.state.skipping && !held.passed).then_some(held))
     }
 
@@ -373,9 +377,9 @@ impl Session {
         held: &Held,
         since: Option<UndoMark>,
     ) -> Result<Result<Option<Undone>, ClientError>, End> {
-        let told = match Told::read(held) {
+        let told = match ReadContext::read(held) {
             None => return Ok(Err(ClientError::internal("a question of the proxy was not answered"))),
-            Some(Err(why)) => return Ok(Err(ClientError::wrong_value(&why))),
+            Some(Err(why)) => return Ok(Err(ClientError::invalid_value(&why))),
             Some(Ok(told)) => told,
         };
         if let Err(why) = &self.settings.fit {
@@ -386,12 +390,12 @@ impl Session {
             Err(what) => return Ok(Err(ClientError::misuse(what))),
         }
         if held.overflow {
-            return Ok(Err(ClientError::too_much_held(told.committed.then_some(SETTING))));
+            return Ok(Err(ClientError::result_too_large(told.committed.then_some(SETTING))));
         }
         if !told.committed {
-            let wait = if reading.hurries() { Duration::ZERO } else { self.lock_wait() };
-            let checked = self.outlast(told.locked, wait).await;
-            return Ok(checked.map(|()| None).map_err(|error| self.not_free(&error)));
+            let wait = if reading.nowait() { Duration::ZERO } else { self.lock_wait() };
+            let checked = self.await_holders(told.locked, wait).await;
+            return Ok(checked.map(|()| None).map_err(|error| self.lock_error(&error)));
         }
         if let Some(what) = told.unclear {
             return Ok(Err(uncheckable(&what)));
@@ -402,7 +406,7 @@ impl Session {
         if told.tables.is_empty() && !reading.cursor {
             return Ok(Ok(None));
         }
-        let since = match (reading.cursor, told.afresh) {
+        let since = match (reading.cursor, told.snapshot_per_statement) {
             (true, _) => self.reads.since.filter(|_| self.state.block),
             (false, true) => since,
             (false, false) => older(since, self.reads.since),
@@ -410,7 +414,7 @@ impl Session {
         let (reach, wait) = (Reach::only(told.tables.into_iter().collect()), self.lock_wait());
         let checked =
             self.lock_check().read(ReadCheck { reach: &reach, since, holds_rows: told.written }, wait).await;
-        let fresh = told.afresh && !told.written && !reading.cursor;
+        let fresh = told.snapshot_per_statement && !told.written && !reading.cursor;
         let repeats = fresh && reading.prepared.is_some_and(|p| repeats(p));
         Ok(match checked {
             Ok(None) => Ok(None),

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_none_is_told_from_the_statement() {
+    fn an_invalid_setting_value_is_detected() {
         for text in ["SET atone.isolation = 'x'", "set local ATONE.Isolation to serializable"] {
             assert!(
                 set(text.as_bytes()).is_some_and(|set| set.unwrap_err().contains("read_uncommitted")),

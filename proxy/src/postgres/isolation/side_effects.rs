@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 impl Session {
     /// Must a message be looked at that its words alone would let pass?
-    pub fn may_hide(&self, tag: u8, body: &[u8]) -> bool {
+    pub fn may_have_side_effects(&self, tag: u8, body: &[u8]) -> bool {
         let field = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
         let text = if tag == b'B' { self.statements.text(field).unwrap_or_default() } else { field };
         self.hidden_in(text, self.targets.defines) != Hidden::default()
@@ -18,29 +18,29 @@ impl Session {
     }
 
     /// The statements of a simple Query are about to run.
-    pub fn unmask_all(&mut self, statements: &[Arc<Prepared>]) {
+    pub fn resolve_query_side_effects(&mut self, statements: &[Arc<Prepared>]) {
         let mut defines = self.targets.defines;
         for prepared in statements {
             prepared.hides(self.hidden_in(prepared.text.as_bytes(), defines));
-            self.unmask_executed(prepared, defines);
+            self.resolve_execute_side_effects(prepared, defines);
             defines |= may_define(prepared.text.as_bytes());
         }
     }
 
     /// The statement of this name is being bound.
-    pub fn unmask_bound(&mut self, name: &[u8]) {
-        self.unmask(name, self.targets.defines);
+    pub fn resolve_bound_side_effects(&mut self, name: &[u8]) {
+        self.resolve_side_effects(name, self.targets.defines);
         if let Some(prepared) = self.statements.statement(name) {
-            self.unmask_executed(&prepared, self.targets.defines);
+            self.resolve_execute_side_effects(&prepared, self.targets.defines);
         }
     }
 
-    fn unmask_executed(&mut self, prepared: &Prepared, defines: bool) {
+    fn resolve_execute_side_effects(&mut self, prepared: &Prepared, defines: bool) {
         if let Class::Counted(Counted::Execute(name)) = prepared.class() {
-            self.unmask(name.as_bytes(), defines);
+            self.resolve_side_effects(name.as_bytes(), defines);
             let text = prepared.text.as_bytes();
             // Its arguments stand in one bracket, and may call anything by another.
-            let calls = self.guarding() && places(text, b"(").nth(1).is_some();
+            let calls = self.checks_local_writes() && places(text, b"(").nth(1).is_some();
             if calls || self.hidden_in(text, false).writes {
                 let of_name = self.statements.text(name.as_bytes()).map(|text| self.hidden_in(text, defines));
                 self.statements
@@ -49,7 +49,7 @@ impl Session {
         }
     }
 
-    fn unmask(&mut self, name: &[u8], defines: bool) {
+    fn resolve_side_effects(&mut self, name: &[u8], defines: bool) {
         if let Some(text) = self.statements.text(name) {
             self.statements.hides(name, self.hidden_in(text, defines));
         }
@@ -63,11 +63,11 @@ impl Session {
             true => backend.disguises().within_block(&String::from_utf8_lossy(text), inside),
             false => backend.disguises().within(text, inside),
         };
-        Hidden { writes: self.guarding() && (writes || defines), locks: locks && self.captures() }
+        Hidden { writes: self.checks_local_writes() && (writes || defines), locks: locks && self.captures() }
     }
 
     /// What it has defined, and committed, counts from its next statement on.
-    pub async fn heed_definitions(&mut self) {
+    pub async fn refresh_catalog(&mut self) {
         if std::mem::take(&mut self.targets.has_defined) {
             Box::pin(self.resource.backend.learn_disguises()).await;
         }

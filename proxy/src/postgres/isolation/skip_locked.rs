@@ -10,11 +10,13 @@
 use crate::{
     backend::{Entry, Hold},
     isolation::{
-        lock_check::{HELD_ROWS_PER_ATTEMPT, Wanted},
+        lock_check::{HELD_ROWS_PER_ATTEMPT, LockRequest},
         locks::lock_key,
-        skip_locked::Encounters,
+        skip_locked::SkipAttempts,
     },
-    postgres::{End, Session, capture::write::Respelt, multi_statement::alone, pipeline::Fate},
+    postgres::{
+        End, Session, capture::write::Rewritten, multi_statement::queue_internal, pipeline::ReplyAction,
+    },
     txn::ClientError,
 };
 use atone_undo_log::{mysql::capture, postgres::Class, table::Captured};
@@ -30,14 +32,14 @@ pub struct SkipLocked {
     /// Portals were bound while messages were passed on, which are not known here.
     pub bound_unseen: bool,
     /// How its row locks can be let go of; or why they cannot.
-    pub how: Result<LetGo, &'static str>,
+    pub how: Result<LockRelease, &'static str>,
     /// What it met.
-    pub met: Option<Met>,
+    pub met: Option<HeldLocks>,
 }
 
 /// How row locks are let go of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LetGo {
+pub enum LockRelease {
     /// By going back to our savepoint.
     ToSavepoint,
     /// By undoing the implicit local transaction, of which it is all.
@@ -45,7 +47,7 @@ pub enum LetGo {
 }
 
 /// Rows that others hold globally.
-pub struct Met {
+pub struct HeldLocks {
     rows: Vec<(Arc<Entry>, Captured)>,
     /// What the client is told if they cannot be passed over.
     failure: ClientError,
@@ -81,15 +83,15 @@ impl Session {
     }
 
     /// Runs such a read, with all that was gathered before it.
-    pub async fn skip_locked(&mut self, read: &Respelt) -> Result<(), End> {
-        let how = self.how_to_let_go(read);
+    pub async fn skip_locked(&mut self, read: &Rewritten) -> Result<(), End> {
+        let how = self.lock_release(read);
         self.skip_locked.how = how;
-        let savepoint = (how == Ok(LetGo::ToSavepoint)).then_some(SAVEPOINT);
-        self.gather(read, savepoint);
+        let savepoint = (how == Ok(LockRelease::ToSavepoint)).then_some(SAVEPOINT);
+        self.queue_write(read, savepoint);
         self.send().await?;
         if self.skip_locked.met.is_some() {
             let mut hold = None;
-            let done = self.pass_over(read, &mut hold).await;
+            let done = self.skip_held_rows(read, &mut hold).await;
             if let Some(hold) = hold {
                 hold.end().await;
             }
@@ -97,12 +99,12 @@ impl Session {
         }
         self.skip_locked.give_up();
         if savepoint.is_some() && !self.state.skipping {
-            self.gather_alone(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+            self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
         }
         Ok(())
     }
 
-    fn how_to_let_go(&self, read: &Respelt) -> Result<LetGo, &'static str> {
+    fn lock_release(&self, read: &Rewritten) -> Result<LockRelease, &'static str> {
         if self.state.failed() {
             return Err(ENDED);
         }
@@ -111,49 +113,50 @@ impl Session {
             return Err(ADVISORY);
         }
         if self.state.block || self.state.text_block {
-            return Ok(LetGo::ToSavepoint);
+            return Ok(LockRelease::ToSavepoint);
         }
         // Portals go with the local transaction, and must come again.
-        let whole =
-            self.skip_locked.is_first && !self.writes.guard_is_up() && self.statements.all_bound().is_some();
-        if whole { Ok(LetGo::Whole) } else { Err(BEHIND_OTHERS) }
+        let whole = self.skip_locked.is_first
+            && !self.writes.may_have_written()
+            && self.statements.all_bound().is_some();
+        if whole { Ok(LockRelease::Whole) } else { Err(BEHIND_OTHERS) }
     }
 
     /// A statement of ours of which nobody needs the answer.
-    pub fn gather_alone(&mut self, sql: &str) {
+    pub fn queue_statement(&mut self, sql: &str) {
         let name = self.server.own_name();
-        alone(&mut self.pipeline, &name, sql, Fate::Drop);
+        queue_internal(&mut self.pipeline, &name, sql, ReplyAction::Drop);
         self.pipeline.close(b'P', &name);
     }
 
     /// Checks a SKIP LOCKED read. Returns true if global transactions hold some of its rows, which a second run will skip.
-    pub async fn meets(
+    pub async fn find_held(
         &mut self,
-        wanted: &Wanted,
+        wanted: &LockRequest,
         taken: &[(Arc<Entry>, Captured)],
     ) -> Result<bool, ClientError> {
         let keys = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
         let limit = if self.skip_locked.how.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
         let held = self.lock_check().held_rows(wanted.clone(), keys, limit).await;
-        self.skip_locked.met = match held.map_err(|error| self.not_free(&error))? {
+        self.skip_locked.met = match held.map_err(|error| self.lock_error(&error))? {
             None => None,
             Some(held) => {
-                let failure = self.not_free(&held.conflict);
+                let failure = self.lock_error(&held.conflict);
                 if let Err(why) = self.skip_locked.how {
                     return Err(failure.because(why));
                 }
-                Some(Met { rows: held.rows.iter().map(|at| taken[*at].clone()).collect(), failure })
+                Some(HeldLocks { rows: held.rows.iter().map(|at| taken[*at].clone()).collect(), failure })
             }
         };
         Ok(self.skip_locked.met.is_some())
     }
 
     /// Runs the read again until nobody else holds any of its rows.
-    async fn pass_over(&mut self, read: &Respelt, hold: &mut Option<Hold>) -> Result<(), End> {
-        let mut encounters = Encounters::default();
+    async fn skip_held_rows(&mut self, read: &Rewritten, hold: &mut Option<Hold>) -> Result<(), End> {
+        let mut attempts = SkipAttempts::default();
         while let Some(met) = self.skip_locked.met.take() {
             let keys = met.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key));
-            let again = match encounters.with(keys) {
+            let again = match attempts.with(keys) {
                 Ok(()) => self.run_without(read, &met, hold).await?,
                 few => few,
             };
@@ -168,16 +171,16 @@ impl Session {
     /// Runs it once more, without these rows. Err: why that cannot be.
     async fn run_without(
         &mut self,
-        read: &Respelt,
-        met: &Met,
+        read: &Rewritten,
+        met: &HeldLocks,
         hold: &mut Option<Hold>,
     ) -> Result<Result<(), String>, End> {
         match self.skip_locked.how {
-            Ok(LetGo::ToSavepoint) => {
-                self.gather_alone(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+            Ok(LockRelease::ToSavepoint) => {
+                self.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
                 Hold::during(hold, Box::pin(self.send())).await?;
             }
-            Ok(LetGo::Whole) => Hold::during(hold, Box::pin(self.undo_implicit())).await?,
+            Ok(LockRelease::Whole) => Hold::during(hold, Box::pin(self.undo_implicit())).await?,
             Err(why) => return Ok(Err(why.to_owned())),
         }
         if self.state.skipping {
@@ -190,7 +193,7 @@ impl Session {
             // What it had to give is void.
             portal.done = portal.done.take().map(|_| std::collections::VecDeque::new());
         }
-        self.gather(read, None);
+        self.queue_write(read, None);
         Hold::during(hold, Box::pin(self.send())).await?;
         Ok(Ok(()))
     }
@@ -199,19 +202,24 @@ impl Session {
     pub async fn undo_implicit(&mut self) -> Result<(), End> {
         let bound = self.statements.all_bound().unwrap_or_default();
         self.pipeline.poison();
-        self.pipeline.sync(Fate::Drop);
+        self.pipeline.sync(ReplyAction::Drop);
         let mut ran = self.run_pipeline().await?;
-        self.hear(&mut ran);
+        self.observe(&mut ran);
         // They were asked within it.
         self.writes.counters.forget();
         for bind in bound {
-            self.pipeline.bind(&bind, Fate::Drop);
+            self.pipeline.bind(&bind, ReplyAction::Drop);
         }
         Ok(())
     }
 
     /// Our own account locks these rows, those that nobody else has locked.
-    async fn hold_rows(&mut self, read: &Respelt, met: &Met, hold: &mut Option<Hold>) -> Result<(), String> {
+    async fn hold_rows(
+        &mut self,
+        read: &Rewritten,
+        met: &HeldLocks,
+        hold: &mut Option<Hold>,
+    ) -> Result<(), String> {
         let failed = |error| format!("SKIP LOCKED could not pass over it: {error}");
         let weak = matches!(read.prepared.class(), Class::Locking(Some(locking)) if locking.weak);
         let held = match hold {

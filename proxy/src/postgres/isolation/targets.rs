@@ -1,9 +1,9 @@
 //! What the names are that a session writes to outside global transactions: only of plain tables can the rows be returned.
 
-use super::name_cache::{Again, Meanings, Way};
+use super::name_cache::{NameCache, NameContext, Retry};
 use crate::{
     isolation::lock_wait,
-    postgres::{End, Session, pipeline::Fate, statements::ENCODING},
+    postgres::{End, Session, pipeline::ReplyAction, statements::ENCODING},
     txn::ClientError,
     wire::postgres::{Bind, startup::Startup},
 };
@@ -22,16 +22,16 @@ const NAMES: usize = 1000;
 /// What a session knows of the names it writes to.
 pub struct Targets {
     /// Shared with the other sessions of the database.
-    pub shared: Arc<Meanings>,
+    pub shared: Arc<NameCache>,
     known: Cache<String, (Option<u32>, Instant)>,
     /// The session says how long it waits for locks, or did so once.
-    pub says_wait: bool,
+    pub sets_lock_wait: bool,
     /// What they mean was changed, and may be so only until the local transaction ends.
     pub moved: bool,
     /// How that came to be.
-    pub way: Way,
+    pub context: NameContext,
     /// The write that is run by what its table presumably is.
-    pub presumed: Option<Again>,
+    pub speculative: Option<Retry>,
     /// A savepoint of ours stands before it.
     pub savepoint: bool,
     /// Which was wrong.
@@ -44,14 +44,14 @@ pub struct Targets {
 
 impl Targets {
     /// Those of a new session.
-    pub fn new(startup: &Startup, shared: Arc<Meanings>) -> Self {
+    pub fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
         Self {
             shared,
-            way: Way::from(startup),
+            context: NameContext::from(startup),
             known: Cache::new(NAMES),
-            says_wait: false,
+            sets_lock_wait: false,
             moved: false,
-            presumed: None,
+            speculative: None,
             savepoint: false,
             wrong: false,
             defines: false,
@@ -63,14 +63,14 @@ impl Targets {
     pub fn forget(&mut self, text: &[u8]) {
         self.known.clear();
         self.moved = true;
-        self.way.say(text);
+        self.context.record(text);
     }
 
     /// The local transaction is over: what was said for it alone is, too.
     pub fn ended(&mut self) {
         if std::mem::take(&mut self.moved) {
             self.known.clear();
-            self.way.ended();
+            self.context.ended();
         }
     }
 
@@ -141,23 +141,23 @@ impl Session {
             values: vec![Some(name.as_bytes().to_vec())],
             results: Vec::new(),
         };
-        self.pipeline.parse(&own, IS_PLAIN, &[25], Fate::Drop);
-        self.pipeline.bind(&bind, Fate::Drop);
-        self.pipeline.execute(&own, Fate::Keep);
+        self.pipeline.parse(&own, IS_PLAIN, &[25], ReplyAction::Drop);
+        self.pipeline.bind(&bind, ReplyAction::Drop);
+        self.pipeline.execute(&own, ReplyAction::Keep);
         self.pipeline.close(b'P', &own);
         self.pipeline.close(b'S', &own);
         let mut ran = self.run_pipeline().await?;
         if let Some((error, own)) = &ran.error {
             if *own {
-                self.absorb(ran).await?;
+                self.process_results(ran).await?;
             } else {
                 self.reply.bytes.extend(&error.frame);
                 self.state.skipping = true;
-                self.hear(&mut ran);
+                self.observe(&mut ran);
             }
             return Ok(false);
         }
-        self.hear(&mut ran);
+        self.observe(&mut ran);
         let row = ran.kept.into_iter().flatten().next();
         let text = |at: usize| std::str::from_utf8(row.as_ref()?.get(at)?.as_deref()?).ok();
         let number = text(0).and_then(|number| number.parse().ok());
@@ -169,10 +169,10 @@ impl Session {
                 return Ok(false);
             }
         }
-        self.targets.says_wait |= waits;
+        self.targets.sets_lock_wait |= waits;
         if row.is_some() {
             // Otherwise there is nothing of this name yet.
-            self.told_meaning(name, number, waits);
+            self.cache_resolution(name, number, waits);
         }
         self.targets.learn(name.to_owned(), number);
         Ok(number.is_some())

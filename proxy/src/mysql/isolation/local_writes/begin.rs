@@ -5,7 +5,7 @@
 
 use crate::{
     mysql::{
-        Answer, Command, End, Session,
+        Command, End, QueryResult, Session,
         relay::{self, Relayed},
     },
     net::Packet,
@@ -23,40 +23,44 @@ pub const BEGIN: &str = "START TRANSACTION";
 impl Session {
     /// Runs a statement that stands alone, or several, and passes on all of the answer but the end. Did it
     /// commit by itself? In the same message the settings are asked for, if it `asks`.
-    pub async fn run_behind_begin(
+    pub async fn run_in_transaction(
         &mut self,
         command: &Command,
         asks: bool,
     ) -> Result<(Relayed, Packet, bool), End> {
-        let begun = self.send_behind(&BEGINS, asks, command).await?;
-        self.answer_behind_begin(&begun).await
+        let begun = self.send_after(&BEGINS, asks, command).await?;
+        self.relay_in_transaction(&begun).await
     }
 
     /// The same of a large command whose first frame is announced but not read yet.
-    pub async fn run_large_behind_begin(&mut self, first: usize) -> Result<(Relayed, Packet, bool), End> {
-        self.backside.restore_multi_statements(relay::LARGE).await?;
-        self.backside.packets.write(&self.backside.frames_of(&BEGINS)).await?;
-        relay::pass_frames(&mut self.client, &mut self.backside, first).await?;
-        let begun = self.backside.answers(BEGINS.len()).await?;
-        self.answer_behind_begin(&begun).await
+    pub async fn run_large_in_transaction(&mut self, first: usize) -> Result<(Relayed, Packet, bool), End> {
+        self.server.restore_multi_statements(relay::LARGE).await?;
+        self.server.packets.write(&self.server.frames_of(&BEGINS)).await?;
+        relay::pass_frames(&mut self.client, &mut self.server, first).await?;
+        let begun = self.server.results(BEGINS.len()).await?;
+        self.relay_in_transaction(&begun).await
     }
 
-    pub async fn answer_behind_begin(&mut self, begun: &[Answer]) -> Result<(Relayed, Packet, bool), End> {
-        let begun = begun.iter().any(|answer| matches!(answer, Answer::Ok(..)));
-        let run = relay::reply_but_end(&mut self.client, &mut self.backside, Expect::Results, true).await;
+    pub async fn relay_in_transaction(
+        &mut self,
+        begun: &[QueryResult],
+    ) -> Result<(Relayed, Packet, bool), End> {
+        let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
+        let run = relay::reply_but_end(&mut self.client, &mut self.server, Expect::Results, true).await;
         let (relayed, end) = run?;
         // A BEGIN that was killed may have opened one all the same.
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-        let passed =
-            !begun && status_of(&end.payload, deprecate_eof).is_some_and(|said| said & IN_TRANS == 0);
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
+        let passed = !begun
+            && status_of(&end.payload, deprecate_eof)
+                .is_some_and(|statement_text| statement_text & IN_TRANS == 0);
         if passed {
-            self.passed_unasked();
+            self.log_unchecked_commit();
         }
         Ok((relayed, end, passed))
     }
 
     /// Says that a write could not be kept from committing by itself.
-    pub fn passed_unasked(&self) {
+    pub fn log_unchecked_commit(&self) {
         tracing::error!(
             resource = self.resource.backend.name(),
             "a write was committed before it was known whether its rows are locked globally: KILL QUERY hit all that keeps it from \

@@ -4,7 +4,7 @@
 //! Of an UPDATE that touches neither unique columns nor foreign keys the row's own key is all that must be free. Who holds
 //! another value of the row's holds the row too, or the value came to it by a write that was asked about.
 
-use super::write_set::{Mark, described};
+use super::write_set::{WriteEntry, described};
 use crate::{
     isolation::locks::{Locks, lock_key},
     mysql::capture::plan::Plan,
@@ -12,7 +12,7 @@ use crate::{
 use atone_undo_log::mysql::{analyze::Verb, capture};
 
 /// What was written if the statement met its row. None: it must be read before.
-pub fn known(plan: &Plan) -> Option<Mark> {
+pub fn known(plan: &Plan) -> Option<WriteEntry> {
     let (named, table) = (plan.named.as_ref()?, described(&plan.entry)?);
     let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);
     match plan.write.verb {
@@ -20,8 +20,8 @@ pub fn known(plan: &Plan) -> Option<Mark> {
         Verb::Delete => keys.as_mut()?.extend(capture::referenced_by_numbers(table, named)?),
         Verb::Update | Verb::Insert => return None,
     }
-    let alone = keys?.iter().map(|key| lock_key(&plan.entry.name, key)).collect();
-    Some(Mark::Keys(Locks { alone, ..Locks::default() }))
+    let exclusive = keys?.iter().map(|key| lock_key(&plan.entry.name, key)).collect();
+    Some(WriteEntry::Keys(Locks { exclusive, ..Locks::default() }))
 }
 
 /// Does an UPDATE leave all that a row is found by, or referred to by, or refers to?

@@ -1,10 +1,10 @@
 //! The end of a guarded local transaction: the keys that are still to be read, the question to the coordinator, the COMMIT.
 
-use super::write_set::{Mark, Touched, described};
+use super::write_set::{WriteEntry, WriteSet, described};
 use crate::{
     backend::{Reach, Tables},
-    isolation::lock_check::{CheckError, LockCheck, Wanted},
-    mysql::{Answer, Command, End, Session, Settings, diagnostics::Leavings, settings},
+    isolation::lock_check::{CheckError, LockCheck, LockRequest},
+    mysql::{Command, End, QueryResult, Session, Settings, diagnostics::PendingDiagnostics, settings},
     txn::ClientError,
     wire::mysql::{
         capability::{DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
@@ -21,47 +21,48 @@ use std::{collections::BTreeMap, time::Duration};
 pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
 /// Errors of an account that may write rows, and neither read nor lock them; and of values that INSERT IGNORE takes, and no comparison.
-const UNASKABLE: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
+const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 
 impl Session {
     /// Waits until nobody holds a global lock on what was written. Err: the local transaction must end.
-    pub async fn check(&mut self, touched: &Touched) -> Result<Result<(), ClientError>, End> {
-        self.check_leaving(touched, &mut Leavings::none()).await
+    pub async fn check(&mut self, local_writes: &WriteSet) -> Result<Result<(), ClientError>, End> {
+        self.check_leaving(local_writes, &mut PendingDiagnostics::none()).await
     }
 
     /// The same before a statement that may commit. Err: the local transaction was rolled back.
     pub async fn check_so_far(&mut self) -> Result<Result<(), ClientError>, End> {
-        let touched = std::mem::take(&mut self.touched);
-        let Err(failure) = self.check(&touched).await? else { return Ok(Ok(())) };
-        self.give_up(touched).await?;
-        Ok(Err(failure.of_all()))
+        let local_writes = std::mem::take(&mut self.local_writes);
+        let Err(failure) = self.check(&local_writes).await? else { return Ok(Ok(())) };
+        self.abandon_writes(local_writes).await?;
+        Ok(Err(failure.for_whole_transaction()))
     }
 
     /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
-    pub async fn give_up(&mut self, touched: Touched) -> Result<(), End> {
-        self.roll_back_locally().await?;
+    pub async fn abandon_writes(&mut self, local_writes: WriteSet) -> Result<(), End> {
+        self.roll_back_local().await?;
         if self.state.in_transaction() {
-            self.touched = touched;
+            self.local_writes = local_writes;
         }
         Ok(())
     }
 
     async fn check_leaving(
         &mut self,
-        touched: &Touched,
-        left: &mut Leavings,
+        local_writes: &WriteSet,
+        left: &mut PendingDiagnostics,
     ) -> Result<Result<(), ClientError>, End> {
-        if touched.marks().iter().any(|mark| matches!(mark, Mark::Upserted { .. })) {
-            let tables = match self.wanted(touched, left, false).await? {
+        if local_writes.entries().iter().any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. }))
+        {
+            let tables = match self.wanted(local_writes, left, false).await? {
                 Ok(wanted) => wanted,
                 Err(failure) => return Ok(Err(failure)),
             };
             let checked = self.lock_check().await_free(tables, Duration::ZERO).await;
             if !checked.as_ref().is_err_and(CheckError::is_refusal) {
-                return Ok(checked.map_err(|error| self.not_free(&error)));
+                return Ok(checked.map_err(|error| self.lock_error(&error)));
             }
         }
-        let wanted = match self.wanted(touched, left, true).await? {
+        let wanted = match self.wanted(local_writes, left, true).await? {
             Ok(wanted) => wanted,
             Err(failure) => return Ok(Err(failure)),
         };
@@ -73,11 +74,11 @@ impl Session {
     }
 
     /// Before the keys of rows are read that are not known yet: mostly nobody holds a lock on any row of their tables.
-    async fn free_at_a_glance(&mut self, touched: &Touched) -> bool {
-        let mut wanted = Wanted::default();
-        for mark in touched.marks() {
-            match mark {
-                Mark::Rows { entry, again: true, .. } | Mark::Inserted { entry, .. } => {
+    async fn tables_are_free(&mut self, local_writes: &WriteSet) -> bool {
+        let mut wanted = LockRequest::default();
+        for write_entry in local_writes.entries() {
+            match write_entry {
+                WriteEntry::Rows { entry, again: true, .. } | WriteEntry::Inserted { entry, .. } => {
                     wanted.tables.whole(entry);
                 }
                 // What is known needs no second question.
@@ -90,7 +91,7 @@ impl Session {
 
     /// A planted bug: what is asked before the statement runs, when its rows are not known yet.
     pub async fn check_early(&mut self, table: &str) -> Result<(), ClientError> {
-        let wanted = Wanted::tables(Tables::only([table.to_owned()].into()));
+        let wanted = LockRequest::tables(Tables::only([table.to_owned()].into()));
         let wait = self.lock_wait();
         self.await_free(wanted, wait).await?;
         tokio::time::sleep(WINDOW).await;
@@ -99,17 +100,17 @@ impl Session {
 
     /// Global lock checks for this session.
     pub fn lock_check(&mut self) -> LockCheck<'_> {
-        self.resource.lock_check(self.binding.xid(), self.backside.id, &mut self.client)
+        self.resource.lock_check(self.binding.xid(), self.server.id, &mut self.client)
     }
 
     /// Waits up to `wait` until no other global transaction holds anything in `wanted`.
-    pub async fn await_free(&mut self, wanted: Wanted, wait: Duration) -> Result<(), ClientError> {
+    pub async fn await_free(&mut self, wanted: LockRequest, wait: Duration) -> Result<(), ClientError> {
         let checked = self.lock_check().await_free(wanted, wait).await;
-        checked.map_err(|error| self.not_free(&error))
+        checked.map_err(|error| self.lock_error(&error))
     }
 
     /// The client's error for a failed lock check.
-    pub fn not_free(&self, error: &CheckError) -> ClientError {
+    pub fn lock_error(&self, error: &CheckError) -> ClientError {
         ClientError::lock_check(self.binding.xid(), error)
     }
 
@@ -117,24 +118,24 @@ impl Session {
     /// `upserted` rows are read too, their tables stand for them.
     async fn wanted(
         &mut self,
-        touched: &Touched,
-        left: &mut Leavings,
+        local_writes: &WriteSet,
+        left: &mut PendingDiagnostics,
         upserted: bool,
-    ) -> Result<Result<Wanted, ClientError>, End> {
-        let mut wanted = Wanted::default();
+    ) -> Result<Result<LockRequest, ClientError>, End> {
+        let mut wanted = LockRequest::default();
         let mut queries: Vec<String> = Vec::new();
         let mut asked = Vec::new();
-        for mark in touched.marks() {
-            let (entry, more, expected) = match mark {
-                Mark::Reach(reach) => {
+        for write_entry in local_writes.entries() {
+            let (entry, more, expected) = match write_entry {
+                WriteEntry::Reach(reach) => {
                     wanted.reach(reach);
                     continue;
                 }
-                Mark::Keys(locks) => {
+                WriteEntry::Keys(locks) => {
                     wanted.locks.extend(locks);
                     continue;
                 }
-                Mark::Rows { entry, rows, linked, again, .. } => {
+                WriteEntry::Rows { entry, rows, linked, again, .. } => {
                     // Of those that are read again it is seen what they refer to now.
                     let gone = *linked && !*again;
                     rows.iter().for_each(|row| wanted.row(&entry.name, row, gone));
@@ -143,10 +144,10 @@ impl Session {
                     let before: &[Captured] = if *linked { rows } else { &[] };
                     (entry, capture::image_of_rows(table, &keys), (0, *linked, before))
                 }
-                Mark::Upserted { entry, queries, expected } => {
+                WriteEntry::Upserted { entry, queries, expected } => {
                     (entry, upserted.then(|| queries.clone()), (*expected, true, &[][..]))
                 }
-                Mark::Inserted { entry, keys } => {
+                WriteEntry::Inserted { entry, keys } => {
                     let Some(table) = described(entry) else { continue };
                     (entry, Some(capture::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
                 }
@@ -165,22 +166,22 @@ impl Session {
         if queries.is_empty() {
             return Ok(Ok(wanted));
         }
-        let mut answers = left.ask(&mut self.backside, &queries).await?.into_iter();
+        let mut results = left.query(&mut self.server, &queries).await?.into_iter();
         for (entry, count, (expected, linked, before)) in asked {
             let mut before: BTreeMap<&[u8], &Captured> =
                 before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
             let mut found = 0;
-            for answer in answers.by_ref().take(count) {
-                let rows = match answer {
-                    Answer::Rows(rows) => rows,
-                    Answer::Error(error) if UNASKABLE.contains(&error.code) => {
+            for result in results.by_ref().take(count) {
+                let rows = match result {
+                    QueryResult::Rows(rows) => rows,
+                    QueryResult::Error(error) if UNREADABLE_KEYS.contains(&error.code) => {
                         wanted.tables.whole(entry);
                         continue;
                     }
-                    Answer::Error(error) => {
+                    QueryResult::Error(error) => {
                         return Ok(Err(ClientError::database(error.code, &error.message())));
                     }
-                    Answer::Ok(..) | Answer::TooMany => continue,
+                    QueryResult::Ok(..) | QueryResult::TooMany => continue,
                 };
                 for row in rows {
                     let Some(row) = described(entry).and_then(|table| capture::decode(table, row)) else {
@@ -206,11 +207,11 @@ impl Session {
     /// Reads all keys now. An error there may have ended the local transaction, so that the next statement would stand
     /// alone: then all of it is rolled back, and why.
     pub async fn resolve_keys(&mut self) -> Result<Result<(), ClientError>, End> {
-        let touched = std::mem::take(&mut self.touched);
-        let wanted = match self.wanted(&touched, &mut Leavings::none(), true).await? {
+        let local_writes = std::mem::take(&mut self.local_writes);
+        let wanted = match self.wanted(&local_writes, &mut PendingDiagnostics::none(), true).await? {
             Ok(wanted) => wanted,
             Err(failure) => {
-                self.give_up(touched).await?;
+                self.abandon_writes(local_writes).await?;
                 return Ok(Err(failure));
             }
         };
@@ -218,8 +219,8 @@ impl Session {
             true => Reach::Everything,
             false => Reach::Tables(wanted.tables),
         };
-        if !touched.is_clear() {
-            self.touched.replace(vec![Mark::Keys(wanted.locks), Mark::Reach(reach)]);
+        if !local_writes.is_clear() {
+            self.local_writes.replace(vec![WriteEntry::Keys(wanted.locks), WriteEntry::Reach(reach)]);
         }
         Ok(Ok(()))
     }
@@ -227,71 +228,73 @@ impl Session {
     /// A statement that commits what is open, or may. After `chain` nothing of it is left, even if another one is open.
     pub async fn commits(&mut self, command: Command, chain: bool, xa: Option<String>) -> Result<(), End> {
         self.state.last_relayed = false;
-        let touched = std::mem::take(&mut self.touched);
-        if let Err(failure) = self.check(&touched).await? {
+        let local_writes = std::mem::take(&mut self.local_writes);
+        if let Err(failure) = self.check(&local_writes).await? {
             match &xa {
-                None => self.give_up(touched).await?,
+                None => self.abandon_writes(local_writes).await?,
                 Some(name) => {
-                    if let Answer::Ok(ok, _) = self.backside.ask_one(&format!("XA ROLLBACK {name}")).await? {
+                    if let QueryResult::Ok(ok, _) =
+                        self.server.query_one(&format!("XA ROLLBACK {name}")).await?
+                    {
                         self.state.status = ok.status;
                     }
                 }
             }
-            return self.fail(&failure.of_all()).await;
+            return self.fail(&failure.for_whole_transaction()).await;
         }
-        let done = self.relay_free(command).await?;
+        let done = self.relay_local(command).await?;
         if !(chain && done) && xa.is_none() && self.state.in_transaction() {
-            self.touched = touched;
+            self.local_writes = local_writes;
         }
         Ok(())
     }
 
     /// A statement that stood alone is committed if it may be; what the client is told of it then, and can ask about.
-    pub async fn commit_alone(
+    pub async fn check_and_commit(
         &mut self,
-        touched: &Touched,
-        told: Option<(&OkPacket, &Bytes)>,
-        mut left: Leavings,
+        local_writes: &WriteSet,
+        reply: Option<(&OkPacket, &Bytes)>,
+        mut left: PendingDiagnostics,
     ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
-        if !self.free_at_a_glance(touched).await
-            && let Err(failure) = self.check_leaving(touched, &mut left).await?
+        if !self.tables_are_free(local_writes).await
+            && let Err(failure) = self.check_leaving(local_writes, &mut left).await?
         {
-            self.roll_back_locally().await?;
+            self.roll_back_local().await?;
             return Ok(Err(failure.payload()));
         }
         // It may have changed the settings, which the next one is read by.
-        let unsettled = self.backside.identity.is_some() && self.settings.may_have_changed();
+        let unsettled = self.server.identity.is_some() && self.settings.may_have_changed();
         let queries = [COMMIT, settings::QUERY];
-        let mut answers = left.ask(&mut self.backside, &queries[..1 + usize::from(unsettled)]).await?;
-        if let Some(answer) = answers.pop_if(|_| unsettled) {
+        let mut results = left.query(&mut self.server, &queries[..1 + usize::from(unsettled)]).await?;
+        if let Some(result) = results.pop_if(|_| unsettled) {
             // The question may have been killed.
             self.settings.take_effect();
-            if let Ok(settings) = Settings::understand(answer) {
-                self.settings.confirm(settings, &self.frontend.outcomes);
+            if let Ok(settings) = Settings::parse(result) {
+                self.settings.confirm(settings, &self.frontend.settings_cache);
             }
         }
-        self.committed(answers.pop(), told, left).await
+        self.committed(results.pop(), reply, left).await
     }
 
     /// What the client is told, by the answer to our COMMIT.
     pub async fn committed(
         &mut self,
-        answer: Option<Answer>,
-        told: Option<(&OkPacket, &Bytes)>,
-        left: Leavings,
+        result: Option<QueryResult>,
+        reply: Option<(&OkPacket, &Bytes)>,
+        left: PendingDiagnostics,
     ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
-        Ok(match answer {
-            Some(Answer::Ok(commit, payload)) => {
+        Ok(match result {
+            Some(QueryResult::Ok(commit, payload)) => {
                 self.state.status = outside(commit.status);
-                let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-                self.diagnostics.saved = left.known().map(|echo| echo.outside(deprecate_eof));
-                Ok(told.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
+                let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
+                self.diagnostics.saved = left.known().map(|diagnostics| diagnostics.outside(deprecate_eof));
+                Ok(reply.map_or_else(Vec::new, |(ok, own)| combined(ok, own, Some(&payload))))
             }
-            Some(Answer::Error(error)) => {
-                self.roll_back_locally().await?;
+            Some(QueryResult::Error(error)) => {
+                self.roll_back_local().await?;
                 Err(error.payload.to_vec())
             }
-            Some(Answer::Rows(_) | Answer::TooMany) | None => return Err(End::Done),
+            Some(QueryResult::Rows(_) | QueryResult::TooMany) | None => return Err(End::Done),
         })
     }
 }
@@ -304,11 +307,11 @@ pub fn outside(status: u16) -> u16 {
 /// The statement's own OK, as if it had committed by itself: with what it has changed of the session, and the name that the COMMIT
 /// got.
 pub fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
-    let told =
+    let reply =
         |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
     let mut all = changes::of(own, ok);
     // Variables, schema, and whether anything else is new; not what our BEGIN did.
     all.retain(|(kind, _)| *kind < COMMIT_NAME);
-    all.extend(commit.map(told).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
+    all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)
 }

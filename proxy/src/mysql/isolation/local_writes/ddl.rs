@@ -7,8 +7,8 @@
 use super::LOCKED;
 use crate::{
     backend::{Reach, Tables},
-    isolation::lock_check::Wanted,
-    mysql::{Answer, Command, Echo, End, Session, diagnostics::NO_ROWS},
+    isolation::lock_check::LockRequest,
+    mysql::{Command, Diagnostics, End, QueryResult, Session, diagnostics::NO_ROWS},
     txn::ServerError,
     wire::mysql::capability::DEPRECATE_EOF,
 };
@@ -31,7 +31,7 @@ fn waits(text: &[u8]) -> bool {
 
 impl Session {
     /// Runs such a statement.
-    pub async fn guarded_definition(&mut self, taken: Taken, command: Command) -> Result<(), End> {
+    pub async fn run_ddl(&mut self, taken: Taken, command: Command) -> Result<(), End> {
         // What is open is committed by it.
         if let Err(failure) = self.check_so_far().await? {
             return self.fail(&failure).await;
@@ -41,46 +41,46 @@ impl Session {
             match lockable && !self.state.tables_locked && !self.state.tracked && waits(&command.payload) {
                 true => match self.lock_tables(&known).await? {
                     Ok(locked) => locked,
-                    Err(error) => return self.tell(&error.payload).await,
+                    Err(error) => return self.send_reply(&error.payload).await,
                 },
                 false => false,
             };
         let tables = Tables::only(known.iter().map(|(_, locked_as)| locked_as.clone()).collect());
         if !lock && !self.state.tables_locked {
-            return self.fenced_definition(tables, command).await;
+            return self.run_fenced_ddl(tables, command).await;
         }
-        let wanted = Wanted::tables(tables.clone());
+        let wanted = LockRequest::tables(tables.clone());
         let wait = self.lock_wait();
         if let Err(failure) = self.await_free(wanted, wait).await {
             self.unlock_tables(lock).await?;
             return self.fail(&failure).await;
         }
         if !lock {
-            return self.relay_free(command).await.map(drop);
+            return self.relay_local(command).await.map(drop);
         }
-        let answer = self.backside.run_raw(&command.frames).await?;
-        if matches!(&answer, Answer::Error(error) if LOCKED_OUT.contains(&error.code)) {
+        let result = self.server.run_raw(&command.frames).await?;
+        if matches!(&result, QueryResult::Error(error) if LOCKED_OUT.contains(&error.code)) {
             self.unlock_tables(lock).await?;
-            return self.fenced_definition(tables, command).await;
+            return self.run_fenced_ddl(tables, command).await;
         }
-        let (payload, rows, warned) = match answer {
-            Answer::Ok(ok, payload) => {
+        let (payload, rows, warned) = match result {
+            QueryResult::Ok(ok, payload) => {
                 self.state.status = ok.status;
                 (payload, ok.affected.cast_signed(), ok.warnings > 0)
             }
-            Answer::Error(error) => (error.payload.clone(), NO_ROWS, true),
-            Answer::Rows(_) | Answer::TooMany => return Err(End::Done),
+            QueryResult::Error(error) => (error.payload.clone(), NO_ROWS, true),
+            QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
         };
-        let echo = Echo::keep(&mut self.backside, rows, warned).await?;
+        let diagnostics = Diagnostics::keep(&mut self.server, rows, warned).await?;
         self.unlock_tables(lock).await?;
         self.frontend.mysql.catalogue.forget();
-        self.diagnostics.saved = Some(echo.outside(self.backside.capabilities & DEPRECATE_EOF != 0));
-        self.tell(&payload).await
+        self.diagnostics.saved = Some(diagnostics.outside(self.server.capabilities & DEPRECATE_EOF != 0));
+        self.send_reply(&payload).await
     }
 
-    async fn fenced_definition(&mut self, tables: Tables, command: Command) -> Result<(), End> {
+    async fn run_fenced_ddl(&mut self, tables: Tables, command: Command) -> Result<(), End> {
         match self.fence(Reach::Tables(tables)).await {
-            Ok(fence) => self.relay_behind(fence, command).await,
+            Ok(fence) => self.relay_fenced(fence, command).await,
             Err(failure) => self.fail(&failure).await,
         }
     }
@@ -110,7 +110,7 @@ impl Session {
         let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
         let query =
             format!("SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal}");
-        let Answer::Rows(rows) = self.backside.ask_one(&query).await? else { return Ok(Vec::new()) };
+        let QueryResult::Rows(rows) = self.server.query_one(&query).await? else { return Ok(Vec::new()) };
         let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??).ok());
         Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
     }
@@ -124,15 +124,15 @@ impl Session {
             return Ok(Ok(false));
         }
         let list: Vec<String> = known.iter().map(|(in_sql, _)| format!("{in_sql} WRITE")).collect();
-        let answer = self.backside.ask_one(&format!("LOCK TABLES {}", list.join(", "))).await?;
-        Ok(match answer {
-            Answer::Error(error) if LOCKED.contains(&error.code) => Err(error),
-            answer => Ok(matches!(answer, Answer::Ok(..))),
+        let result = self.server.query_one(&format!("LOCK TABLES {}", list.join(", "))).await?;
+        Ok(match result {
+            QueryResult::Error(error) if LOCKED.contains(&error.code) => Err(error),
+            result => Ok(matches!(result, QueryResult::Ok(..))),
         })
     }
 
     async fn unlock_tables(&mut self, locked: bool) -> Result<(), End> {
-        if locked && let Answer::Ok(ok, _) = self.backside.ask_one("UNLOCK TABLES").await? {
+        if locked && let QueryResult::Ok(ok, _) = self.server.query_one("UNLOCK TABLES").await? {
             self.state.status = ok.status;
         }
         Ok(())

@@ -1,14 +1,14 @@
 //! What a statement outside global transactions wrote, from what was asked before it, and behind it, and from its answer.
 
 use super::{
-    trailing::Behind,
-    write_set::{Mark, described},
+    trailing::Trailing,
+    write_set::{WriteEntry, described},
 };
 use crate::{
     isolation::locks::{Locks, lock_key},
     mysql::{
-        Answer, Session, Settings,
-        capture::{auto_increment, computed_keys::told_keys, plan::Plan},
+        QueryResult, Session, Settings,
+        capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
     },
     wire::mysql::{capability::FOUND_ROWS as COUNTS_FOUND, reply::OkPacket},
 };
@@ -24,58 +24,64 @@ pub const ROWS: usize = 10_000;
 /// What was seen of the keys that it wrote.
 pub struct Seen {
     /// What the keys' questions answered.
-    pub questions: Vec<Answer>,
+    pub key_queries: Vec<QueryResult>,
     /// The rows that it was about to change.
-    pub image: Option<Answer>,
+    pub image: Option<QueryResult>,
     /// What was asked right behind it.
-    pub behind: Option<Behind>,
+    pub behind: Option<Trailing>,
 }
 
 impl Session {
     /// To MySQL rows that were updated are found.
     pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
         if verb == Verb::Update && !self.frontend.mysql.is_mariadb() {
-            self.backside.found = Some(self.matched(ok).cast_signed());
+            self.server.found = Some(self.matched(ok).cast_signed());
         }
     }
 
     /// How many rows an UPDATE found.
     fn matched(&self, ok: &OkPacket) -> u64 {
-        match self.backside.capabilities & COUNTS_FOUND {
+        match self.server.capabilities & COUNTS_FOUND {
             0 => ok.matched().unwrap_or(ok.affected),
             _ => ok.affected,
         }
     }
 
     /// What it wrote.
-    pub fn marks(&self, plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Vec<Mark> {
-        let marks = match plan.write.verb {
+    pub fn entries(&self, plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Vec<WriteEntry> {
+        let entries = match plan.write.verb {
             Verb::Insert => inserted(plan, settings, ok, seen),
             Verb::Delete => met(plan, ok.affected, seen),
             Verb::Update => met(plan, self.matched(ok), seen),
         };
-        marks.unwrap_or_else(|| vec![Mark::table(&plan.entry, plan.write.verb)])
+        entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
     }
 
     /// The same of one that could meet only one row, whose mark this is.
-    pub fn mark_of_one(&self, plan: &Plan, ok: &OkPacket, mark: Mark) -> Vec<Mark> {
+    pub fn entry_of_one_row(&self, plan: &Plan, ok: &OkPacket, write_entry: WriteEntry) -> Vec<WriteEntry> {
         let written = if plan.write.verb == Verb::Update { self.matched(ok) } else { ok.affected };
         match written {
             0 => Vec::new(),
-            1 => vec![mark],
-            _ => vec![Mark::table(&plan.entry, plan.write.verb)],
+            1 => vec![write_entry],
+            _ => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
         }
     }
 }
 
 /// The rows of an INSERT; None: it is not known which they are.
-fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<Mark>> {
+fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
-        return Some(vec![Mark::Rows { entry, rows, linked: true, again: false, foreseen: Vec::new() }]);
+        return Some(vec![WriteEntry::Rows {
+            entry,
+            rows,
+            linked: true,
+            again: false,
+            foreseen: Vec::new(),
+        }]);
     }
-    let keys = told_keys(plan, table, seen.questions).ok()?;
+    let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
     let step = settings.auto_increment_increment;
     let number = |at: u64| ok.last_insert_id.saturating_add(step.saturating_mul(at)).to_string();
     if auto_increment::mixes(&keys) || ok.affected != keys.len() as u64 {
@@ -84,17 +90,17 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
     let keys = auto_increment::numbered(keys, (0..).map(number))?;
     let surely = ok.warnings == 0 && table.has_only_its_key();
     let lock = |key: &Vec<String>| Some(lock_key(&entry.name, &capture::key_of_numbers(table, key)?));
-    let alone = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
-    Some(vec![match alone {
-        Some(alone) => Mark::Keys(Locks { alone, ..Locks::default() }),
-        None => Mark::Inserted { entry, keys },
+    let exclusive = keys.iter().map(lock).collect::<Option<_>>().filter(|_| surely);
+    Some(vec![match exclusive {
+        Some(exclusive) => WriteEntry::Keys(Locks { exclusive, ..Locks::default() }),
+        None => WriteEntry::Inserted { entry, keys },
     }])
 }
 
 /// The rows that an UPDATE or DELETE met, so many; None: it is not known which they are.
-fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<Mark>> {
+fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
-    let Some(Answer::Rows(images)) = seen.image else { return None };
+    let Some(QueryResult::Rows(images)) = seen.image else { return None };
     if written == 0 {
         return Some(Vec::new());
     }
@@ -119,8 +125,8 @@ fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<Mark>> {
     let again = !deletes && (linked || table.assigns_unique(assigned));
     let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));
     Some(vec![match now.and_then(|now| as_left(&rows, now)) {
-        Some(now) => Mark::Keys(changed(&entry.name, &rows, &now)),
-        None => Mark::Rows { entry, rows, linked, again, foreseen },
+        Some(now) => WriteEntry::Keys(changed(&entry.name, &rows, &now)),
+        None => WriteEntry::Rows { entry, rows, linked, again, foreseen },
     }])
 }
 
@@ -143,10 +149,10 @@ pub fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
 }
 
 /// The rows that were read behind a statement.
-fn read_behind(table: &Table, behind: Behind) -> Option<Vec<Captured>> {
+fn read_behind(table: &Table, behind: Trailing) -> Option<Vec<Captured>> {
     let mut found = Vec::new();
-    for answer in behind.answers {
-        let Answer::Rows(rows) = answer else { return None };
+    for result in behind.results {
+        let QueryResult::Rows(rows) = result else { return None };
         for row in rows {
             found.push(capture::decode(table, row)?);
         }

@@ -5,7 +5,7 @@ use super::kind;
 use crate::{
     backend::Reach,
     isolation::fence::Fence,
-    mysql::{Command, End, Session, multi_statement::may_be_several},
+    mysql::{Command, End, Session, multi_statement::may_be_multi_statement},
     txn::ClientError,
     wire::mysql::scan::first_word,
 };
@@ -18,19 +18,20 @@ use bytes::Bytes;
 impl Session {
     /// May it end the local transaction that it runs in?
     pub async fn commits_by_itself(&self, text: &Bytes) -> bool {
-        let settings = self.settings.current.clone().or_else(|| self.presumed());
+        let settings = self.settings.current.clone().or_else(|| self.predicted());
         let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
-        if may_be_several(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
-            return self.backside.multi_statements;
+        if may_be_multi_statement(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text))
+        {
+            return self.server.multi_statements;
         }
-        let several = may_be_several(text) && !kind::ends_plainly(text, mode);
-        if !several && self.stays_within(text) {
+        let run_multi_statement = may_be_multi_statement(text) && !kind::ends_plainly(text, mode);
+        if !run_multi_statement && self.stays_within(text) {
             return false;
         }
         let text = self.executed(text).unwrap_or(text);
         let schema = settings.and_then(|settings| Some(settings.schema.as_ref()?.to_lowercase()));
         let Some(names) = names_in(text, mode) else {
-            return several || first_word(text).eq_ignore_ascii_case(b"CALL");
+            return run_multi_statement || first_word(text).eq_ignore_ascii_case(b"CALL");
         };
         may_commit(text, mode) == Some(true)
             || self.frontend.mysql.calls_commit(&names, schema.as_deref()).await
@@ -46,32 +47,29 @@ impl Session {
     /// Runs such a statement.
     pub async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         let reach = self.reach_of(text, &command).await?;
-        let fence = match self.fence_behind_check(reach.clone()).await? {
+        let fence = match self.check_and_fence(reach.clone()).await? {
             Ok(fence) => fence,
             Err(failure) => return self.fail(&failure).await,
         };
-        self.doubt_prepared(text, &reach);
+        self.invalidate_prepared(text, &reach);
         // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
-        self.relay_behind(fence, command).await?;
+        self.relay_fenced(fence, command).await?;
         if !self.state.last_relayed {
             // An error does not tell whether it has left a local transaction open, which our next BEGIN would commit.
-            self.ask_status(0).await?;
+            self.refresh_status(0).await?;
         }
         Ok(())
     }
 
     /// Asks about what was written so far, and puts up a fence. If either fails the local transaction is over.
-    pub async fn fence_behind_check(
-        &mut self,
-        reach: Reach,
-    ) -> Result<Result<Option<Fence>, ClientError>, End> {
+    pub async fn check_and_fence(&mut self, reach: Reach) -> Result<Result<Option<Fence>, ClientError>, End> {
         if let Err(failure) = self.check_so_far().await? {
             return Ok(Err(failure));
         }
         match self.fence(reach).await {
             Err(failure) if !self.state.autocommits() => {
-                self.roll_back_locally().await?;
-                Ok(Err(failure.of_all()))
+                self.roll_back_local().await?;
+                Ok(Err(failure.for_whole_transaction()))
             }
             fenced => Ok(fenced),
         }
@@ -82,14 +80,14 @@ impl Session {
         if reach.is_nothing() {
             return Ok(None);
         }
-        let site = self.resource.fence_site(reach, self.backside.id);
+        let site = self.resource.fence_site(reach, self.server.id);
         let fenced = Box::pin(site.fence(self.lock_wait(), self.interrupt())).await;
-        fenced.map(Some).map_err(|error| ClientError::guarded(&error))
+        fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
     }
 
     /// Passes a statement on as it came, and lifts its fence.
-    pub async fn relay_behind(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
-        let relayed = self.relay_free(command).await;
+    pub async fn relay_fenced(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
+        let relayed = self.relay_local(command).await;
         self.lift(fence, relayed.map(drop)).await
     }
 
@@ -98,7 +96,7 @@ impl Session {
         if let Some(fence) = fence {
             if relayed.is_err() {
                 // It goes on without its client.
-                self.backside.packets.outlast().await;
+                self.server.packets.outlast().await;
             }
             fence.lift().await;
         }

@@ -1,7 +1,7 @@
 //! What a statement outside global transactions means for the guard, by its first words.
 
 use crate::{
-    mysql::multi_statement::{ROUTINES, may_be_several},
+    mysql::multi_statement::{ROUTINES, may_be_multi_statement},
     wire::{
         mysql::scan::{behind_comments, first_word},
         text::mentions,
@@ -26,9 +26,9 @@ pub enum Kind {
     /// INSERT, UPDATE or DELETE that may be captured.
     Write,
     /// It may write, and how is not known.
-    Unread,
+    Unparsed,
     /// It empties or reshapes tables, and commits what is open.
-    Defines(Taken),
+    Ddl(Taken),
     /// It may commit what is open: checked before.
     Commits { chain: bool },
     /// ROLLBACK.
@@ -95,7 +95,7 @@ const UNREAD: [&str; 19] = [
 
 /// How much of a look a text needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
+pub enum Inspection {
     /// None: it surely reads.
     None,
     /// Into what it calls.
@@ -142,14 +142,14 @@ pub fn computes(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// A cheap look. `open`: something was written before, or is known of savepoints or locked tables.
-pub fn look(text: &[u8], open: bool) -> Look {
+pub fn look(text: &[u8], open: bool) -> Inspection {
     let word = first_word(text);
-    let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
-    if may_be_several(text) || creates_by_read(text) {
-        return Look::Full;
+    let is = |read_kind_of: &[&[u8]]| read_kind_of.iter().any(|w| word.eq_ignore_ascii_case(w));
+    if may_be_multi_statement(text) || creates_by_read(text) {
+        return Inspection::Full;
     }
     if is_read(text) {
-        return if text.contains(&b'(') { Look::Calls } else { Look::None };
+        return if text.contains(&b'(') { Inspection::Calls } else { Inspection::None };
     }
     let begins = word.eq_ignore_ascii_case(b"BEGIN") && text.len() < 12;
     // Most of what is created is new.
@@ -162,9 +162,9 @@ pub fn look(text: &[u8], open: bool) -> Look {
             .take(DEFINER)
             .any(replaces);
     if (is(&QUIET) || begins || text.trim_ascii().is_empty()) && !open && !may_replace {
-        Look::None
+        Inspection::None
     } else {
-        Look::Full
+        Inspection::Full
     }
 }
 
@@ -216,7 +216,7 @@ pub fn kind(text: &[u8], mode: SqlMode) -> Kind {
 fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
     let Ok(all) = tokens(text, mode) else {
         // The server does not read it either, or reads it in a way that we do not.
-        return Kind::Unread;
+        return Kind::Unparsed;
     };
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
     let trimmed = text.trim_ascii_end().len();
@@ -226,28 +226,28 @@ fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
         "LOCK" if second.starts_with("TABLE") => Kind::Lock,
         "FLUSH" if all.iter().any(|t| t.is_word(text, "LOCK") || t.is_word(text, "EXPORT")) => Kind::Lock,
         "UNLOCK" => Kind::Unlock,
-        "SET" if second == "STATEMENT" => Kind::Unread,
-        "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unread,
+        "SET" if second == "STATEMENT" => Kind::Unparsed,
+        "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
         "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE"
             if !all.iter().any(|t| t.is_punct(text, b';') && t.end < trimmed) =>
         {
-            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Defines)
+            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
         }
         // A trigger with a body; nothing stands behind it.
         "CREATE"
             if ends_with_end(text, &all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
         {
-            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Defines)
+            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
         }
         "CREATE" | "ALTER" | "DROP" => Kind::Commits { chain: false },
         // Several statements, or none that begins with a word.
-        _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unread,
+        _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
         "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
         "SAVEPOINT" => Kind::UnnamedSavepoint,
         "ROLLBACK" | "RELEASE" => Kind::Pass,
-        _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unread,
+        _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
         // A blank of another character set may stand within it.
-        other if UNREAD.contains(&other) || !other.is_ascii() => Kind::Unread,
+        other if UNREAD.contains(&other) || !other.is_ascii() => Kind::Unparsed,
         _ => Kind::Commits { chain: false },
     }
 }
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_surely_reads_is_not_looked_at() {
+    fn only_plain_reads_skip_inspection() {
         for sql in [
             "SELECT 1",
             " /* x */ select a from t;",
@@ -357,9 +357,9 @@ mod tests {
             "",
             "CREATE TABLE t (id INT)",
         ] {
-            assert_eq!(look(sql.as_bytes(), false), Look::None, "{sql}");
+            assert_eq!(look(sql.as_bytes(), false), Inspection::None, "{sql}");
         }
-        assert_eq!(look(b"SELECT f(1)", false), Look::Calls);
+        assert_eq!(look(b"SELECT f(1)", false), Inspection::Calls);
         for sql in [
             "UPDATE t SET v = 1",
             "SELECT 1; DELETE FROM t",
@@ -372,27 +372,27 @@ mod tests {
             "CREATE OR REPLACE TABLE t (id INT)",
             "EXPLAIN ANALYZE UPDATE t SET v = 1",
         ] {
-            assert_eq!(look(sql.as_bytes(), false), Look::Full, "{sql}");
+            assert_eq!(look(sql.as_bytes(), false), Inspection::Full, "{sql}");
         }
-        assert_eq!(look(b"COMMIT", true), Look::Full);
+        assert_eq!(look(b"COMMIT", true), Inspection::Full);
     }
 
     #[test]
-    fn first_words_tell_what_a_statement_means() {
+    fn statements_are_classified() {
         let name = |name: &str| name.to_owned();
         for (sql, kind) in [
             ("UPDATE t SET v = 1", Kind::Write),
-            ("REPLACE INTO t VALUES (1)", Kind::Unread),
-            ("CALL p()", Kind::Unread),
-            ("/*!50000 UPDATE t SET v = 1 */", Kind::Unread),
+            ("REPLACE INTO t VALUES (1)", Kind::Unparsed),
+            ("CALL p()", Kind::Unparsed),
+            ("/*!50000 UPDATE t SET v = 1 */", Kind::Unparsed),
             ("/*!40000 ALTER TABLE t DISABLE KEYS */", Kind::Commits { chain: false }),
-            ("SET STATEMENT max_statement_time = 1 FOR UPDATE t SET v = 1", Kind::Unread),
-            ("ANALYZE UPDATE t SET v = 1", Kind::Unread),
+            ("SET STATEMENT max_statement_time = 1 FOR UPDATE t SET v = 1", Kind::Unparsed),
+            ("ANALYZE UPDATE t SET v = 1", Kind::Unparsed),
             ("ANALYZE TABLE t", Kind::Commits { chain: false }),
             ("COMMIT AND CHAIN", Kind::Commits { chain: true }),
             ("START TRANSACTION", Kind::Unlock),
             ("DROP VIEW t", Kind::Commits { chain: false }),
-            ("DROP TABLE t;", Kind::Defines(taken(b"DROP TABLE t", SqlMode::default()).unwrap())),
+            ("DROP TABLE t;", Kind::Ddl(taken(b"DROP TABLE t", SqlMode::default()).unwrap())),
             ("LOCK TABLES t WRITE", Kind::Lock),
             ("FLUSH TABLES t FOR EXPORT", Kind::Lock),
             ("FLUSH STATUS", Kind::Commits { chain: false }),
@@ -402,7 +402,7 @@ mod tests {
             ("XA ROLLBACK 'a'", Kind::XaRollback),
             ("XA END 'a'", Kind::XaEnd),
             ("SELECT 1", Kind::Read),
-            ("UPDATE t SET v = 'open", Kind::Unread),
+            ("UPDATE t SET v = 'open", Kind::Unparsed),
         ] {
             assert_eq!(of(sql), kind, "{sql}");
         }
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn what_defines_a_routine_is_not_cut() {
+    fn routine_definitions_are_recognized() {
         let defines = |sql: &str| defines_routine(sql.as_bytes(), SqlMode::default());
         assert!(defines("CREATE TRIGGER a BEFORE INSERT ON t FOR EACH ROW BEGIN SET NEW.v = 1; END"));
         assert!(!defines("CREATE TABLE a (b INT); UPDATE t SET v = 1; -- end"));

@@ -27,13 +27,13 @@ pub use crate::mysql::isolation::local_writes::commit::{combined, outside};
 pub use crate::mysql::isolation::local_writes::large::Large;
 pub use crate::mysql::isolation::local_writes::unparsed::ended_outside;
 pub use crate::mysql::isolation::local_writes::write::{LOCKED, TOO_LARGE};
-pub use crate::mysql::isolation::local_writes::write_set::{Mark, Touched};
+pub use crate::mysql::isolation::local_writes::write_set::{WriteEntry, WriteSet};
 use crate::{
     backend::Reach,
     mysql::{
         Command, End, Session,
         capture::write::Execution,
-        multi_statement::{self, may_be_several},
+        multi_statement::{self, may_be_multi_statement},
     },
     wire::{
         mysql::{capability::QUERY_ATTRIBUTES, command, scan},
@@ -45,7 +45,7 @@ use atone_undo_log::mysql::{
     sql::{SqlMode, tokens},
 };
 use bytes::Bytes;
-use kind::{Kind, Look};
+use kind::{Inspection, Kind};
 use std::ops::Range;
 
 /// The setting by which a client is told of every step of its local transactions.
@@ -53,7 +53,7 @@ const TRACKING: &[u8] = b"session_track_transaction_info";
 
 /// What a read may do by the functions and views that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Behind {
+enum SideEffect {
     Nothing,
     Locks,
     Writes,
@@ -61,72 +61,72 @@ enum Behind {
 
 impl Session {
     /// In no global transaction, and what it writes is checked.
-    pub fn guarding(&self) -> bool {
-        self.resource.guards && !self.binding.is_bound()
+    pub fn checks_local_writes(&self) -> bool {
+        self.resource.checks_writes && !self.binding.is_bound()
     }
 
     /// A statement outside global transactions, or what it became: None when it is answered.
-    pub async fn guard(
+    pub async fn run_local(
         &mut self,
         text: &Bytes,
         command: Command,
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
         self.state.tracked |= mentions(text, TRACKING);
-        let open = !self.touched.is_clear() || self.state.tables_locked;
+        let open = !self.local_writes.is_clear() || self.state.tables_locked;
         let look = kind::look(text, open);
-        let concerns = look != Look::None || locking_reads::may_lock(text);
-        if let Some(code) = self.state.doubt.take_if(|_| concerns) {
-            self.ask_status(code).await?;
+        let concerns = look != Inspection::None || locking_reads::may_lock(text);
+        if let Some(code) = self.state.unverified_error.take_if(|_| concerns) {
+            self.refresh_status(code).await?;
         }
         if self.state.autocommits() {
-            self.touched.clear();
+            self.local_writes.clear();
         }
         self.note_prepared(text).await?;
         let look = match look {
-            Look::None if kind::is_read(text) && self.frontend.mysql.catalogue.had_writing_views() => {
-                Look::Calls
+            Inspection::None if kind::is_read(text) && self.frontend.mysql.catalogue.had_writing_views() => {
+                Inspection::Calls
             }
             look => look,
         };
         match look {
-            Look::None if !locking_reads::may_lock(text) => return Ok(Some(command)),
-            Look::None => return self.guarded_read(text, command, execution).await,
-            Look::Calls => return self.guard_one(Kind::Read, text, command, execution).await,
-            Look::Full => {}
+            Inspection::None if !locking_reads::may_lock(text) => return Ok(Some(command)),
+            Inspection::None => return self.run_local_locking_read(text, command, execution).await,
+            Inspection::Calls => return self.run_local_statement(Kind::Read, text, command, execution).await,
+            Inspection::Full => {}
         }
         let mode = self.mode_of(text).await?;
-        if matches!(execution, Some(Execution::Text)) && may_be_several(text) {
-            let settings = self.settings.current.clone().or_else(|| self.presumed());
+        if matches!(execution, Some(Execution::Text)) && may_be_multi_statement(text) {
+            let settings = self.settings.current.clone().or_else(|| self.predicted());
             if settings.is_some_and(|settings| !settings.readable(text)) {
-                return self.guard_one(Kind::Unread, text, command, None).await;
+                return self.run_local_statement(Kind::Unparsed, text, command, None).await;
             }
             let parts = split(text, mode).unwrap_or_default();
             if self.only_read(text, &parts, mode).await? {
                 return Ok(Some(command));
             }
             if let Some(parts) = multi_statement::parts(text, mode) {
-                return self.several(text, parts, command).await.map(|()| None);
+                return self.run_multi_statement(text, parts, command).await.map(|()| None);
             }
             if kind::defines_routine(text, mode) {
-                if self.backside.multi_statements && !self.state.tables_locked && kind::goes_on(text, mode) {
+                if self.server.multi_statements && !self.state.tables_locked && kind::goes_on(text, mode) {
                     return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
                 }
                 let kind = match kind::kind(text, mode) {
                     // A trigger.
-                    defines @ Kind::Defines(_) => defines,
+                    defines @ Kind::Ddl(_) => defines,
                     _ => Kind::Commits { chain: false },
                 };
-                return self.guard_one(kind, text, command, None).await;
+                return self.run_local_statement(kind, text, command, None).await;
             }
             if !kind::ends_plainly(text, mode) {
-                return self.guard_one(Kind::Unread, text, command, None).await;
+                return self.run_local_statement(Kind::Unparsed, text, command, None).await;
             }
         }
-        self.guard_one(kind::kind(text, mode), text, command, execution).await
+        self.run_local_statement(kind::kind(text, mode), text, command, execution).await
     }
 
-    async fn guard_one(
+    async fn run_local_statement(
         &mut self,
         kind: Kind,
         text: &Bytes,
@@ -134,31 +134,35 @@ impl Session {
         execution: Option<Execution>,
     ) -> Result<Option<Command>, End> {
         let mode = self.settings.mode();
-        if matches!(kind, Kind::Commits { .. } | Kind::Defines(_))
+        if matches!(kind, Kind::Commits { .. } | Kind::Ddl(_))
             && kind::computes(text, mode)
             && (locking_reads::may_lock(text) && !surely_free(text)
-                || self.behind(text).await? != Behind::Nothing)
+                || self.side_effect(text).await? != SideEffect::Nothing)
         {
             match self.state.tables_locked {
-                true => self.run_unread(text, command).await?,
+                true => self.run_unparsed(text, command).await?,
                 false => Box::pin(self.run_fenced(text, command)).await?,
             }
             return Ok(None);
         }
         match kind {
             Kind::Pass => return Ok(Some(command)),
-            Kind::Read => match self.behind(text).await? {
-                Behind::Writes => self.run_unread(text, command).await?,
-                Behind::Locks => self.read_untold(text, command).await?,
-                Behind::Nothing if locking_reads::may_lock(text) => {
-                    return self.guarded_read(text, command, execution).await;
+            Kind::Read => match self.side_effect(text).await? {
+                SideEffect::Writes => self.run_unparsed(text, command).await?,
+                SideEffect::Locks => self.run_opaque_locking_read(text, command).await?,
+                SideEffect::Nothing if locking_reads::may_lock(text) => {
+                    return self.run_local_locking_read(text, command, execution).await;
                 }
-                Behind::Nothing => return Ok(Some(command)),
+                SideEffect::Nothing => return Ok(Some(command)),
             },
-            Kind::Write if !self.state.tables_locked => self.guarded_write(text, command, execution).await?,
-            Kind::Unread if self.gives_locked(text).await? => self.read_untold(text, command).await?,
-            Kind::Write | Kind::Unread => self.run_uncaptured(text, command, execution).await?,
-            Kind::Defines(taken) => self.guarded_definition(taken, command).await?,
+            Kind::Write if !self.state.tables_locked => {
+                self.run_local_write(text, command, execution).await?
+            }
+            Kind::Unparsed if self.is_locking_read(text).await? => {
+                self.run_opaque_locking_read(text, command).await?
+            }
+            Kind::Write | Kind::Unparsed => self.run_uncaptured(text, command, execution).await?,
+            Kind::Ddl(taken) => self.run_ddl(taken, command).await?,
             Kind::Commits { chain } => self.commits(command, chain, None).await?,
             Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,
             Kind::Lock => {
@@ -170,33 +174,33 @@ impl Session {
                 self.state.tables_locked &= !self.state.last_relayed;
             }
             Kind::Rollback | Kind::XaRollback => {
-                if self.relay_free(command).await? {
-                    self.touched.clear();
+                if self.relay_local(command).await? {
+                    self.local_writes.clear();
                 }
             }
             Kind::XaEnd => {
                 if let Err(failure) = self.resolve_keys().await? {
                     return self.fail(&failure).await.map(|()| None);
                 }
-                self.relay_free(command).await?;
+                self.relay_local(command).await?;
             }
             Kind::Savepoint(name) => {
-                if self.relay_free(command).await? {
-                    self.touched.savepoint(name);
+                if self.relay_local(command).await? {
+                    self.local_writes.savepoint(name);
                 }
             }
             Kind::UnnamedSavepoint => {
-                self.touched.forget_savepoints();
+                self.local_writes.forget_savepoints();
                 return Ok(Some(command));
             }
             Kind::RollbackTo(name) => {
-                if self.relay_free(command).await? {
-                    self.touched.rollback_to(&name);
+                if self.relay_local(command).await? {
+                    self.local_writes.rollback_to(&name);
                 }
             }
             Kind::Release(name) => {
-                if self.relay_free(command).await? {
-                    self.touched.release(&name);
+                if self.relay_local(command).await? {
+                    self.local_writes.release(&name);
                 }
             }
         }
@@ -204,22 +208,22 @@ impl Session {
     }
 
     /// The execution of a prepared statement outside global transactions.
-    pub async fn guard_prepared(
+    pub async fn run_local_prepared(
         &mut self,
         text: Option<Bytes>,
         command: Command,
     ) -> Result<Option<Command>, End> {
-        let attributes = self.backside.capabilities & QUERY_ATTRIBUTES != 0;
+        let attributes = self.server.capabilities & QUERY_ATTRIBUTES != 0;
         let Some(text) = text else {
             // Perhaps one whose text was too large to be held; any other the server does not know either.
-            if !self.statements.overlooked {
+            if !self.statements.has_oversized {
                 return Ok(Some(command));
             }
             return self.run_reaching(Reach::Everything, None, &Bytes::new(), command).await.map(|()| None);
         };
-        let open = !self.touched.is_clear() || self.state.tables_locked;
+        let open = !self.local_writes.is_clear() || self.state.tables_locked;
         let by_view = kind::is_read(&text) && self.frontend.mysql.catalogue.had_writing_views();
-        if kind::look(&text, open) == Look::None && !locking_reads::may_lock(&text) && !by_view {
+        if kind::look(&text, open) == Inspection::None && !locking_reads::may_lock(&text) && !by_view {
             self.statements.note_types(&command.payload, attributes);
             return Ok(Some(command));
         }
@@ -228,7 +232,7 @@ impl Session {
             command::STMT_EXECUTE => self.statements.params(&payload, attributes).map(Execution::Prepared),
             _ => None,
         };
-        let left = self.guard(&text, command, execution).await?;
+        let left = self.run_local(&text, command, execution).await?;
         if left.is_none() {
             self.statements.forget_long_data(&payload);
         }
@@ -241,7 +245,8 @@ impl Session {
             let part = &text[part.clone()];
             !locking_reads::may_lock(part)
                 && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
-                    || !self.state.tables_locked && kind::look(part, !self.touched.is_clear()) == Look::None)
+                    || !self.state.tables_locked
+                        && kind::look(part, !self.local_writes.is_clear()) == Inspection::None)
         };
         // Behind a SET the rest may be read in another way.
         let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
@@ -253,38 +258,38 @@ impl Session {
         Ok(whole
             && !parts.is_empty()
             && parts.iter().all(quiet)
-            && self.behind(text).await? == Behind::Nothing)
+            && self.side_effect(text).await? == SideEffect::Nothing)
     }
 
     /// How this text is read. The settings are asked for only where they matter.
     async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
         let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
         // One that begins as a write is guarded however it is read, and has the settings confirmed.
-        let writes = kind::writes(text) && !may_be_several(text);
-        let presumed = if writes { self.presumed() } else { None };
-        let presumed = presumed.filter(|presumed| tokens(text, presumed.mode).is_ok());
-        Ok(match (&self.settings.current, presumed) {
+        let writes = kind::writes(text) && !may_be_multi_statement(text);
+        let predicted = if writes { self.predicted() } else { None };
+        let predicted = predicted.filter(|predicted| tokens(text, predicted.mode).is_ok());
+        Ok(match (&self.settings.current, predicted) {
             (Some(known), _) => known.mode,
             _ if plain => SqlMode::default(),
-            (None, Some(presumed)) => presumed.mode,
+            (None, Some(predicted)) => predicted.mode,
             (None, None) => self.settings().await?.mode,
         })
     }
 
     /// Does a read call what may write?
     pub async fn calls_writers(&mut self, text: &[u8]) -> Result<bool, End> {
-        Ok(self.behind(text).await? == Behind::Writes)
+        Ok(self.side_effect(text).await? == SideEffect::Writes)
     }
 
-    async fn behind(&mut self, text: &[u8]) -> Result<Behind, End> {
+    async fn side_effect(&mut self, text: &[u8]) -> Result<SideEffect, End> {
         let mode = self.mode_of(text).await?;
-        let Some(names) = names_in(text, mode) else { return Ok(Behind::Writes) };
+        let Some(names) = names_in(text, mode) else { return Ok(SideEffect::Writes) };
         let by_view = names.called.is_empty();
         if by_view && (names.all.is_empty() || !self.frontend.mysql.catalogue.had_writing_views()) {
-            return Ok(Behind::Nothing);
+            return Ok(SideEffect::Nothing);
         }
         // While our own account reaches no server, reads go on; only a view could hide what writes in them.
-        let unknown = if by_view { Behind::Nothing } else { Behind::Writes };
+        let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
         let Ok(mut writers) = self.frontend.mysql.writers(&names, None, false).await else {
             return Ok(unknown);
         };
@@ -298,25 +303,25 @@ impl Session {
             }
         }
         Ok(match writers.mentioned(&names, schema.as_deref()) {
-            Some(_) => Behind::Writes,
-            None if writers.locking(&names, schema.as_deref()).is_some() => Behind::Locks,
-            None => Behind::Nothing,
+            Some(_) => SideEffect::Writes,
+            None if writers.locking(&names, schema.as_deref()).is_some() => SideEffect::Locks,
+            None => SideEffect::Nothing,
         })
     }
 
     /// Passes on a statement that is understood; was it done?
-    async fn relay_free(&mut self, command: Command) -> Result<bool, End> {
-        self.relay_free_asking(command, false).await
+    async fn relay_local(&mut self, command: Command) -> Result<bool, End> {
+        self.relay_local_with_settings(command, false).await
     }
 
     /// The same, and in the same message the settings are asked for, if it `asks`.
-    async fn relay_free_asking(&mut self, command: Command, asks: bool) -> Result<bool, End> {
+    async fn relay_local_with_settings(&mut self, command: Command, asks: bool) -> Result<bool, End> {
         let text = self.text_of(&command).unwrap_or_default();
         let effect = scan::effect(&text);
         let relayed = match asks {
             true => {
-                self.send_behind(&[], true, &command).await?;
-                self.relay_answer(command).await?
+                self.send_after(&[], true, &command).await?;
+                self.relay_reply(command).await?
             }
             false => self.relay(command).await?,
         };

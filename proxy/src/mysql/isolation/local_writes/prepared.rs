@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     mysql::{
-        Answer, Command, End, Session, Settings, capture::plan::Plan, interrupt::INTERRUPTED,
+        Command, End, QueryResult, Session, Settings, capture::plan::Plan, interrupt::INTERRUPTED,
         server::with_found,
     },
     txn::ServerError,
@@ -44,96 +44,99 @@ impl Session {
         plan: &Plan,
         command: &Command,
         settings: &Settings,
-        alone: bool,
+        autocommit: bool,
     ) -> Result<Option<Ran>, End> {
-        let begin = alone.then(|| BEGIN.to_owned());
-        let asks = self.settings.current.is_none().then(|| self.question(None));
+        let begin = autocommit.then(|| BEGIN.to_owned());
+        let asks = self.settings.current.is_none().then(|| self.settings_query(None));
         let asked = asks.is_some();
-        let ours = begin.into_iter().chain(asks).chain(plan.questions()).chain(plan.image.clone());
+        let ours = begin.into_iter().chain(asks).chain(plan.key_queries()).chain(plan.image.clone());
         let ours: Vec<String> = ours.collect();
         if ours.is_empty() {
-            return self.run_whole(command, plan, alone).await.map(Some);
+            return self.run_whole(command, plan, autocommit).await.map(Some);
         }
         // Without autocommit nothing commits by itself, and before its first statement no local transaction is open.
-        let latches = if alone || self.state.in_transaction() { LATCHES } else { 0 };
-        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.state.tracked);
+        let latches = if autocommit || self.state.in_transaction() { LATCHES } else { 0 };
+        let look =
+            look(plan, settings.auto_increment_increment).filter(|_| autocommit && !self.state.tracked);
         let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
-        let found = with_found(&mut before, self.backside.found);
-        let mut all = self.backside.frames_of(&before);
-        all.extend(self.backside.frames_of(&[LATCH; LATCHES][..latches]));
+        let found = with_found(&mut before, self.server.found);
+        let mut all = self.server.frames_of(&before);
+        all.extend(self.server.frames_of(&[LATCH; LATCHES][..latches]));
         all.extend(&command.frames[..]);
-        all.extend(look.as_ref().map(|look| self.questions_behind(look)).unwrap_or_default());
-        self.backside.executed |= command.code() == command::STMT_EXECUTE;
-        self.backside.write(&all).await?;
+        all.extend(look.as_ref().map(|look| self.trailing_queries(look)).unwrap_or_default());
+        self.server.executed |= command.code() == command::STMT_EXECUTE;
+        self.server.write(&all).await?;
 
-        let mut answers = self.backside.answers(before.len()).await?;
-        let found = found.map(|at| answers.remove(at));
+        let mut results = self.server.results(before.len()).await?;
+        let found = found.map(|at| results.remove(at));
         if asked {
-            self.hear_settings(answers.remove(usize::from(alone)));
+            self.store_settings(results.remove(usize::from(autocommit)));
         }
-        let failed = answers.iter().find_map(error).cloned();
+        let failed = results.iter().find_map(error).cloned();
         // It would wait for the same row for as long again.
         let interrupted =
             failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && self.stop_waiting().await;
-        let latched = self.backside.answers(latches).await?;
-        let own = self.backside.only_answer().await?;
-        if let Answer::Error(error) = &own
+        let latched = self.server.results(latches).await?;
+        let own = self.server.single_result().await?;
+        if let QueryResult::Error(error) = &own
             && error.code == TOO_LARGE
         {
             // The server has hung up.
             return Ok(Some(Ran::Failed(error.clone(), None)));
         }
         let behind = match look {
-            Some(look) => Some(self.answers_behind(look.len()).await?),
+            Some(look) => Some(self.trailing_results(look.len()).await?),
             None => None,
         };
         if let Some(found) = found {
             // What was asked behind the statement counts the rows of our own questions.
-            self.backside.found = None;
-            self.backside.note_found(found);
+            self.server.found = None;
+            self.server.note_found(found);
         }
         if interrupted {
             // It may have come too late for the statement, and is not to hit the next.
-            self.backside.run_raw(&packet::frames(&[command::PING], 0).0).await?;
+            self.server.run_raw(&packet::frames(&[command::PING], 0).0).await?;
         }
-        let barred = latched.iter().any(|answer| matches!(answer, Answer::Ok(..)));
+        let barred = latched.iter().any(|result| matches!(result, QueryResult::Ok(..)));
         match (own, failed) {
-            (Answer::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
-                self.passed_unasked();
+            (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
+                self.log_unchecked_commit();
                 self.state.status = ok.status;
-                self.tell(&payload).await.map(|()| None)
+                self.send_reply(&payload).await.map(|()| None)
             }
-            (Answer::Ok(ok, payload), _) => {
+            (QueryResult::Ok(ok, payload), _) => {
                 self.state.status = ok.status;
-                let mut questions = answers.split_off(usize::from(alone));
-                let image = if plan.image.is_some() { questions.pop() } else { None };
-                Ok(Some(Ran::Done { ok, payload, seen: Seen { questions, image, behind } }))
+                let mut key_queries = results.split_off(usize::from(autocommit));
+                let image = if plan.image.is_some() { key_queries.pop() } else { None };
+                Ok(Some(Ran::Done { ok, payload, seen: Seen { key_queries, image, behind } }))
             }
             // The local transaction was over before.
-            (Answer::Error(error), None) if barred && error.code == READ_ONLY => {
-                self.roll_back_locally().await?;
+            (QueryResult::Error(error), None) if barred && error.code == READ_ONLY => {
+                self.roll_back_local().await?;
                 Ok(Some(Ran::Unreadable))
             }
             // What failed was ours, and the client's statement would have met the same.
-            (Answer::Error(error), Some(first))
+            (QueryResult::Error(error), Some(first))
                 if barred && error.code == READ_ONLY || interrupted && error.code == INTERRUPTED =>
             {
-                if barred && !alone {
+                if barred && !autocommit {
                     // The latch would hold for the client's next statement too.
-                    self.backside.roll_back().await?;
+                    self.server.roll_back().await?;
                 }
                 self.leave(&first).await?;
                 Ok(Some(Ran::Failed(first, None)))
             }
-            (Answer::Error(error), _) => Ok(Some(Ran::Failed(error, behind.and_then(|behind| behind.told)))),
-            (Answer::Rows(_) | Answer::TooMany, _) => Err(End::Done),
+            (QueryResult::Error(error), _) => {
+                Ok(Some(Ran::Failed(error, behind.and_then(|behind| behind.reply))))
+            }
+            (QueryResult::Rows(_) | QueryResult::TooMany, _) => Err(End::Done),
         }
     }
 
     /// Interrupts what runs now; was that sent?
     async fn stop_waiting(&self) -> bool {
-        let Some(server) = &self.backside.identity else { return false };
-        match timeout(STOP_LIMIT, self.frontend.mysql.interrupt(self.backside.id, server)).await {
+        let Some(server_identity) = &self.server.identity else { return false };
+        match timeout(STOP_LIMIT, self.frontend.mysql.interrupt(self.server.id, server_identity)).await {
             Ok(Err(why)) => {
                 tracing::warn!(resource = self.resource.backend.name(), "a statement waits twice: {why}");
                 false
@@ -151,14 +154,15 @@ impl Session {
         let state = error.payload.get(4..9).and_then(|state| std::str::from_utf8(state).ok());
         let (state, text) = (state.unwrap_or("HY000"), hex(error.message().as_bytes()));
         let (code, signal) = (error.code, "SIGNAL SQLSTATE");
-        let said = format!("{signal} '{state}' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = _utf8mb4 {text}");
-        self.backside.ask_one(&said).await.map(drop)
+        let statement_text =
+            format!("{signal} '{state}' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = _utf8mb4 {text}");
+        self.server.query_one(&statement_text).await.map(drop)
     }
 }
 
-fn error(answer: &Answer) -> Option<&ServerError> {
-    match answer {
-        Answer::Error(error) => Some(error),
+fn error(result: &QueryResult) -> Option<&ServerError> {
+    match result {
+        QueryResult::Error(error) => Some(error),
         _ => None,
     }
 }

@@ -3,7 +3,7 @@
 use super::kind;
 use crate::{
     backend::Reach,
-    mysql::{End, Session, Settings, multi_statement::may_be_several},
+    mysql::{End, Session, Settings, multi_statement::may_be_multi_statement},
     wire::mysql::scan::first_word,
 };
 use bytes::Bytes;
@@ -31,7 +31,7 @@ impl Session {
     }
 
     /// A statement runs that may call procedures, and these may prepare others. Behind an EXECUTE only such do as reach everywhere.
-    pub fn doubt_prepared(&mut self, text: &[u8], reach: &Reach) {
+    pub fn invalidate_prepared(&mut self, text: &[u8], reach: &Reach) {
         if *reach == Reach::Everything || !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
             self.statements.by_name.clear();
         }
@@ -59,7 +59,8 @@ impl Session {
 
     /// When that was prepared, and its text.
     pub fn named_by(&self, text: &[u8]) -> Option<&(u64, Bytes)> {
-        if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_several(text.trim_ascii_end()) {
+        if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_multi_statement(text.trim_ascii_end())
+        {
             return None;
         }
         let mode = self.settings.mode();

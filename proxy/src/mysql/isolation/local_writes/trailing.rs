@@ -3,9 +3,9 @@
 
 use super::{by_key::keeps_links, write_set::described};
 use crate::mysql::{
-    Answer, Session,
-    capture::{auto_increment, computed_keys::told_keys, plan::Plan},
-    diagnostics::{Echo, Told},
+    QueryResult, Session,
+    capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
+    diagnostics::{Diagnostics, DiagnosticsReplies},
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
@@ -14,29 +14,29 @@ use atone_undo_log::{
 use std::io;
 
 /// What was asked in the message that ran a statement, behind it.
-pub struct Behind {
+pub struct Trailing {
     /// What it left, until that is taken.
-    pub told: Option<Told>,
+    pub reply: Option<DiagnosticsReplies>,
     /// The other answers.
-    pub answers: Vec<Answer>,
+    pub results: Vec<QueryResult>,
 }
 
 impl Session {
     /// What is sent behind a statement.
-    pub fn questions_behind(&self, more: &[String]) -> Vec<u8> {
-        let mut all = Echo::questions(&self.backside);
-        all.extend(self.backside.frames_of(more));
+    pub fn trailing_queries(&self, more: &[String]) -> Vec<u8> {
+        let mut all = Diagnostics::queries(&self.server);
+        all.extend(self.server.frames_of(more));
         all
     }
 
     /// The answers to it.
-    pub async fn answers_behind(&mut self, more: usize) -> io::Result<Behind> {
-        let told = Some(Echo::answers(&mut self.backside).await?);
-        let mut answers = Vec::with_capacity(more);
+    pub async fn trailing_results(&mut self, more: usize) -> io::Result<Trailing> {
+        let reply = Some(Diagnostics::results(&mut self.server).await?);
+        let mut results = Vec::with_capacity(more);
         for _ in 0..more {
-            answers.push(self.backside.only_answer().await?);
+            results.push(self.server.single_result().await?);
         }
-        Ok(Behind { told, answers })
+        Ok(Trailing { reply, results })
     }
 }
 
@@ -46,9 +46,10 @@ pub fn look(plan: &Plan, step: u64) -> Option<Vec<String>> {
     let table = described(&plan.entry)?;
     let keys = match (plan.write.verb, &plan.named) {
         (Verb::Insert, _) if plan.asked.is_empty() => {
-            let keys = told_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
+            let keys =
+                resolved_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
             let number = |at: u64| format!("LAST_INSERT_ID() + {}", step.saturating_mul(at));
-            (!told_by_numbers(table, &keys)).then_some(())?;
+            (!keys_are_numeric(table, &keys)).then_some(())?;
             auto_increment::numbered(keys, (0..).map(number))?
         }
         (Verb::Update, Some(key)) if plan.key_change.is_none() && !keeps_links(plan) => vec![key.clone()],
@@ -61,7 +62,7 @@ pub fn look(plan: &Plan, step: u64) -> Option<Vec<String>> {
 }
 
 /// Are the keys known without reading them, unless the server warns?
-fn told_by_numbers(table: &Table, keys: &[auto_increment::Key]) -> bool {
+fn keys_are_numeric(table: &Table, keys: &[auto_increment::Key]) -> bool {
     let digits = |key: &auto_increment::Key| -> Vec<String> {
         key.iter().map(|part| part.clone().unwrap_or_else(|| "1".to_owned())).collect()
     };

@@ -2,20 +2,20 @@
 //! locked, nor any key at all where even these are not known.
 
 use super::{
-    Behind,
+    SideEffect,
     commit::{combined, outside},
     kind,
     write::TOO_LARGE,
-    write_set::{Mark, Touched},
+    write_set::{WriteEntry, WriteSet},
 };
 use crate::{
     backend::Reach,
-    isolation::{lock_check::Wanted, read_committed::HOLD_LIMIT},
+    isolation::{lock_check::LockRequest, read_committed::BUFFER_LIMIT},
     mysql::{
         Command, End, Session, Settings,
-        diagnostics::{Leavings, NO_ROWS},
+        diagnostics::{NO_ROWS, PendingDiagnostics},
         isolation::{locking_reads::may_lock, read_committed::SETTING, read_kind::surely_free},
-        multi_statement::may_be_several,
+        multi_statement::may_be_multi_statement,
     },
     txn::ClientError,
     wire::{
@@ -35,65 +35,66 @@ use bytes::Bytes;
 const STOPPED: [u16; 4] = [1205, 1213, 1317, 3572];
 
 impl Session {
-    pub async fn run_unread(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
+    pub async fn run_unparsed(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         if !self.state.tables_locked && self.commits_by_itself(text).await {
             return Box::pin(self.run_fenced(text, command)).await;
         }
-        let presumed = self.presumed();
-        let mut reach = match &presumed {
-            Some(presumed) => self.reach_by(presumed, text, &command).await,
+        let predicted = self.predicted();
+        let mut reach = match &predicted {
+            Some(predicted) => self.reach_by(predicted, text, &command).await,
             None => self.reach_of(text, &command).await?,
         };
-        if presumed.is_some() && reach.is_nothing() {
+        if predicted.is_some() && reach.is_nothing() {
             // By the schema that the session really has it may reach some.
             reach = self.reach_of(text, &command).await?;
         }
-        self.run_reaching(reach, presumed.as_deref(), text, command).await
+        self.run_reaching(reach, predicted.as_deref(), text, command).await
     }
 
     /// Does it give rows that it locks?
-    pub async fn gives_locked(&mut self, text: &Bytes) -> Result<bool, End> {
+    pub async fn is_locking_read(&mut self, text: &Bytes) -> Result<bool, End> {
         let mode = self.settings.mode();
         let text = &self.executed(text).unwrap_or(text).clone();
-        let reads = !may_be_several(text) && kind::only_reads(text, mode);
-        Ok(reads && (may_lock(text) && !surely_free(text) || self.behind(text).await? == Behind::Locks))
+        let reads = !may_be_multi_statement(text) && kind::only_reads(text, mode);
+        Ok(reads
+            && (may_lock(text) && !surely_free(text) || self.side_effect(text).await? == SideEffect::Locks))
     }
 
-    /// What it may reach was found out by settings that are perhaps only `presumed`.
+    /// What it may reach was found out by settings that are perhaps only `predicted`.
     pub async fn run_reaching(
         &mut self,
         reach: Reach,
-        presumed: Option<&Settings>,
+        predicted: Option<&Settings>,
         text: &Bytes,
         command: Command,
     ) -> Result<(), End> {
         let executes = first_word(text).eq_ignore_ascii_case(b"EXECUTE");
-        let unclear = may_be_several(text) || !self.stays_within(text);
+        let unclear = may_be_multi_statement(text) || !self.stays_within(text);
         if unclear {
-            self.touched.forget_savepoints();
-            self.doubt_prepared(text, &reach);
+            self.local_writes.forget_savepoints();
+            self.invalidate_prepared(text, &reach);
         }
         if self.state.tables_locked {
             // Among several there may be one that unlocks.
             let says = |word: &[u8]| mentions(text, word);
             self.state.tables_locked =
-                !(may_be_several(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
+                !(may_be_multi_statement(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
         }
         // It may commit what was written before, by words that are not known here.
-        if (may_be_several(text) || executes && unclear)
+        if (may_be_multi_statement(text) || executes && unclear)
             && let Err(failure) = self.check_so_far().await?
         {
             return self.fail(&failure).await;
         }
         if reach.is_nothing() {
-            return self.relay_free(command).await.map(drop);
+            return self.relay_local(command).await.map(drop);
         }
-        self.run_marked(Mark::Reach(reach), presumed, text, command).await
+        self.run_with_entry(WriteEntry::Reach(reach), predicted, text, command).await
     }
 
     /// May it give what a locking read has found, in its own text or in a routine?
-    async fn tells_locked(&self, text: &Bytes) -> bool {
+    async fn returns_locked_rows(&self, text: &Bytes) -> bool {
         let text = self.named_by(text).map_or(text, |(_, prepared)| prepared);
         // A file is asked for in between, and nothing can be held back.
         if kind::writes(text) || may_load(text) {
@@ -107,8 +108,10 @@ impl Session {
     }
 
     /// What such a statement has answered within a local transaction is given when nobody holds a row that it may reach.
-    async fn give_when_free(&mut self, wanted: Wanted, held: Option<Vec<u8>>) -> Result<(), End> {
-        let Some(held) = held else { return self.fail_all(ClientError::too_much_held(Some(SETTING))).await };
+    async fn send_when_free(&mut self, wanted: LockRequest, held: Option<Vec<u8>>) -> Result<(), End> {
+        let Some(held) = held else {
+            return self.fail_all(ClientError::result_too_large(Some(SETTING))).await;
+        };
         if let Some(&[0xff, low, high]) = held.get(HEADER..HEADER + 3)
             && STOPPED.contains(&u16::from_le_bytes([low, high]))
         {
@@ -122,74 +125,77 @@ impl Session {
 
     /// The local transaction ends with the statement.
     async fn fail_all(&mut self, failure: ClientError) -> Result<(), End> {
-        let touched = std::mem::take(&mut self.touched);
-        self.give_up(touched).await?;
-        self.fail(&failure.of_all()).await
+        let local_writes = std::mem::take(&mut self.local_writes);
+        self.abandon_writes(local_writes).await?;
+        self.fail(&failure.for_whole_transaction()).await
     }
 
-    /// Runs a statement that writes no more than this says, if the settings are as `presumed`.
-    pub async fn run_marked(
+    /// Runs a statement that writes no more than this says, if the settings are as `predicted`.
+    pub async fn run_with_entry(
         &mut self,
-        mut mark: Mark,
-        presumed: Option<&Settings>,
+        mut write_entry: WriteEntry,
+        predicted: Option<&Settings>,
         text: &Bytes,
         command: Command,
     ) -> Result<(), End> {
-        let presumed = presumed.filter(|_| self.settings.current.is_none());
-        let locks = Box::pin(self.tells_locked(text)).await;
+        let predicted = predicted.filter(|_| self.settings.current.is_none());
+        let locks = Box::pin(self.returns_locked_rows(text)).await;
         if !self.state.autocommits() {
-            let mut wanted = Wanted::default();
-            if let (Mark::Reach(reach), true) = (&mark, locks) {
+            let mut wanted = LockRequest::default();
+            if let (WriteEntry::Reach(reach), true) = (&write_entry, locks) {
                 wanted.reach(reach);
             }
             // Also where it fails: a procedure may have written before.
-            self.touched.add(vec![mark]);
+            self.local_writes.add(vec![write_entry]);
             if locks {
-                self.client.hold_up_to(HOLD_LIMIT);
+                self.client.hold_up_to(BUFFER_LIMIT);
             }
-            let run = self.relay_free_asking(command.clone(), presumed.is_some()).await;
+            let run = self.relay_local_with_settings(command.clone(), predicted.is_some()).await;
             let held = locks.then(|| self.client.release_whole());
             run?;
-            if let Some(presumed) = presumed
-                && let Some(other) = self.reach_unless(presumed, text, &command).await
+            if let Some(predicted) = predicted
+                && let Some(other) = self.reach_unless(predicted, text, &command).await
             {
                 wanted.reach(&other);
-                self.touched.add(vec![Mark::Reach(other)]);
+                self.local_writes.add(vec![WriteEntry::Reach(other)]);
             }
             let Some(held) = held else { return Ok(()) };
-            return Box::pin(self.give_when_free(wanted, held)).await;
+            return Box::pin(self.send_when_free(wanted, held)).await;
         }
         // What failed half-way has written all the same, if it consists of several statements.
         let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
         let one = one.iter().any(|word| first_word(text).eq_ignore_ascii_case(word.as_bytes()));
-        let more = self.backside.multi_statements && may_be_several(text);
+        let more = self.server.multi_statements && may_be_multi_statement(text);
         // A file is asked for in between, and what was said before cannot be held.
-        let several = more && !may_load(text);
+        let run_multi_statement = more && !may_load(text);
         // Nothing is said of any of them before all are committed.
-        if several || locks {
-            self.client.hold_up_to(if several { usize::MAX } else { HOLD_LIMIT });
+        if run_multi_statement || locks {
+            self.client.hold_up_to(if run_multi_statement { usize::MAX } else { BUFFER_LIMIT });
         }
-        let run = self.run_behind_begin(&command, presumed.is_some()).await;
-        let held = if several || locks { self.client.release_whole() } else { Some(Vec::new()) };
+        let run = self.run_in_transaction(&command, predicted.is_some()).await;
+        let held = if run_multi_statement || locks { self.client.release_whole() } else { Some(Vec::new()) };
         let (relayed, end, passed) = run?;
-        let Some(held) = held else { return self.fail_all(ClientError::too_much_held(Some(SETTING))).await };
-        if let Some(presumed) = presumed {
-            mark = self.reach_unless(presumed, text, &command).await.map_or(mark, Mark::Reach);
+        let Some(held) = held else {
+            return self.fail_all(ClientError::result_too_large(Some(SETTING))).await;
+        };
+        if let Some(predicted) = predicted {
+            write_entry =
+                self.reach_unless(predicted, text, &command).await.map_or(write_entry, WriteEntry::Reach);
         }
         self.note_counts(&command, relayed.outcome.error.is_some());
-        let mut touched = Touched::default();
-        touched.add(vec![mark]);
+        let mut local_writes = WriteSet::default();
+        local_writes.add(vec![write_entry]);
         let failed = relayed.outcome.error.is_some();
         if passed || failed && one && !more {
-            touched.clear();
+            local_writes.clear();
         }
-        self.finish_relayed(&touched, held, end.sequence, &end.payload, failed).await
+        self.finish_relayed(&local_writes, held, end.sequence, &end.payload, failed).await
     }
 
     /// After a statement whose answer was passed on but for its end.
     pub async fn finish_relayed(
         &mut self,
-        touched: &Touched,
+        local_writes: &WriteSet,
         held: Vec<u8>,
         sequence: u8,
         end: &Bytes,
@@ -199,7 +205,7 @@ impl Session {
             self.client.send(end, sequence).await?;
             return Err(End::Done);
         }
-        let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
+        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let ok = OkPacket::read(end).filter(|_| end.first() == Some(&0));
         let last = OkPacket::read(end).filter(|_| deprecate_eof && end.first() == Some(&0xfe)).or(ok.clone());
         let (rows, warned) = match (&ok, failed) {
@@ -207,29 +213,29 @@ impl Session {
             (Some(ok), _) => (ok.affected.cast_signed(), ok.warnings > 0),
             (None, _) => (NO_ROWS, last.as_ref().is_none_or(|ok| ok.warnings > 0)),
         };
-        let left = Leavings::of(rows, warned);
-        let told = match self.commit_alone(touched, ok.as_ref().map(|ok| (ok, end)), left).await? {
-            Ok(told) if ok.is_some() => told,
+        let left = PendingDiagnostics::of(rows, warned);
+        let reply = match self.check_and_commit(local_writes, ok.as_ref().map(|ok| (ok, end)), left).await? {
+            Ok(reply) if ok.is_some() => reply,
             Ok(_) => ended_outside(end, failed, deprecate_eof),
             // Nothing was said yet, or rows were, which end in an error.
-            Err(failed) if !held.is_empty() => return self.tell(&failed).await,
+            Err(failed) if !held.is_empty() => return self.send_reply(&failed).await,
             Err(failed) => failed,
         };
         self.client.write(&held).await?;
-        self.tell_end(&told, sequence).await
+        self.send_last_packet(&reply, sequence).await
     }
 
     /// LOCK TABLES is in force, which a BEGIN would end. Whoever wrote to these tables before has committed, and nobody can
     /// come to write to them now: asked before is as good as asked after.
     async fn run_under_table_locks(&mut self, reach: &Reach, command: Command) -> Result<(), End> {
-        let mut wanted = Wanted::default();
+        let mut wanted = LockRequest::default();
         wanted.reach(reach);
         if let Err(failure) = self.await_free(wanted, self.lock_wait()).await {
-            self.roll_back_locally().await?;
-            self.touched.clear();
+            self.roll_back_local().await?;
+            self.local_writes.clear();
             return self.fail(&failure).await;
         }
-        self.relay_free(command).await.map(drop)
+        self.relay_local(command).await.map(drop)
     }
 
     /// A table whose engine has no transactions is nobody's but the statement's, unless its triggers reach others.
@@ -241,14 +247,14 @@ impl Session {
     ) -> Result<(), End> {
         match self.reach_of(text, &command).await? {
             Reach::Tables(tables) if tables.written.iter().all(|name| name == table) => {
-                self.relay_free(command).await.map(drop)
+                self.relay_local(command).await.map(drop)
             }
-            _ => self.run_unread(text, command).await,
+            _ => self.run_unparsed(text, command).await,
         }
     }
 
     /// The same while nothing may be asked of the server, by the schema that is known already.
-    async fn reach_unasked(&self, text: &Bytes) -> Reach {
+    async fn reach_without_query(&self, text: &Bytes) -> Reach {
         let text = self.executed(text).unwrap_or(text);
         let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
         let verbs = [&b"INSERT"[..], b"UPDATE", b"DELETE", b"REPLACE", b"SELECT"];
@@ -266,7 +272,7 @@ impl Session {
         let settings = match &self.settings.current {
             Some(known) => known.clone(),
             None if self.state.tracked && !self.state.autocommits() => {
-                return Ok(self.reach_unasked(text).await);
+                return Ok(self.reach_without_query(text).await);
             }
             None => self.settings().await?,
         };
@@ -276,7 +282,7 @@ impl Session {
     /// The same of a statement that ran, if the session's settings are not those by which it was planned.
     pub async fn reach_unless(&self, planned: &Settings, text: &Bytes, command: &Command) -> Option<Reach> {
         match &self.settings.current {
-            Some(now) if std::ptr::eq(&**now, planned) || now.told() == planned.told() => None,
+            Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
             Some(now) => Some(self.reach_by(now, text, command).await),
             // The question was killed.
             None => Some(Reach::Everything),
@@ -309,7 +315,7 @@ impl Session {
 
 /// Is it one DELETE, whatever its triggers do?
 fn only_deletes(text: &[u8]) -> bool {
-    first_word(text).eq_ignore_ascii_case(b"DELETE") && !may_be_several(text)
+    first_word(text).eq_ignore_ascii_case(b"DELETE") && !may_be_multi_statement(text)
 }
 
 /// Might a text read a file? A version comment's number may stand before the word.
@@ -320,17 +326,17 @@ fn may_load(text: &[u8]) -> bool {
 
 /// The end of a reply that is no OK, told behind our COMMIT.
 pub fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
-    let mut told = end.to_vec();
+    let mut reply = end.to_vec();
     if failed {
-        return told;
+        return reply;
     }
-    let said = |status: u16| outside(status) & !MORE_RESULTS;
+    let statement_text = |status: u16| outside(status) & !MORE_RESULTS;
     if let Some(ok) = OkPacket::read(end).filter(|_| deprecate_eof) {
-        return combined(&OkPacket { status: said(ok.status), ..ok }, end, None);
+        return combined(&OkPacket { status: statement_text(ok.status), ..ok }, end, None);
     }
-    if let Some(status) = told.get_mut(3..5) {
-        let now = said(u16::from_le_bytes([status[0], status[1]]));
+    if let Some(status) = reply.get_mut(3..5) {
+        let now = statement_text(u16::from_le_bytes([status[0], status[1]]));
         status.copy_from_slice(&now.to_le_bytes());
     }
-    told
+    reply
 }

@@ -1,7 +1,7 @@
 //! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions. They are asked about by their table, as all that is not
 //! captured; only when somebody holds a lock there are their rows read, so that they wait for no others.
 
-use super::{entries::ROWS, kind, write_set::Mark};
+use super::{entries::ROWS, kind, write_set::WriteEntry};
 use crate::mysql::{
     Command, End, Session, Settings,
     capture::{
@@ -21,16 +21,16 @@ impl Session {
         execution: Option<Execution>,
     ) -> Result<(), End> {
         if !kind::writes(text) || self.state.tracked || self.state.tables_locked {
-            return self.run_unread(text, command).await;
+            return self.run_unparsed(text, command).await;
         }
-        let presumed = self.presumed();
-        let settings = match &presumed {
-            Some(presumed) => presumed.clone(),
+        let predicted = self.predicted();
+        let settings = match &predicted {
+            Some(predicted) => predicted.clone(),
             None => self.settings().await?,
         };
         match Box::pin(self.upserted(&settings, text, &command, execution)).await {
-            Some(mark) => self.run_marked(mark, presumed.as_deref(), text, command).await,
-            None => self.run_unread(text, command).await,
+            Some(write_entry) => self.run_with_entry(write_entry, predicted.as_deref(), text, command).await,
+            None => self.run_unparsed(text, command).await,
         }
     }
 
@@ -40,7 +40,7 @@ impl Session {
         text: &Bytes,
         command: &Command,
         execution: Option<Execution>,
-    ) -> Option<Mark> {
+    ) -> Option<WriteEntry> {
         let upsert = upsert(text, settings.mode).filter(|_| settings.readable(text))?;
         let params = match execution.as_ref()? {
             Execution::Text => &[][..],
@@ -48,11 +48,11 @@ impl Session {
             Execution::Prepared(params) => params.get(..upsert.params)?,
         };
         let plan = self.plan_keys(&upsert.insert.clone().into(), params, settings, false).await.ok()?;
-        let only_keys = Some(OnlyKeys { most: ROWS, foreseen: false });
-        let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys };
+        let keys_only_mode = Some(OnlyKeys { most: ROWS, foreseen: false });
+        let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode };
         planner.refuse_writers(text).await.ok()?;
         let (queries, expected) = planner.upserted(&upsert, &plan, params)?;
         let small = queries.iter().all(|query| query.len() + 1024 <= settings.max_allowed_packet);
-        (small && expected <= ROWS).then_some(Mark::Upserted { entry: plan.entry, queries, expected })
+        (small && expected <= ROWS).then_some(WriteEntry::Upserted { entry: plan.entry, queries, expected })
     }
 }

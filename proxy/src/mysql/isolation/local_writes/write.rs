@@ -6,18 +6,18 @@ use super::{
     by_key::known,
     commit::outside,
     entries::{ROWS, Seen},
-    predicted::foresight,
-    trailing::{Behind, look},
-    write_set::{Mark, Touched},
+    predicted::prediction,
+    trailing::{Trailing, look},
+    write_set::{WriteEntry, WriteSet},
 };
 use crate::{
     mysql::{
-        Answer, Command, Echo, End, Session, Settings,
+        Command, Diagnostics, End, QueryResult, Session, Settings,
         capture::{
             plan::{NoPlan, OnlyKeys, Plan, Planner, Statement},
             write::Execution,
         },
-        diagnostics::{Leavings, NO_ROWS, Told},
+        diagnostics::{DiagnosticsReplies, NO_ROWS, PendingDiagnostics},
         server,
     },
     txn::ServerError,
@@ -46,47 +46,49 @@ pub enum Ran {
     /// To its end.
     Done { ok: OkPacket, payload: Bytes, seen: Seen },
     /// It failed, and this is what it left, if that was asked.
-    Failed(ServerError, Option<Told>),
+    Failed(ServerError, Option<DiagnosticsReplies>),
     /// It did not run, since its keys could not be read.
     Unreadable,
 }
 
 impl Session {
-    pub async fn guarded_write(
+    pub async fn run_local_write(
         &mut self,
         text: &Bytes,
         command: Command,
         execution: Option<Execution>,
     ) -> Result<(), End> {
         if self.state.tracked && !self.state.autocommits() {
-            return self.run_unread(text, command).await;
+            return self.run_unparsed(text, command).await;
         }
-        let presumed = self.presumed();
-        let settings = match &presumed {
-            Some(presumed) => presumed.clone(),
+        let predicted = self.predicted();
+        let settings = match &predicted {
+            Some(predicted) => predicted.clone(),
             None => self.settings().await?,
         };
-        let alone = self.state.autocommits();
+        let autocommit = self.state.autocommits();
         let prepared = matches!(execution, Some(Execution::Prepared(_)));
         let readable = settings.readable(text) && !self.state.read_only();
         let plan = match (
             &execution,
             readable && (!prepared || self.reads_as_prepared(&command.payload, &settings)),
         ) {
-            (Some(Execution::Text), true) => self.plan_keys(text, &[], &settings, alone).await,
-            (Some(Execution::Prepared(params)), true) => self.plan_keys(text, params, &settings, alone).await,
+            (Some(Execution::Text), true) => self.plan_keys(text, &[], &settings, autocommit).await,
+            (Some(Execution::Prepared(params)), true) => {
+                self.plan_keys(text, params, &settings, autocommit).await
+            }
             _ => Err(Unsupported::new("what cannot be read").into()),
         };
         let mut plan = match plan {
             Ok(plan) => plan,
             // In the schema that the session really has there may be one.
-            Err(NoPlan::NoTable(_)) if presumed.is_some() => {
+            Err(NoPlan::NoTable(_)) if predicted.is_some() => {
                 self.settings().await?;
-                return Box::pin(self.guarded_write(text, command, execution)).await;
+                return Box::pin(self.run_local_write(text, command, execution)).await;
             }
             // A temporary table, or none at all: nothing is written but by what it calls.
             Err(NoPlan::NoTable(_)) if !self.calls_writers(text).await? => {
-                return self.relay_free(command).await.map(drop);
+                return self.relay_local(command).await.map(drop);
             }
             Err(NoPlan::NonTransactional(table, _)) => {
                 return self.run_without_transactions(text, &table, command).await;
@@ -94,17 +96,18 @@ impl Session {
             Err(_) => return self.run_uncaptured(text, command, execution).await,
         };
         if plan.write.returning {
-            return self.guarded_returning(&plan, &settings, text, command).await;
+            return self.run_local_returning(&plan, &settings, text, command).await;
         }
-        let questions = plan.questions();
-        if questions.iter().chain(&plan.image).any(|query| query.len() + 1024 > settings.max_allowed_packet) {
-            return self.run_unread(text, command).await;
+        let key_queries = plan.key_queries();
+        if key_queries.iter().chain(&plan.image).any(|query| query.len() + 1024 > settings.max_allowed_packet)
+        {
+            return self.run_unparsed(text, command).await;
         }
         if planted(Bug::CheckBeforeRowLock)
             && let Err(failure) = self.check_early(&plan.entry.name).await
         {
-            self.roll_back_locally().await?;
-            self.touched.clear();
+            self.roll_back_local().await?;
+            self.local_writes.clear();
             return self.fail(&failure).await;
         }
         let known = known(&plan);
@@ -112,54 +115,54 @@ impl Session {
             plan.image = None;
         }
         let ran = match prepared {
-            true => self.run_apart(&plan, &command, &settings, alone).await?,
-            false => self.run_text(&plan, text, &command, &settings, alone).await?,
+            true => self.run_apart(&plan, &command, &settings, autocommit).await?,
+            false => self.run_text(&plan, text, &command, &settings, autocommit).await?,
         };
         // Without, the client has been answered.
         let Some(ran) = ran else { return Ok(()) };
         match ran {
             Ran::Unreadable => {
-                if alone {
-                    self.roll_back_locally().await?;
+                if autocommit {
+                    self.roll_back_local().await?;
                 }
                 if self.settings.current.is_none() {
                     // They are not as was presumed: once more, by what they are.
                     self.settings().await?;
-                    return Box::pin(self.guarded_write(text, command, execution)).await;
+                    return Box::pin(self.run_local_write(text, command, execution)).await;
                 }
-                self.run_unread(text, command).await
+                self.run_unparsed(text, command).await
             }
-            Ran::Failed(error, told) => self.failed_leaving(error, told, alone).await,
+            Ran::Failed(error, reply) => self.failed_leaving(error, reply, autocommit).await,
             Ran::Done { ok, payload, mut seen } => {
                 self.note_matched(plan.write.verb, &ok);
-                let told = seen.behind.as_mut().and_then(|behind| behind.told.take());
-                let marks = match known {
-                    Some(mark) => self.mark_of_one(&plan, &ok, mark),
-                    None => self.marks(&plan, &settings, &ok, seen),
+                let reply = seen.behind.as_mut().and_then(|behind| behind.reply.take());
+                let entries = match known {
+                    Some(write_entry) => self.entry_of_one_row(&plan, &ok, write_entry),
+                    None => self.entries(&plan, &settings, &ok, seen),
                 };
-                let marks = match self.reach_unless(&settings, text, &command).await {
-                    Some(reach) => vec![Mark::Reach(reach)],
-                    None => marks,
+                let entries = match self.reach_unless(&settings, text, &command).await {
+                    Some(reach) => vec![WriteEntry::Reach(reach)],
+                    None => entries,
                 };
-                if !alone {
+                if !autocommit {
                     self.state.status = ok.status;
-                    self.touched.add(marks);
-                    return self.tell(&payload).await;
+                    self.local_writes.add(entries);
+                    return self.send_reply(&payload).await;
                 }
-                let mut touched = Touched::default();
-                touched.add(marks);
+                let mut local_writes = WriteSet::default();
+                local_writes.add(entries);
                 let (rows, warned) = (ok.affected.cast_signed(), ok.warnings > 0);
-                let left = match told {
-                    Some(told) => Leavings::Known(told.left(rows, warned)),
-                    None => Leavings::of(rows, warned),
+                let left = match reply {
+                    Some(reply) => PendingDiagnostics::Known(reply.left(rows, warned)),
+                    None => PendingDiagnostics::of(rows, warned),
                 };
-                let told = match foresight(touched.marks(), settings.max_allowed_packet) {
-                    Some(foresight) => {
-                        self.commit_as_foreseen(foresight, &touched, (&ok, &payload), left).await?
+                let reply = match prediction(local_writes.entries(), settings.max_allowed_packet) {
+                    Some(prediction) => {
+                        self.commit_as_predicted(prediction, &local_writes, (&ok, &payload), left).await?
                     }
-                    None => self.commit_alone(&touched, Some((&ok, &payload)), left).await?,
+                    None => self.check_and_commit(&local_writes, Some((&ok, &payload)), left).await?,
                 };
-                self.tell(&told.unwrap_or_else(|failed| failed)).await
+                self.send_reply(&reply.unwrap_or_else(|failed| failed)).await
             }
         }
     }
@@ -169,7 +172,7 @@ impl Session {
         text: &Bytes,
         params: &[Param],
         settings: &Settings,
-        alone: bool,
+        autocommit: bool,
     ) -> Result<Plan, NoPlan> {
         if let Some(what) = &settings.unreadable {
             return Err(what.clone().into());
@@ -186,8 +189,8 @@ impl Session {
         if !write.stable {
             return Err(Unsupported::new("a condition that may match other rows the second time").into());
         }
-        let only = OnlyKeys { most: ROWS + 1, foreseen: alone && !self.state.tracked };
-        let planner = Planner { mysql: &self.frontend.mysql, settings, only_keys: Some(only) };
+        let only = OnlyKeys { most: ROWS + 1, foreseen: autocommit && !self.state.tracked };
+        let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: Some(only) };
         planner.plan(Statement { sql, write, params }).await
     }
 
@@ -198,85 +201,86 @@ impl Session {
         text: &Bytes,
         command: &Command,
         settings: &Settings,
-        alone: bool,
+        autocommit: bool,
     ) -> Result<Option<Ran>, End> {
-        let begin = alone.then(|| BEGIN.to_owned());
-        let asks = self.settings.current.is_none().then(|| self.question(Some(settings)));
-        let asked = asks.as_ref().map(|_| usize::from(alone));
-        let ours = begin.into_iter().chain(asks).chain(plan.questions()).chain(plan.image.clone());
+        let begin = autocommit.then(|| BEGIN.to_owned());
+        let asks = self.settings.current.is_none().then(|| self.settings_query(Some(settings)));
+        let asked = asks.as_ref().map(|_| usize::from(autocommit));
+        let ours = begin.into_iter().chain(asks).chain(plan.key_queries()).chain(plan.image.clone());
         let mut ours: Vec<String> = ours.collect();
         if ours.is_empty() {
-            return self.run_whole(command, plan, alone).await.map(Some);
+            return self.run_whole(command, plan, autocommit).await.map(Some);
         }
         let head = &command.payload[..command.payload.len() - text.len()];
         let together = command.payload.len() + ours.iter().map(|query| query.len() + 2).sum::<usize>();
         if together + 1024 > settings.max_allowed_packet {
-            return self.run_apart(plan, command, settings, alone).await;
+            return self.run_apart(plan, command, settings, autocommit).await;
         }
-        let found =
-            (ours.len() > usize::from(alone) && self.backside.found.is_none()).then_some(usize::from(alone));
+        let found = (ours.len() > usize::from(autocommit) && self.server.found.is_none())
+            .then_some(usize::from(autocommit));
         if let Some(at) = found {
             ours.insert(at, server::FOUND_ROWS.to_owned());
         }
         let payload = [head, ours.join("; ").as_bytes(), b"; ", text].concat();
-        let look = look(plan, settings.auto_increment_increment).filter(|_| alone && !self.state.tracked);
-        let questions = look.as_ref().map(|look| self.questions_behind(look)).unwrap_or_default();
-        let mut answers = self.backside.run_payload(&payload, &questions).await?;
+        let look =
+            look(plan, settings.auto_increment_increment).filter(|_| autocommit && !self.state.tracked);
+        let key_queries = look.as_ref().map(|look| self.trailing_queries(look)).unwrap_or_default();
+        let mut results = self.server.run_payload(&payload, &key_queries).await?;
         let behind = match look {
-            Some(look) if !hung_up(&answers) => Some(self.answers_behind(look.len()).await?),
+            Some(look) if !hung_up(&results) => Some(self.trailing_results(look.len()).await?),
             _ => None,
         };
-        let own = if answers.len() > ours.len() { answers.pop() } else { None };
-        if let Some(at) = found.filter(|at| matches!(answers.get(*at), Some(Answer::Rows(_)))) {
-            let found = answers.remove(at);
+        let own = if results.len() > ours.len() { results.pop() } else { None };
+        if let Some(at) = found.filter(|at| matches!(results.get(*at), Some(QueryResult::Rows(_)))) {
+            let found = results.remove(at);
             // What was asked behind the statement counts the rows of our own questions.
-            self.backside.found = None;
-            self.backside.note_found(found);
+            self.server.found = None;
+            self.server.note_found(found);
         }
-        if let Some(at) = asked.filter(|at| matches!(answers.get(*at), Some(Answer::Rows(_)))) {
-            self.hear_settings(answers.remove(at));
+        if let Some(at) = asked.filter(|at| matches!(results.get(*at), Some(QueryResult::Rows(_)))) {
+            self.store_settings(results.remove(at));
         }
-        self.ran(answers, own, behind, plan, alone).map(Some)
+        self.ran(results, own, behind, plan, autocommit).map(Some)
     }
 
     /// The command as it came, if nothing is to be asked before it.
-    pub async fn run_whole(&mut self, command: &Command, plan: &Plan, alone: bool) -> Result<Ran, End> {
-        let own = self.backside.run_raw(&command.frames).await?;
-        self.ran(Vec::new(), Some(own), None, plan, alone)
+    pub async fn run_whole(&mut self, command: &Command, plan: &Plan, autocommit: bool) -> Result<Ran, End> {
+        let own = self.server.run_raw(&command.frames).await?;
+        self.ran(Vec::new(), Some(own), None, plan, autocommit)
     }
 
     pub fn ran(
         &mut self,
-        before: Vec<Answer>,
-        own: Option<Answer>,
-        behind: Option<Behind>,
+        before: Vec<QueryResult>,
+        own: Option<QueryResult>,
+        behind: Option<Trailing>,
         plan: &Plan,
-        alone: bool,
+        autocommit: bool,
     ) -> Result<Ran, End> {
         let mut before = before.into_iter().peekable();
-        let told = |behind: Option<Behind>| behind.and_then(|behind| behind.told);
-        if alone {
+        let reply = |behind: Option<Trailing>| behind.and_then(|behind| behind.reply);
+        if autocommit {
             match before.next() {
-                Some(Answer::Ok(ok, _)) => self.state.status = ok.status,
-                Some(Answer::Error(error)) => return Ok(Ran::Failed(error, told(behind))),
+                Some(QueryResult::Ok(ok, _)) => self.state.status = ok.status,
+                Some(QueryResult::Error(error)) => return Ok(Ran::Failed(error, reply(behind))),
                 _ => return Err(End::Done),
             }
         }
-        let mut before: Vec<Answer> = before.collect();
+        let mut before: Vec<QueryResult> = before.collect();
         match own {
-            Some(Answer::Ok(ok, payload)) => {
+            Some(QueryResult::Ok(ok, payload)) => {
                 let image = if plan.image.is_some() { before.pop() } else { None };
-                Ok(Ran::Done { ok, payload, seen: Seen { questions: before, image, behind } })
+                Ok(Ran::Done { ok, payload, seen: Seen { key_queries: before, image, behind } })
             }
-            Some(Answer::Error(error)) => Ok(Ran::Failed(error, told(behind))),
-            Some(Answer::Rows(_) | Answer::TooMany) => Err(End::Done),
+            Some(QueryResult::Error(error)) => Ok(Ran::Failed(error, reply(behind))),
+            Some(QueryResult::Rows(_) | QueryResult::TooMany) => Err(End::Done),
             None => {
-                let error = before.into_iter().find_map(|answer| match answer {
-                    Answer::Error(error) => Some(error),
+                let error = before.into_iter().find_map(|result| match result {
+                    QueryResult::Error(error) => Some(error),
                     _ => None,
                 });
                 Ok(match error {
-                    Some(error) if LOCKED.contains(&error.code) => Ran::Failed(error, told(behind)),
+                    Some(error) if LOCKED.contains(&error.code) => Ran::Failed(error, reply(behind)),
                     _ => Ran::Unreadable,
                 })
             }
@@ -284,44 +288,44 @@ impl Session {
     }
 
     /// The statement failed: so does the local transaction that was opened for it.
-    pub async fn failed(&mut self, error: ServerError, alone: bool) -> Result<(), End> {
-        self.failed_leaving(error, None, alone).await
+    pub async fn failed(&mut self, error: ServerError, autocommit: bool) -> Result<(), End> {
+        self.failed_leaving(error, None, autocommit).await
     }
 
     /// The same where it is known what it left for the client to ask about.
     async fn failed_leaving(
         &mut self,
         error: ServerError,
-        told: Option<Told>,
-        alone: bool,
+        reply: Option<DiagnosticsReplies>,
+        autocommit: bool,
     ) -> Result<(), End> {
         if error.code == TOO_LARGE {
             // The server has hung up.
-            self.tell(&error.payload).await?;
+            self.send_reply(&error.payload).await?;
             return Err(End::Done);
         }
-        if alone {
+        if autocommit {
             // What was asked behind it has made the server forget it, which MariaDB remembers for longer than one statement.
-            let forgotten = told.is_some() && self.frontend.mysql.is_mariadb();
-            let echo = match told {
-                Some(told) => told.left(NO_ROWS, true),
-                None => Echo::keep(&mut self.backside, NO_ROWS, true).await?,
+            let forgotten = reply.is_some() && self.frontend.mysql.is_mariadb();
+            let diagnostics = match reply {
+                Some(reply) => reply.left(NO_ROWS, true),
+                None => Diagnostics::keep(&mut self.server, NO_ROWS, true).await?,
             };
-            let deprecate_eof = self.backside.capabilities & DEPRECATE_EOF != 0;
-            self.roll_back_locally().await?;
+            let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
+            self.roll_back_local().await?;
             if forgotten {
                 self.leave(&error).await?;
             }
             self.state.status = outside(self.state.status);
-            self.diagnostics.saved = Some(echo.outside(deprecate_eof));
+            self.diagnostics.saved = Some(diagnostics.outside(deprecate_eof));
         } else if !UNDOES_ITSELF.contains(&error.code) {
             self.check_local_transaction(error.code).await?;
         }
-        self.tell(&error.payload).await
+        self.send_reply(&error.payload).await
     }
 }
 
 /// Did it close the connection behind its answer?
-fn hung_up(answers: &[Answer]) -> bool {
-    matches!(answers.last(), Some(Answer::Error(error)) if error.code == TOO_LARGE)
+fn hung_up(results: &[QueryResult]) -> bool {
+    matches!(results.last(), Some(QueryResult::Error(error)) if error.code == TOO_LARGE)
 }

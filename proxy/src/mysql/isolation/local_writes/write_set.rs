@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 /// In order, with its savepoints.
 #[derive(Debug, Default)]
-pub struct Touched {
-    marks: Vec<Mark>,
+pub struct WriteSet {
+    entries: Vec<WriteEntry>,
     savepoints: Vec<(String, usize)>,
 }
 
 /// One thing written.
 #[derive(Debug, Clone)]
-pub enum Mark {
+pub enum WriteEntry {
     /// Rows, by the keys they had; they may have others now, and refer to others (`linked`). Their images may be `foreseen`.
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, foreseen: Vec<TextRow> },
     /// Rows that were inserted, found by these key literals.
@@ -33,7 +33,7 @@ pub enum Mark {
     Keys(Locks),
 }
 
-impl Mark {
+impl WriteEntry {
     /// All of a table, to which this was done.
     pub fn table(entry: &Entry, verb: Verb) -> Self {
         let mut tables = Tables::default();
@@ -51,35 +51,35 @@ pub fn described(entry: &Entry) -> Option<&Table> {
     entry.table.as_ref().ok()
 }
 
-impl Touched {
+impl WriteSet {
     /// Nothing was written, and no savepoint is known.
     pub fn is_clear(&self) -> bool {
-        self.marks.is_empty() && self.savepoints.is_empty()
+        self.entries.is_empty() && self.savepoints.is_empty()
     }
 
     pub fn clear(&mut self) {
-        self.marks.clear();
+        self.entries.clear();
         self.savepoints.clear();
     }
 
-    pub fn add(&mut self, marks: Vec<Mark>) {
-        self.marks.extend(marks);
+    pub fn add(&mut self, entries: Vec<WriteEntry>) {
+        self.entries.extend(entries);
     }
 
     /// All of it in another form; what is taken back later is kept too.
-    pub fn replace(&mut self, marks: Vec<Mark>) {
+    pub fn replace(&mut self, entries: Vec<WriteEntry>) {
         self.clear();
-        self.marks = marks;
+        self.entries = entries;
     }
 
-    pub fn marks(&self) -> &[Mark] {
-        &self.marks
+    pub fn entries(&self) -> &[WriteEntry] {
+        &self.entries
     }
 
     /// SAVEPOINT: a later one of the same name replaces it.
     pub fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
-        self.savepoints.push((name, self.marks.len()));
+        self.savepoints.push((name, self.entries.len()));
     }
 
     /// Any of them may have been set anew, unseen.
@@ -90,7 +90,7 @@ impl Touched {
     /// ROLLBACK TO. Of a savepoint that was not seen to be set nothing is known, and everything is kept.
     pub fn rollback_to(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };
-        self.marks.truncate(self.savepoints[at].1);
+        self.entries.truncate(self.savepoints[at].1);
         self.savepoints.truncate(at + 1);
     }
 
@@ -107,20 +107,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_back_needs_no_lock() {
-        let mut touched = Touched::default();
-        touched.savepoint("a".into());
-        touched.add(vec![Mark::Reach(Reach::Everything)]);
-        touched.savepoint("b".into());
-        touched.add(vec![Mark::Reach(Reach::Everything)]);
-        touched.rollback_to("unseen");
-        assert_eq!(touched.marks().len(), 2);
-        touched.rollback_to("b");
-        assert_eq!(touched.marks().len(), 1);
-        touched.release("b");
-        touched.rollback_to("a");
-        assert!(touched.marks().is_empty() && !touched.is_clear());
-        touched.clear();
-        assert!(touched.is_clear());
+    fn rolled_back_entries_are_dropped() {
+        let mut local_writes = WriteSet::default();
+        local_writes.savepoint("a".into());
+        local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
+        local_writes.savepoint("b".into());
+        local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
+        local_writes.rollback_to("unseen");
+        assert_eq!(local_writes.entries().len(), 2);
+        local_writes.rollback_to("b");
+        assert_eq!(local_writes.entries().len(), 1);
+        local_writes.release("b");
+        local_writes.rollback_to("a");
+        assert!(local_writes.entries().is_empty() && !local_writes.is_clear());
+        local_writes.clear();
+        assert!(local_writes.is_clear());
     }
 }
