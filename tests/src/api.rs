@@ -1,4 +1,4 @@
-//! A small client of the HTTP API, and of the `atone` command line.
+//! A small client for the HTTP API, and a runner for the `atone` CLI.
 
 use crate::servers::binaries::{Profile, binaries};
 use crate::{Context, Failure, Result};
@@ -14,7 +14,7 @@ pub struct Api {
     agent: ureq::Agent,
 }
 
-/// A status code and what came with it.
+/// An HTTP status code and the JSON body.
 pub type Response = (u16, Value);
 
 impl Api {
@@ -37,13 +37,13 @@ impl Api {
         Ok((response.status().as_u16(), text))
     }
 
-    /// GET of JSON.
+    /// GET, with the body as JSON.
     pub fn get(&self, path: &str) -> Result<Response> {
         let (status, text) = self.get_text(path)?;
         Ok((status, parse(path, &text)?))
     }
 
-    /// POST of JSON; `Value::Null` posts nothing.
+    /// POST with a JSON body. `Value::Null` sends an empty body.
     pub fn post(&self, path: &str, body: &Value) -> Result<Response> {
         let request = self.agent.post(format!("{}{path}", self.base));
         let response = match body {
@@ -55,12 +55,12 @@ impl Api {
         Ok((response.status().as_u16(), parse(path, &text)?))
     }
 
-    /// Begins a transaction and gives its xid.
+    /// Begins a global transaction and returns its xid.
     pub fn begin(&self, name: &str, timeout_ms: u64) -> Result<String> {
         let (status, body) =
             self.post("/v1/transactions", &json!({"name": name, "timeout_ms": timeout_ms}))?;
         let xid = body["xid"].as_str().filter(|_| status == 201);
-        xid.map(str::to_owned).or_fail(format!("begin answered {status} {body}"))
+        xid.map(str::to_owned).or_fail(format!("begin returned {status} {body}"))
     }
 
     /// Commits.
@@ -73,30 +73,30 @@ impl Api {
         self.post(&format!("/v1/transactions/{xid}/rollback"), &json!({"reason": "asked by a test"}))
     }
 
-    /// One transaction.
+    /// The details of one transaction.
     pub fn transaction(&self, xid: &str) -> Result<Response> {
         self.get(&format!("/v1/transactions/{xid}"))
     }
 
-    /// The status of a transaction, as the coordinator spells it.
+    /// The status of a transaction.
     pub fn status(&self, xid: &str) -> Result<String> {
         let (code, body) = self.transaction(xid)?;
         let status = body["status"].as_str().filter(|_| code == 200);
         status.map(str::to_owned).or_fail(format!("{xid}: {code} {body}"))
     }
 
-    /// Locks that match a query such as `xid=…` or `table=shop.item&key=1`; empty for all.
+    /// The locks that match a query such as `xid=…` or `table=shop.item&key=1`. An empty query matches all.
     pub fn locks(&self, query: &str) -> Result<Vec<Value>> {
         let (status, mut body) = self.get(&format!("/v1/locks?{query}"))?;
         match body["locks"].take() {
             Value::Array(locks) if status == 200 => Ok(locks),
-            _ => Err(Failure::new(format!("locks answered {status} {body}"))),
+            _ => Err(Failure::new(format!("locks returned {status} {body}"))),
         }
     }
 }
 
 fn parse(path: &str, text: &str) -> Result<Value> {
-    serde_json::from_str(text).or_fail(format!("{path} answered no JSON but '{text}'"))
+    serde_json::from_str(text).or_fail(format!("{path} returned no JSON but '{text}'"))
 }
 
 /// Runs the debug build of `atone` against a server. Returns the exit code, stdout and stderr.

@@ -1,15 +1,15 @@
-//! What goes wrong in the harness: a sentence for the person at the terminal, nothing to match on.
+//! The harness's error type: a message for the user, with nothing to match on.
 
 use std::fmt;
 
-/// A sentence that says what was tried, what happened and, where it helps, what to do next.
+/// A message that says what was tried, what happened and, where it helps, what to do.
 pub struct Failure(String);
 
 /// A result of the harness.
 pub type Result<T> = std::result::Result<T, Failure>;
 
 impl Failure {
-    /// A failure with this sentence.
+    /// A failure with this message.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
@@ -21,7 +21,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Tests unwrap: the sentence should come out as it is, with its line breaks.
+/// Tests unwrap, so print the message unescaped, with its line breaks.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -38,14 +38,14 @@ impl From<mysql_async::Error> for Failure {
 
 impl From<tokio_postgres::Error> for Failure {
     fn from(error: tokio_postgres::Error) -> Self {
-        // The driver's own words leave out what the server said.
+        // The driver's own message omits the server's error.
         let reported =
             error.as_db_error().map(|error| format!("{} {}", error.code().code(), error.message()));
         Self(format!("database: {}", reported.unwrap_or_else(|| error.to_string())))
     }
 }
 
-/// Puts "what was tried" in front of an error.
+/// Prefixes an error with what was tried.
 pub trait Context<T> {
     /// The value, or a failure that starts with what was tried.
     fn or_fail(self, tried: impl fmt::Display) -> Result<T>;

@@ -1,5 +1,5 @@
-//! The usual set-up: an order database (MySQL), an account database (MariaDB), a coordinator and a proxy before both;
-//! and in it a schema per test, so that tests of one process share the servers and not their tables.
+//! The fixture for MySQL tests: MySQL (`orders`), MariaDB (`accounts`), a coordinator, and a proxy for both databases.
+//! Each test has its own schema, so the tests of one process share the servers but no tables.
 
 use crate::api::Api;
 use crate::servers::binaries::Profile;
@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 static SHARED: OnceLock<Fixture> = OnceLock::new();
 
-/// All the servers.
+/// The servers.
 pub struct Fixture {
     /// MySQL.
     pub orders: Database,
@@ -20,12 +20,12 @@ pub struct Fixture {
     pub accounts: Database,
     /// The coordinator.
     pub coordinator: Coordinator,
-    /// The proxy before both databases.
+    /// The proxy for both databases.
     pub proxy: Proxy,
 }
 
 impl Fixture {
-    /// Starts them.
+    /// Starts the servers.
     pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
         let [orders, accounts] =
             Database::each(Kind::MYSQL_FAMILY, |kind| Database::start_with(kind, durability))?;
@@ -34,7 +34,7 @@ impl Fixture {
         Ok(Self { orders, accounts, coordinator, proxy })
     }
 
-    /// The ones that all tests of this process share.
+    /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
@@ -44,7 +44,7 @@ impl Fixture {
         match kind {
             Kind::Maria => &self.accounts,
             Kind::MySql => &self.orders,
-            Kind::Pg15 | Kind::Pg18 => panic!("{kind:?} is in the other world"),
+            Kind::Pg15 | Kind::Pg18 => panic!("{kind:?} is not in this fixture"),
         }
     }
 
@@ -53,11 +53,11 @@ impl Fixture {
         self.coordinator.api()
     }
 
-    /// A schema with these tables in both databases. Statements end with `;` at the end of a line.
+    /// Creates a schema with these tables in both databases. Each statement ends with `;` at the end of a line.
     pub async fn schema(&self, name: &str, tables: &str) -> Schema<'_> {
         let schema = Schema { fixture: self, name: format!("shop_{name}") };
         for kind in Kind::MYSQL_FAMILY {
-            schema.prepare(kind, tables).await.expect("the room's tables can be made");
+            schema.prepare(kind, tables).await.expect("the tables can be created");
         }
         schema
     }
@@ -65,14 +65,14 @@ impl Fixture {
 
 /// One test's schema in both databases.
 pub struct Schema<'a> {
-    /// Where it is.
+    /// Its servers.
     pub fixture: &'a Fixture,
     /// The schema's name, the same in both.
     pub name: String,
 }
 
 impl Schema<'_> {
-    /// Makes the schema in one of the databases anew, with these tables.
+    /// Drops and creates the schema in one database, with these tables.
     pub async fn prepare(&self, kind: Kind, tables: &str) -> Result<()> {
         if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture)) {
             schema_owners::claim(&self.name);
@@ -92,33 +92,32 @@ impl Schema<'_> {
     pub async fn app(&self, kind: Kind) -> Conn {
         sql::connect_app(self.fixture.proxy.port(kind), &self.name)
             .await
-            .expect("the proxy lets the application in")
+            .expect("the proxy accepts the application")
     }
 
-    /// The application's connection straight to the database.
+    /// The application's direct connection to the database.
     pub async fn direct(&self, kind: Kind) -> Conn {
         let port = self.fixture.database(kind).port();
-        sql::connect_app(port, &self.name).await.expect("the database lets the application in")
+        sql::connect_app(port, &self.name).await.expect("the database accepts the application")
     }
 
-    /// The service account's connection straight to the database.
+    /// The service account's direct connection to the database.
     pub async fn service(&self, kind: Kind) -> Result<Conn> {
         sql::connect(self.fixture.database(kind).port(), SERVICE, None).await
     }
 
-    /// All of the schema in this database.
+    /// Dumps the schema in this database.
     pub async fn dump(&self, kind: Kind) -> String {
-        let mut conn = self.service(kind).await.expect("the database lets the service account in");
+        let mut conn = self.service(kind).await.expect("the database accepts the service account");
         sql::dump(&mut conn, &self.name).await.expect("the schema can be read")
     }
 
-    /// All of the schema in both databases.
+    /// Dumps the schema in both databases.
     pub async fn dump_both(&self) -> String {
         format!("{}---\n{}", self.dump(Kind::MySql).await, self.dump(Kind::Maria).await)
     }
 
-    /// Waits until nothing is left of a transaction but its outcome: status final, no lock, no row in an undo table.
-    /// Gives the status.
+    /// Waits until a transaction has a final status, holds no lock and has no pending undo row. Returns the status.
     pub async fn wait_until_idle(&self, xid: &str) -> String {
         let api = self.fixture.api();
         let status = wait::until(&format!("{xid} is finished"), async || {
@@ -134,13 +133,13 @@ impl Schema<'_> {
         status
     }
 
-    /// Waits until the undo table of this database holds no row of a transaction.
+    /// Waits until the sweeper has removed the last undo row of a transaction in this database.
     pub async fn no_undo_rows(&self, kind: Kind, xid: &str) {
         self.wait_for_undo_rows(kind, xid, "TRUE").await;
     }
 
     async fn wait_for_undo_rows(&self, kind: Kind, xid: &str, condition: &str) {
-        let mut conn = self.service(kind).await.expect("the database lets the service account in");
+        let mut conn = self.service(kind).await.expect("the database accepts the service account");
         let sql = format!("SELECT COUNT(*) FROM atone.undo_log WHERE xid = '{xid}' AND {condition}");
         wait::until(&format!("no undo row of {xid} is left in {kind:?}"), async || {
             let count: Option<u64> = conn.query_first(&sql).await.map_err(|error| error.to_string())?;

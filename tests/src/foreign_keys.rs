@@ -1,7 +1,7 @@
-//! What foreign keys keep from whom, the same on every server: a statement inside a global transaction that is not decided, and what
-//! others may do meanwhile.
+//! Locking cases for foreign keys, shared by all servers. Each has a statement in an undecided global transaction, and
+//! statements of other sessions that must or must not wait for it.
 
-/// A parent with two keys that are referred to.
+/// A parent table with two referenced keys.
 pub const TABLES: &str = "CREATE TABLE p (id INT PRIMARY KEY, code VARCHAR(20) NOT NULL UNIQUE, v INT);
 INSERT INTO p VALUES (1, 'one', 0), (2, 'two', 0), (3, 'three', 0);
 CREATE TABLE c (id INT PRIMARY KEY, p_id INT, p_code VARCHAR(20), v INT,
@@ -9,19 +9,19 @@ CREATE TABLE c (id INT PRIMARY KEY, p_id INT, p_code VARCHAR(20), v INT,
 INSERT INTO c VALUES (10, 1, NULL, 0), (20, 2, 'two', 0);
 ";
 
-/// What is held, and what others may do or not.
+/// One statement that holds locks, and the statements that it does and does not block.
 pub struct Case {
-    /// Inside the global transaction.
+    /// Runs in the global transaction.
     pub held: &'static str,
-    /// These must wait, inside a global transaction and outside.
+    /// These must wait, both inside and outside a global transaction.
     pub waits: &'static [&'static str],
-    /// These need not.
+    /// These must not wait.
     pub free: &'static [&'static str],
 }
 
-/// All of them.
+/// All cases.
 pub const CASES: [Case; 8] = [
-    // Its undo needs the parent again.
+    // The undo needs the parent row again.
     Case {
         held: "DELETE FROM c WHERE id = 10",
         waits: &["DELETE FROM p WHERE id = 1", "UPDATE p SET id = 9 WHERE id = 1"],
@@ -41,7 +41,7 @@ pub const CASES: [Case; 8] = [
         waits: &["UPDATE p SET code = 'zwei' WHERE id = 2"],
         free: &["INSERT INTO c VALUES (11, 2, 'two', 0)", "UPDATE p SET code = 'uno' WHERE id = 1"],
     },
-    // Its undo would take away what others have come to refer to.
+    // The undo would remove a row that others now reference.
     Case {
         held: "INSERT INTO p VALUES (4, 'four', 0)",
         waits: &[
@@ -61,7 +61,7 @@ pub const CASES: [Case; 8] = [
         waits: &["INSERT INTO c VALUES (40, NULL, 'drei', 0)"],
         free: &["INSERT INTO c VALUES (41, 3, NULL, 0)"],
     },
-    // A parent that stays what it is keeps nobody waiting.
+    // A parent whose keys do not change blocks nothing.
     Case {
         held: "UPDATE p SET v = 5",
         waits: &["UPDATE p SET v = 6 WHERE id = 2"],

@@ -1,6 +1,5 @@
-//! What the tests say to MySQL and MariaDB packet by packet: `raw` speaks the protocol and hides nothing, `authenticate` gets
-//! it past the greeting, `answer` knows where an answer ends, `command` builds what a client sends, and `script` plays
-//! written sessions and records the answers.
+//! A packet-level client for MySQL and MariaDB. `raw` is the connection, `auth` the handshake, `command` builds
+//! requests, `response` finds the end of a response, and `script` runs scripted sessions and records the responses.
 
 mod auth;
 pub mod command;

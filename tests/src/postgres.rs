@@ -1,5 +1,5 @@
-//! What the tests say to PostgreSQL: `raw` speaks the protocol byte by byte and hides nothing, `script` plays written
-//! sessions with it and records the answers, `sql` uses an ordinary driver, `fixture` is the set-up.
+//! Clients for PostgreSQL. `raw` works at the message level, `script` runs scripted sessions with it and records the
+//! responses, and `sql` uses an ordinary driver. `fixture` holds the shared servers.
 
 pub mod fixture;
 pub mod message;

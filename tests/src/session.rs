@@ -1,4 +1,4 @@
-//! An application's session with a database of any kind, which is asked in text and answers in text.
+//! An application session on any kind of database, with SQL and results as text.
 
 use crate::servers::Kind;
 use crate::servers::database::APP;
@@ -9,25 +9,25 @@ use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
 /// The session.
 pub enum Session {
-    /// With MySQL or MariaDB.
+    /// On MySQL or MariaDB.
     MySql(Box<Conn>),
-    /// With PostgreSQL.
+    /// On PostgreSQL.
     Postgres(Client),
 }
 
-/// Rows of texts; NULL is the empty one.
+/// Rows of text values. NULL is the empty string.
 pub type Rows = Vec<Vec<String>>;
 
-/// An error as the client is told it: its number or SQLSTATE, empty when the connection broke, and the sentence.
+/// An error as the client sees it: the error number or SQLSTATE (empty if the connection broke), and the message.
 pub type ServerError = (String, String);
 
 impl Session {
-    /// Signs the application in.
+    /// Connects as the application.
     pub async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
         Self::open_as(APP, kind, port, schema).await
     }
 
-    /// Signs this account in.
+    /// Connects as this account.
     pub async fn open_as(user: (&str, &str), kind: Kind, port: u16, schema: &str) -> Result<Self> {
         let schema = Some(schema);
         Ok(match kind {
@@ -44,7 +44,7 @@ impl Session {
         }
     }
 
-    /// Runs a statement that answers no rows, prepared.
+    /// Prepares and executes a statement that returns no rows.
     pub async fn execute(&mut self, sql: &str) -> std::result::Result<(), ServerError> {
         match self {
             Self::MySql(conn) => conn.exec_drop(sql, ()).await.map_err(mysql),

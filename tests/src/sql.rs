@@ -1,4 +1,4 @@
-//! What tests say to databases: connections, the functions of Atone, and a dump that shows every byte.
+//! MySQL and MariaDB through an ordinary driver: connections, Atone's SQL functions, and an exact dump.
 
 use crate::servers::database::APP;
 use crate::wait::Deadline;
@@ -6,7 +6,7 @@ use crate::{Context, Result};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Opts, OptsBuilder, Row, Value};
 
-/// Options for a plain TCP connection: no switch to a socket, no queries of the driver's own beyond what it must.
+/// Options for a plain TCP connection. The driver does not switch to a socket, and sends as few queries as possible.
 pub fn options(port: u16, user: (&str, &str), schema: Option<&str>) -> OptsBuilder {
     OptsBuilder::default()
         .ip_or_hostname("127.0.0.1")
@@ -30,16 +30,16 @@ pub async fn connect_app(port: u16, schema: &str) -> Result<Conn> {
     connect(port, APP, Some(schema)).await
 }
 
-/// The single value of the single row that a statement answers; NULL is `None`.
+/// The only value of the only row that a statement returns. NULL is `None`.
 pub async fn one(conn: &mut Conn, sql: &str) -> Result<Option<String>> {
     let row: Option<Row> = conn.query_first(sql).await?;
-    let mut row = row.or_fail(format!("{sql} answered no row"))?;
+    let mut row = row.or_fail(format!("{sql} returned no row"))?;
     Ok(row.take::<Option<String>, _>(0).flatten())
 }
 
 /// `SELECT atone_begin()`.
 pub async fn begin(conn: &mut Conn) -> Result<String> {
-    one(conn, "SELECT atone_begin()").await?.or_fail("atone_begin() answered NULL")
+    one(conn, "SELECT atone_begin()").await?.or_fail("atone_begin() returned NULL")
 }
 
 /// `SELECT atone_join('…')`.
@@ -49,11 +49,11 @@ pub async fn join(conn: &mut Conn, xid: &str) -> Result<()> {
 
 /// `SELECT atone_commit()`: the status.
 pub async fn commit(conn: &mut Conn) -> Result<String> {
-    one(conn, "SELECT atone_commit()").await?.or_fail("atone_commit() answered NULL")
+    one(conn, "SELECT atone_commit()").await?.or_fail("atone_commit() returned NULL")
 }
 
-/// `SELECT atone_rollback()`: the status. It is `rolling_back` when phase two takes longer than the proxy waits with its
-/// answer, which a busy machine makes it do; then it is asked again.
+/// `SELECT atone_rollback()`: the status. On a busy machine the proxy may reply `rolling_back` before phase two is
+/// done, so this repeats the call until the status is final.
 pub async fn rollback(conn: &mut Conn) -> Result<String> {
     let xid = one(conn, "SELECT atone_xid()").await?.unwrap_or_default();
     let mut status = one(conn, "SELECT atone_rollback()").await?;
@@ -61,10 +61,10 @@ pub async fn rollback(conn: &mut Conn) -> Result<String> {
     while status.as_deref() == Some("rolling_back") && !deadline.is_over() {
         status = one(conn, &format!("SELECT atone_rollback('{xid}')")).await?;
     }
-    status.or_fail("atone_rollback() answered NULL")
+    status.or_fail("atone_rollback() returned NULL")
 }
 
-/// The error number and sentence that a statement fails with.
+/// The error number and message that a statement fails with.
 pub async fn error_of(conn: &mut Conn, sql: &str) -> (u16, String) {
     match conn.query_drop(sql).await {
         Err(mysql_async::Error::Server(error)) => (error.code, error.message),
@@ -73,7 +73,7 @@ pub async fn error_of(conn: &mut Conn, sql: &str) -> (u16, String) {
     }
 }
 
-/// The error number of anything that failed at the server; 0 for no or another error.
+/// The server's error number, or 0 if there is no server error.
 pub fn errno<T>(result: &std::result::Result<T, mysql_async::Error>) -> u16 {
     match result {
         Err(mysql_async::Error::Server(error)) => error.code,
@@ -81,7 +81,7 @@ pub fn errno<T>(result: &std::result::Result<T, mysql_async::Error>) -> u16 {
     }
 }
 
-/// Every row of every table of a schema, in order of the first columns, each value in a form that loses nothing.
+/// Dumps every row of every table of a schema, sorted, with each value in a lossless form.
 pub async fn dump(conn: &mut Conn, schema: &str) -> Result<String> {
     conn.query_drop("SET time_zone = '+00:00'").await?;
     let tables: Vec<String> = conn
@@ -117,8 +117,8 @@ async fn dump_table(conn: &mut Conn, schema: &str, table: &str) -> Result<Vec<St
     Ok(lines)
 }
 
-/// An expression whose text tells two different values apart. HEX() of a number would round it, so numbers and times
-/// become text first; a FLOAT's text has six digits, a DOUBLE's all.
+/// An expression whose text differs for different values. HEX() would round a number, so numbers and times are cast to
+/// text. A FLOAT prints with only six digits, so it is cast to DOUBLE first.
 fn exact(column: &str, kind: &str) -> String {
     match kind.to_lowercase().as_str() {
         "float" => format!("CAST(CAST({column} AS DOUBLE) AS CHAR)"),

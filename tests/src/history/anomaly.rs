@@ -1,4 +1,4 @@
-//! What may not be in a history, by name and in words.
+//! The anomalies that a history must not contain, and the checks for them.
 
 use super::graph::{Graph, external};
 use super::model::{History, Key, Op, Outcome, Transaction, Value};
@@ -6,66 +6,67 @@ use super::order::Orders;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The names. Adya's are G0 to G2, the others Elle's or our own.
+/// G0 to G2 are Adya's names. The others are Elle's or our own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Dirty write: a circle of writes.
+    /// Dirty write: a cycle of write dependencies.
     G0,
-    /// Aborted read: what was rolled back was read under a lock or at read committed, or is there in the end.
+    /// Aborted read: a locking or read-committed read returned a rolled-back value, or such a value is in the final
+    /// state.
     G1a,
-    /// Intermediate read: what its writer had not finished was read in the same way.
+    /// Intermediate read: such a read returned a state that was not its writer's last.
     G1b,
-    /// Circular information flow: a circle of writes and of reads of what was written.
+    /// Circular information flow: a cycle of write and read dependencies.
     G1c,
-    /// Read skew: a circle with one read of what was about to change.
+    /// Read skew: a cycle with exactly one anti-dependency.
     GSingle,
-    /// A circle with several of them.
+    /// A cycle with several anti-dependencies.
     G2,
-    /// A write on top of another that was rolled back, or should have been.
+    /// A write on top of one that was rolled back, or should have been.
     DirtyUpdate,
-    /// Written by what had been read, though another had written meanwhile.
+    /// A write based on a read, although another transaction wrote in between.
     LostUpdate,
-    /// Committed, and gone.
+    /// A committed value is missing.
     LostAppend,
-    /// Two reads that cannot both be beginnings of one list.
+    /// Two reads that cannot both be prefixes of one list.
     IncompatibleOrder,
     /// A value that is in a list twice.
     Duplicate,
-    /// A value that nobody wrote.
+    /// A value that no transaction wrote.
     Unwritten,
-    /// A read that does not agree with what its own transaction did and read before.
+    /// A read that contradicts its own transaction's earlier reads and writes.
     Internal,
-    /// A rollback that needs a person.
+    /// A rollback that needs an operator.
     Blocked,
-    /// Money was made or lost.
+    /// Money was created or lost.
     Money,
 }
 
-/// One of them.
+/// One finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Anomaly {
-    /// Its name.
+    /// Its kind.
     pub kind: Kind,
-    /// Its story.
-    pub story: String,
-    /// The transactions that it is about, as text.
+    /// A description of what happened.
+    pub description: String,
+    /// The transactions involved, as text.
     pub who: Vec<String>,
 }
 
 impl Anomaly {
-    pub(super) fn new(kind: Kind, story: String, who: Option<&Transaction>) -> Self {
-        Self { kind, story, who: who.into_iter().map(Transaction::to_string).collect() }
+    pub(super) fn new(kind: Kind, description: String, who: Option<&Transaction>) -> Self {
+        Self { kind, description, who: who.into_iter().map(Transaction::to_string).collect() }
     }
 }
 
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.kind, self.story)?;
+        write!(f, "{:?}: {}", self.kind, self.description)?;
         self.who.iter().try_for_each(|line| write!(f, "\n    {line}"))
     }
 }
 
-/// All that is wrong with a history.
+/// Finds all anomalies of a history.
 pub fn check(history: &History) -> Vec<Anomaly> {
     let orders = Orders::of(history);
     let mut anomalies = orders.malformed();
@@ -91,11 +92,11 @@ fn blocked(history: &History) -> impl Iterator<Item = Anomaly> {
     blocked.map(|t| Anomaly::new(Kind::Blocked, format!("{} cannot be rolled back", t.name), Some(t)))
 }
 
-/// G1a and G1b. Of readers that were rolled back too: what they read may have been acted upon.
+/// G1a and G1b. Rolled-back readers count too, because they may have acted on what they read.
 fn dirty_reads(orders: &Orders<'_>, reader: usize) -> Vec<Anomaly> {
     let this = orders.transaction(reader);
-    let tell = |kind, story, writer: usize| {
-        let mut anomaly = Anomaly::new(kind, story, Some(this));
+    let tell = |kind, description, writer: usize| {
+        let mut anomaly = Anomaly::new(kind, description, Some(this));
         anomaly.who.push(orders.transaction(writer).to_string());
         anomaly
     };
@@ -107,8 +108,9 @@ fn dirty_reads(orders: &Orders<'_>, reader: usize) -> Vec<Anomaly> {
             };
             if !orders.has_committed(writer) {
                 let (name, other) = (&this.name, &orders.transaction(writer).name);
-                let story = format!("{name} read {key} with {value} in it, of {other}, which did not commit");
-                anomalies.push(tell(Kind::G1a, story, writer));
+                let description =
+                    format!("{name} read {key} with {value} in it, of {other}, which did not commit");
+                anomalies.push(tell(Kind::G1a, description, writer));
             }
         }
         let seen = &list[..external(orders, reader, key, list)];
@@ -119,28 +121,28 @@ fn dirty_reads(orders: &Orders<'_>, reader: usize) -> Vec<Anomaly> {
         let other = orders.transaction(writer);
         if let Some(later) = other.appended(key).next_back().filter(|later| later != last) {
             let (name, by) = (&this.name, &other.name);
-            let story =
+            let description =
                 format!("{name} read {key} up to {last} of {by}, which appended {later} there afterwards");
-            anomalies.push(tell(Kind::G1b, story, writer));
+            anomalies.push(tell(Kind::G1b, description, writer));
         }
     }
     anomalies
 }
 
-/// What was rolled back and is there in the end.
+/// Rolled-back values in the final state.
 fn dirty_end(orders: &Orders<'_>) -> Vec<Anomaly> {
     let lists = orders.history.end.iter().flat_map(|(key, list)| list.iter().map(move |value| (key, *value)));
     let left = lists.filter_map(|(key, value)| {
         let writer = orders.writer(key, value).filter(|writer| !orders.has_committed(*writer))?;
         let who = orders.transaction(writer);
-        let story =
+        let description =
             format!("{value}, which {} appended to {key}, is there in the end, and did not commit", who.name);
-        Some(Anomaly::new(Kind::G1a, story, Some(who)))
+        Some(Anomaly::new(Kind::G1a, description, Some(who)))
     });
     left.collect()
 }
 
-/// Committed values right behind others that were rolled back.
+/// Committed values that directly follow rolled-back ones.
 fn dirty_updates(orders: &Orders<'_>) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for key in orders.keys() {
@@ -149,8 +151,9 @@ fn dirty_updates(orders: &Orders<'_>) -> Vec<Anomaly> {
             if !orders.has_committed(*first) && orders.has_committed(*second) {
                 let (first, second) = (orders.transaction(*first), orders.transaction(*second));
                 let (by, on) = (&second.name, &first.name);
-                let story = format!("{by} appended {over} to {key} on {under} of {on}, which did not commit");
-                let mut anomaly = Anomaly::new(Kind::DirtyUpdate, story, Some(second));
+                let description =
+                    format!("{by} appended {over} to {key} on {under} of {on}, which did not commit");
+                let mut anomaly = Anomaly::new(Kind::DirtyUpdate, description, Some(second));
                 anomaly.who.push(first.to_string());
                 anomalies.push(anomaly);
             }
@@ -159,11 +162,11 @@ fn dirty_updates(orders: &Orders<'_>) -> Vec<Anomaly> {
     anomalies
 }
 
-/// A transaction that read a list and then appended to it, with somebody else's value in between.
+/// A transaction read a list and appended to it, with another transaction's value in between.
 fn lost_updates(orders: &Orders<'_>, number: usize) -> Vec<Anomaly> {
     let this = orders.transaction(number);
     let mut anomalies = Vec::new();
-    for (at, key, list) in this.promised() {
+    for (at, key, list) in this.locking_reads() {
         let Some(whole) = orders.committed.get(key) else { continue };
         let appended = this.ops[at..].iter().find_map(|op| match op {
             Op::Append(to, value) if to == key => Some(*value),
@@ -177,8 +180,9 @@ fn lost_updates(orders: &Orders<'_>, number: usize) -> Vec<Anomaly> {
         if let (Some((value, writer)), Some(own)) = (other, appended) {
             let (name, other) = (&this.name, orders.transaction(writer));
             let by = &other.name;
-            let story = format!("{name} read {key} without {value} of {by}, and appended {own} behind it");
-            let mut anomaly = Anomaly::new(Kind::LostUpdate, story, Some(this));
+            let description =
+                format!("{name} read {key} without {value} of {by}, and appended {own} after it");
+            let mut anomaly = Anomaly::new(Kind::LostUpdate, description, Some(this));
             anomaly.who.push(other.to_string());
             anomalies.push(anomaly);
         }
@@ -186,16 +190,16 @@ fn lost_updates(orders: &Orders<'_>, number: usize) -> Vec<Anomaly> {
     anomalies
 }
 
-/// Within a transaction a list is what was read first, and then what it appended itself: its locks keep others out.
+/// Within a transaction, a list is its first read plus the transaction's own appends, because its locks exclude others.
 fn internal(this: &Transaction) -> Vec<Anomaly> {
-    /// What is known of a list: its beginning, if it was read, and what was appended.
+    /// What is known of a list: its prefix, if it was read, and the appended values.
     type Known = (Option<Vec<Value>>, Vec<Value>);
     let mut known: BTreeMap<&Key, Known> = BTreeMap::new();
     let mut anomalies = Vec::new();
     for op in &this.ops {
         match op {
             Op::Append(key, value) => known.entry(key).or_default().1.push(*value),
-            Op::Read(reading, key, list) if reading.is_promised() => {
+            Op::Read(reading, key, list) if reading.is_locking() => {
                 let (start, own) = known.entry(key).or_default();
                 let fits = match &start {
                     Some(start) => [start.as_slice(), own].concat() == *list,
@@ -204,9 +208,9 @@ fn internal(this: &Transaction) -> Vec<Anomaly> {
                 if !fits {
                     let before = start.as_ref().map_or_else(|| "…".to_owned(), |start| format!("{start:?}"));
                     let name = &this.name;
-                    let story =
+                    let description =
                         format!("{name} read {key} as {list:?}, which was {before} to it and then {own:?}");
-                    anomalies.push(Anomaly::new(Kind::Internal, story, Some(this)));
+                    anomalies.push(Anomaly::new(Kind::Internal, description, Some(this)));
                 }
                 (*start, *own) = (Some(list.clone()), Vec::new());
             }

@@ -1,4 +1,4 @@
-//! A bank's history: transfers, and counts of all its money. Whatever is rolled back, none is made or lost.
+//! The history of a bank: transfers, and audits of all accounts. No rollback may create or lose money.
 
 use super::anomaly::{Anomaly, Kind};
 use super::model::Outcome;
@@ -7,32 +7,32 @@ use std::collections::BTreeMap;
 /// Balances by account.
 pub type Balances = BTreeMap<String, i64>;
 
-/// Money on its way.
+/// A transfer between accounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
     /// The transaction.
     pub name: String,
-    /// What it adds to which accounts; together nothing.
+    /// The amount added to each account. The sum is zero.
     pub moves: Vec<(String, i64)>,
-    /// Its end.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
-/// All of it.
+/// A complete history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bank {
-    /// In the beginning.
+    /// The initial balances.
     pub opening: Balances,
-    /// In no order.
+    /// In any order.
     pub transfers: Vec<Transfer>,
-    /// Who read all accounts under a lock, and what was in them.
+    /// The transactions that read all accounts under locks, with the balances that they saw.
     pub audits: Vec<(String, Balances)>,
-    /// In the end.
+    /// The final balances.
     pub closing: Balances,
 }
 
 impl Bank {
-    /// All that is wrong with it.
+    /// Finds all anomalies.
     pub fn check(&self) -> Vec<Anomaly> {
         let total = |balances: &Balances| balances.values().sum::<i64>();
         let right = total(&self.opening);
@@ -54,11 +54,12 @@ impl Bank {
             for (account, balance) in &expected {
                 let found = self.closing.get(account);
                 if found != Some(balance) {
-                    let story = format!("{account} should hold {balance} in the end, and holds {found:?}");
-                    wrong.push((Kind::Money, story));
+                    let description =
+                        format!("{account} should hold {balance} in the end, and holds {found:?}");
+                    wrong.push((Kind::Money, description));
                 }
             }
         }
-        wrong.into_iter().map(|(kind, story)| Anomaly::new(kind, story, None)).collect()
+        wrong.into_iter().map(|(kind, description)| Anomaly::new(kind, description, None)).collect()
     }
 }

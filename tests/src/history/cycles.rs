@@ -1,5 +1,5 @@
-//! Circles in a directed graph: strongly connected components (R. Tarjan, *Depth-first search and linear graph
-//! algorithms*, 1972), and the shortest way from one node to another.
+//! Cycles in a directed graph: strongly connected components (R. Tarjan, *Depth-first search and linear graph
+//! algorithms*, 1972), and shortest paths.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,14 +24,14 @@ struct Search {
     counter: usize,
     index: Vec<Option<usize>>,
     low: Vec<usize>,
-    /// Is it on the stack?
+    /// Whether the node is on the stack.
     waits: Vec<bool>,
     stack: Vec<usize>,
     found: Vec<Vec<usize>>,
 }
 
 impl Search {
-    /// Without recursion: a history may be longer than a stack is deep.
+    /// Iterative, because a long history would overflow the call stack.
     fn visit(&mut self, root: usize, next: &impl Fn(usize) -> Vec<usize>) {
         let mut path = vec![self.enter(root, next)];
         while let Some((node, children)) = path.last_mut() {
@@ -83,7 +83,7 @@ impl Search {
     }
 }
 
-/// The shortest way, both ends included.
+/// The shortest path, including both ends.
 pub(super) fn shortest(from: usize, to: usize, next: impl Fn(usize) -> Vec<usize>) -> Option<Vec<usize>> {
     let mut came_from = BTreeMap::from([(from, from)]);
     let mut queue = VecDeque::from([from]);

@@ -1,5 +1,4 @@
-//! Who depends on whom, among committed transactions: by writing behind another (ww), by reading what another wrote (wr),
-//! by not having read yet what another wrote (rw).
+//! The dependency graph of committed transactions: write-write (ww), write-read (wr) and read-write (rw) edges.
 
 use super::anomaly::{Anomaly, Kind};
 use super::cycles::{components, shortest};
@@ -7,10 +6,10 @@ use super::model::{Key, Value};
 use super::order::Orders;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many circles of a component are compared at most; the shortest is told.
-const CIRCLES: usize = 50;
+/// The most cycles of one component that are compared. The shortest is reported.
+const MAX_CYCLES: usize = 50;
 
-/// How one transaction comes before another.
+/// The kind of a dependency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Edge {
     Ww,
@@ -18,7 +17,7 @@ enum Edge {
     Rw,
 }
 
-/// And by which value.
+/// A dependency with the value that causes it.
 #[derive(Debug, Clone, Copy)]
 struct Link<'a> {
     edge: Edge,
@@ -26,13 +25,13 @@ struct Link<'a> {
     value: Value,
 }
 
-/// All of it: by node and following node, at most one link of a kind.
+/// By source and target node, at most one link of each kind.
 pub(super) struct Graph<'a> {
     orders: &'a Orders<'a>,
     links: BTreeMap<usize, BTreeMap<usize, BTreeMap<Edge, Link<'a>>>>,
 }
 
-/// How many values of the list stood there before the reader appended its own.
+/// The number of values in the list before the reader's own appends.
 pub(super) fn external(orders: &Orders<'_>, reader: usize, key: &Key, list: &[Value]) -> usize {
     let own: Vec<Value> = orders.transaction(reader).appended(key).collect();
     list.iter().position(|value| own.contains(value)).unwrap_or(list.len())
@@ -59,7 +58,7 @@ impl<'a> Graph<'a> {
 
     fn add_reads(&mut self, reader: usize) {
         let orders = self.orders;
-        for (_, key, list) in orders.transaction(reader).promised() {
+        for (_, key, list) in orders.transaction(reader).locking_reads() {
             let Some(whole) = orders.committed.get(key) else { continue };
             let seen = &list[..external(orders, reader, key, list)];
             let last =
@@ -92,8 +91,8 @@ impl<'a> Graph<'a> {
             .collect()
     }
 
-    /// The shortest circle of each component that is one by these edges, with a first step of this kind.
-    fn circles(&self, first: Edge, rest: &[Edge]) -> Vec<Vec<Step<'a>>> {
+    /// For each component of these edges, the shortest cycle that starts with an edge of this kind.
+    fn cycles_of(&self, first: Edge, rest: &[Edge]) -> Vec<Vec<Step<'a>>> {
         let mut all = rest.to_vec();
         all.push(first);
         let components = components(self.orders.history.transactions.len(), |node| self.next(node, &all));
@@ -105,9 +104,9 @@ impl<'a> Graph<'a> {
             let steps = component
                 .iter()
                 .flat_map(|from| within(*from, &[first]).into_iter().map(move |to| (*from, to)));
-            let circles =
+            let cycles_of =
                 steps.filter_map(|(from, to)| Some((from, shortest(to, from, |node| within(node, rest))?)));
-            let (from, way) = circles.take(CIRCLES).min_by_key(|(_, way)| way.len())?;
+            let (from, way) = cycles_of.take(MAX_CYCLES).min_by_key(|(_, way)| way.len())?;
             let start = self.link(from, way[0], &[first])?;
             let others = way.windows(2).map(|pair| self.link(pair[0], pair[1], rest));
             std::iter::once(Some(start)).chain(others).collect::<Option<Vec<_>>>()
@@ -121,7 +120,7 @@ impl<'a> Graph<'a> {
         Some(Step { from, to, link: *link })
     }
 
-    /// All circles that may not be, each in words.
+    /// All forbidden cycles, each with a description.
     pub fn anomalies(&self) -> Vec<Anomaly> {
         use Edge::{Rw, Wr, Ww};
         let mut anomalies = Vec::new();
@@ -131,20 +130,20 @@ impl<'a> Graph<'a> {
             (Kind::GSingle, Rw, &[Ww, Wr][..]),
             (Kind::G2, Rw, &[Ww, Wr, Rw][..]),
         ] {
-            let circles = self.circles(first, rest);
-            // With a single rw it has the other name.
-            let fitting = circles.into_iter().filter(|circle| {
-                kind != Kind::G2 || circle.iter().filter(|step| step.link.edge == Rw).count() > 1
+            let cycles_of = self.cycles_of(first, rest);
+            // A cycle with a single rw edge is G-single instead.
+            let fitting = cycles_of.into_iter().filter(|cycle| {
+                kind != Kind::G2 || cycle.iter().filter(|step| step.link.edge == Rw).count() > 1
             });
-            anomalies.extend(fitting.map(|circle| self.tell(kind, &circle)));
+            anomalies.extend(fitting.map(|cycle| self.tell(kind, &cycle)));
         }
         anomalies
     }
 
-    fn tell(&self, kind: Kind, circle: &[Step<'a>]) -> Anomaly {
-        let steps: Vec<String> = circle.iter().map(|step| self.words(step)).collect();
-        let mut anomaly = Anomaly::new(kind, steps.join(",\n  then ") + ": a circle", None);
-        anomaly.who = circle.iter().map(|step| self.orders.transaction(step.from).to_string()).collect();
+    fn tell(&self, kind: Kind, cycle: &[Step<'a>]) -> Anomaly {
+        let steps: Vec<String> = cycle.iter().map(|step| self.words(step)).collect();
+        let mut anomaly = Anomaly::new(kind, steps.join(",\n  then ") + ": a cycle", None);
+        anomaly.who = cycle.iter().map(|step| self.orders.transaction(step.from).to_string()).collect();
         anomaly
     }
 
@@ -153,14 +152,14 @@ impl<'a> Graph<'a> {
         let (from, to) = (name(step.from), name(step.to));
         let Link { edge, key, value } = step.link;
         match edge {
-            Edge::Ww => format!("{to} appended {value} to {key} right behind {from} (ww)"),
+            Edge::Ww => format!("{to} appended {value} to {key} directly after {from} (ww)"),
             Edge::Wr => format!("{to} read {key} with {value} of {from} in it (wr)"),
             Edge::Rw => format!("{from} read {key} without {value}, which {to} appended (rw)"),
         }
     }
 }
 
-/// A step of a circle.
+/// One edge of a cycle.
 struct Step<'a> {
     from: usize,
     to: usize,

@@ -1,4 +1,4 @@
-//! What was done, and what came of it.
+//! Transactions, their operations and their outcomes.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key(pub String);
 
-/// What is appended to a list; each only once in a history.
+/// A list element. Each occurs only once in a history.
 pub type Value = u64;
 
-/// How something was read.
+/// The kind of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reading {
-    /// Under a lock: SELECT … FOR UPDATE or FOR SHARE.
+    /// SELECT … FOR UPDATE or FOR SHARE.
     Locking,
-    /// Without, by a session that wants to see only what is decided.
+    /// A plain read at `read_committed` isolation.
     Checked,
-    /// Without.
+    /// A plain read.
     Plain,
 }
 
 impl Reading {
-    /// May it see committed data only, which stays so until the reader has ended?
-    pub fn is_promised(self) -> bool {
+    /// Whether it sees only committed data, which stays unchanged until the reader ends.
+    pub fn is_locking(self) -> bool {
         match self {
             Self::Locking => true,
             Self::Checked | Self::Plain => false,
         }
     }
 
-    /// May it see committed data only?
-    pub fn is_of_decided(self) -> bool {
+    /// Whether it sees only committed data.
+    pub fn sees_only_committed(self) -> bool {
         match self {
             Self::Locking | Self::Checked => true,
             Self::Plain => false,
@@ -38,36 +38,36 @@ impl Reading {
     }
 }
 
-/// What a transaction did, and was answered to.
+/// An operation that the server acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// It appended.
+    /// An append to a list.
     Append(Key, Value),
-    /// It read this.
+    /// A read, with its result.
     Read(Reading, Key, Vec<Value>),
 }
 
-/// What came of a transaction.
+/// The outcome of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is for good.
+    /// It is committed.
     Committed,
-    /// It is as if it had never been.
+    /// It is rolled back.
     RolledBack,
-    /// It should be rolled back, and cannot be.
+    /// Its rollback is blocked.
     Blocked,
-    /// Nobody was told.
+    /// The client never learned the outcome.
     Unknown,
 }
 
 /// A transaction, global or local.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
-    /// A word.
+    /// One word.
     pub name: String,
     /// In order.
     pub ops: Vec<Op>,
-    /// Its end.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
@@ -80,28 +80,28 @@ impl Transaction {
         })
     }
 
-    /// What it read and may act upon, though others may have written since.
+    /// Its reads of committed data. Others may have written since.
     pub fn decided(&self) -> impl Iterator<Item = (&Key, &[Value])> {
         self.ops.iter().filter_map(|op| match op {
-            Op::Read(reading, key, list) if reading.is_of_decided() => Some((key, list.as_slice())),
+            Op::Read(reading, key, list) if reading.sees_only_committed() => Some((key, list.as_slice())),
             Op::Append(..) | Op::Read(..) => None,
         })
     }
 
-    /// What it read and was promised, each with its place among the operations.
-    pub fn promised(&self) -> impl Iterator<Item = (usize, &Key, &[Value])> {
+    /// Its locking reads, each with its index among the operations.
+    pub fn locking_reads(&self) -> impl Iterator<Item = (usize, &Key, &[Value])> {
         self.ops.iter().enumerate().filter_map(|(at, op)| match op {
-            Op::Read(reading, key, list) if reading.is_promised() => Some((at, key, list.as_slice())),
+            Op::Read(reading, key, list) if reading.is_locking() => Some((at, key, list.as_slice())),
             Op::Append(..) | Op::Read(..) => None,
         })
     }
 }
 
-/// All of it.
+/// A complete history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
-    /// In no order.
+    /// In any order.
     pub transactions: Vec<Transaction>,
-    /// What the lists were when all had ended.
+    /// The final state of the lists.
     pub end: BTreeMap<Key, Vec<Value>>,
 }

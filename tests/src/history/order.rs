@@ -1,18 +1,17 @@
-//! In which order the values of each list came. What is left in the end tells it; where that is not known, the longest
-//! read does.
+//! The version order of each list. It comes from the final state, or from the longest read if that is unknown.
 
 use super::anomaly::{Anomaly, Kind};
 use super::model::{History, Key, Op, Outcome, Transaction, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The lists of a history, and who wrote what.
+/// The lists of a history, and the writer of each value.
 pub(super) struct Orders<'a> {
     pub history: &'a History,
-    /// By list and value: the number of the transaction.
+    /// The transaction index by list and value.
     writers: BTreeMap<(&'a Key, Value), usize>,
-    /// As they were found.
+    /// The lists as they were observed.
     found: BTreeMap<&'a Key, &'a [Value]>,
-    /// Without what was rolled back.
+    /// The lists without rolled-back values.
     pub committed: BTreeMap<&'a Key, Vec<Value>>,
 }
 
@@ -24,10 +23,13 @@ impl<'a> Orders<'a> {
             for op in &transaction.ops {
                 if let Op::Append(key, value) = op {
                     let before = writers.insert((key, *value), number);
-                    assert!(before.is_none(), "{value} is appended to {key} twice, which tells nothing");
+                    assert!(
+                        before.is_none(),
+                        "{value} is appended to {key} twice, so the history is invalid"
+                    );
                 }
             }
-            for (_, key, list) in transaction.promised() {
+            for (_, key, list) in transaction.locking_reads() {
                 let longest = found.entry(key).or_default();
                 if list.len() > longest.len() {
                     *longest = list;
@@ -44,7 +46,7 @@ impl<'a> Orders<'a> {
         orders
     }
 
-    /// Who appended this.
+    /// The transaction that appended this value.
     pub fn writer(&self, key: &'a Key, value: Value) -> Option<usize> {
         self.writers.get(&(key, value)).copied()
     }
@@ -53,7 +55,7 @@ impl<'a> Orders<'a> {
         &self.history.transactions[number]
     }
 
-    /// A transaction of which nobody knows has committed if something of it is there.
+    /// A transaction with an unknown outcome counts as committed if one of its values is present.
     pub fn has_committed(&self, number: usize) -> bool {
         let transaction = self.transaction(number);
         match transaction.outcome {
@@ -70,13 +72,13 @@ impl<'a> Orders<'a> {
         self.writer(key, value).is_some_and(|writer| self.has_committed(writer))
     }
 
-    /// Everything that was read, by whom if not by the end.
+    /// All reads with their readers. The final state has no reader.
     fn reads(&self) -> impl Iterator<Item = (Option<&'a Transaction>, bool, &'a Key, &'a [Value])> {
         let end = self.history.end.iter().map(|(key, list)| (None, true, key, list.as_slice()));
         let all = self.history.transactions.iter().flat_map(|transaction| {
             transaction.ops.iter().filter_map(move |op| match op {
                 Op::Read(reading, key, list) => {
-                    Some((Some(transaction), reading.is_promised(), key, list.as_slice()))
+                    Some((Some(transaction), reading.is_locking(), key, list.as_slice()))
                 }
                 Op::Append(..) => None,
             })
@@ -84,7 +86,7 @@ impl<'a> Orders<'a> {
         all.chain(end)
     }
 
-    /// What cannot be in any list, whoever reads it how.
+    /// Values that no read of any kind may return.
     pub fn malformed(&self) -> Vec<Anomaly> {
         let mut anomalies = Vec::new();
         for (who, _, key, list) in self.reads() {
@@ -92,35 +94,35 @@ impl<'a> Orders<'a> {
             let mut seen = BTreeSet::new();
             for value in list {
                 if self.writer(key, *value).is_none() {
-                    let story = format!("{name} read {key} with {value} in it, which nobody appended");
-                    anomalies.push(Anomaly::new(Kind::Unwritten, story, who));
+                    let description = format!("{name} read {key} with {value} in it, which nobody appended");
+                    anomalies.push(Anomaly::new(Kind::Unwritten, description, who));
                 }
                 if !seen.insert(value) {
-                    let story = format!("{name} read {key} with {value} in it twice");
-                    anomalies.push(Anomaly::new(Kind::Duplicate, story, who));
+                    let description = format!("{name} read {key} with {value} in it twice");
+                    anomalies.push(Anomaly::new(Kind::Duplicate, description, who));
                 }
             }
         }
         anomalies
     }
 
-    /// Reads that do not fit together: without what was rolled back, each must be a beginning of the whole.
+    /// Incompatible reads. Without rolled-back values, each read must be a prefix of the whole list.
     pub fn incompatible(&self) -> Vec<Anomaly> {
-        let promised = self.reads().filter(|(_, promised, ..)| *promised);
-        let wrong = promised.filter_map(|(who, _, key, list)| {
+        let locking_reads = self.reads().filter(|(_, locking_reads, ..)| *locking_reads);
+        let wrong = locking_reads.filter_map(|(who, _, key, list)| {
             let whole = self.committed.get(key)?;
             let read: Vec<Value> =
                 list.iter().copied().filter(|value| self.is_committed(key, *value)).collect();
-            // What a transaction read of its own is its own matter until it commits.
+            // A transaction's reads of its own writes do not count until it commits.
             let fits = whole.starts_with(&read) || who.is_some_and(|t| t.outcome != Outcome::Committed);
             let name = who.map_or("the end", |transaction| &transaction.name);
-            let story = || format!("{name} read {key} as {read:?}, which is no beginning of {whole:?}");
-            (!fits).then(|| Anomaly::new(Kind::IncompatibleOrder, story(), who))
+            let description = || format!("{name} read {key} as {read:?}, which is not a prefix of {whole:?}");
+            (!fits).then(|| Anomaly::new(Kind::IncompatibleOrder, description(), who))
         });
         wrong.collect()
     }
 
-    /// What was committed and is not there in the end.
+    /// Committed values that are missing from the final state.
     pub fn lost(&self) -> Vec<Anomaly> {
         let committed = self.history.transactions.iter().filter(|t| t.outcome == Outcome::Committed);
         let appends =
@@ -129,14 +131,14 @@ impl<'a> Orders<'a> {
             let Op::Append(key, value) = op else { return None };
             let end = self.history.end.get(key)?;
             let name = &transaction.name;
-            let story =
+            let description =
                 || format!("{name} appended {value} to {key} and committed, and in the end it is not there");
-            (!end.contains(value)).then(|| Anomaly::new(Kind::LostAppend, story(), Some(transaction)))
+            (!end.contains(value)).then(|| Anomaly::new(Kind::LostAppend, description(), Some(transaction)))
         });
         lost.collect()
     }
 
-    /// Values of a list as found, each with its writer.
+    /// The observed values of a list, each with its writer.
     pub fn found(&self, key: &'a Key) -> Vec<(Value, Option<usize>)> {
         let list = self.found.get(key).copied().unwrap_or_default();
         list.iter().map(|value| (*value, self.writer(key, *value))).collect()

@@ -1,4 +1,4 @@
-//! Small histories, each with what is wrong with it.
+//! Small histories with known anomalies.
 
 use super::bank::{Balances, Bank, Transfer};
 use super::{Anomaly, History, Kind, Outcome, check};
@@ -14,12 +14,12 @@ fn found(history: &str) -> Vec<Anomaly> {
     check(&history.parse().unwrap())
 }
 
-fn stories(history: &str) -> Vec<String> {
-    found(history).into_iter().map(|anomaly| anomaly.story).collect()
+fn descriptions(history: &str) -> Vec<String> {
+    found(history).into_iter().map(|anomaly| anomaly.description).collect()
 }
 
 #[test]
-fn a_history_is_read_as_it_is_written() {
+fn text_form_round_trips() {
     let text = "a committed: append x 1, read x [1 2], plain y []\nb rolled-back: \nc blocked: append y 7\n\
                 d unknown: append y 8\nend: read x [1 2]\nend: read y []\n";
     assert_eq!(text.parse::<History>().unwrap().to_string(), text);
@@ -39,14 +39,14 @@ fn serial_histories_are_clean() {
     for history in [
         "",
         "a committed: append x 1, append y 2\nb committed: read x [1], read y [2], append x 3\nend: read x [1 3], read y [2]",
-        // One after the other, and each reads what it wrote itself.
+        // Serial, and each reads its own writes.
         "a committed: append x 1, read x [1], append x 2, read x [1 2]\nb committed: read x [1 2], append x 3, read x [1 2 3]\n\
          end: read x [1 2 3]",
-        // Rolled back, and nobody saw it.
+        // Rolled back, and never read.
         "a rolled-back: append x 1, read x [1]\nb committed: read x [], append x 2\nend: read x [2]",
-        // Two that read first and write then, in turn.
+        // Two serial read-modify-write transactions.
         "a committed: read x [], append x 1\nb committed: read x [1], append x 2\nend: read x [1 2]",
-        // Nobody knows of a, and it is there, or it is not.
+        // The outcome of a is unknown, so its value may be present or not.
         "a unknown: append x 1\nb committed: read x [1]\nend: read x [1]",
         "a unknown: append x 1\nb committed: read x []\nend: read x []",
     ] {
@@ -69,7 +69,7 @@ fn checked_reads_see_what_is_decided_and_may_be_overtaken() {
 }
 
 #[test]
-fn but_not_what_nobody_wrote() {
+fn no_read_may_return_an_unwritten_value() {
     assert_eq!(kinds("a committed: append x 1, plain x [7]\nend: read x [1]"), [Kind::Unwritten]);
     assert_eq!(kinds("a committed: append x 1, plain x [1 1]\nend: read x [1]"), [Kind::Duplicate]);
 }
@@ -79,8 +79,8 @@ fn g0_dirty_write() {
     let history = "a committed: append x 1, append y 2\nb committed: append x 3, append y 4\nend: read x [1 3], read y [4 2]";
     assert_eq!(kinds(history), [Kind::G0]);
     let reported =
-        "b appended 3 to x right behind a (ww),\n  then a appended 2 to y right behind b (ww): a circle";
-    assert_eq!(stories(history), [reported]);
+        "b appended 3 to x right behind a (ww),\n  then a appended 2 to y right behind b (ww): a cycle";
+    assert_eq!(descriptions(history), [reported]);
     assert_eq!(
         found(history)[0].who,
         ["a committed: append x 1, append y 2", "b committed: append x 3, append y 4"]
@@ -108,7 +108,7 @@ fn g0_over_three_transactions() {
 fn g1a_aborted_read() {
     let history = "a rolled-back: append x 1\nb committed: read x [1]\nend: read x []";
     assert_eq!(kinds(history), [Kind::G1a]);
-    assert_eq!(stories(history), ["b read x with 1 in it, of a, which did not commit"]);
+    assert_eq!(descriptions(history), ["b read x with 1 in it, of a, which did not commit"]);
 }
 
 #[test]
@@ -125,8 +125,8 @@ fn g1a_what_was_rolled_back_is_there_in_the_end() {
 fn g1b_intermediate_read() {
     let history = "a committed: append x 1, append x 2\nb rolled-back: read x [1]\nend: read x [1 2]";
     assert_eq!(kinds(history), [Kind::G1b]);
-    assert_eq!(stories(history), ["b read x up to 1 of a, which appended 2 there afterwards"]);
-    // Committed, it depends on a, and a on it: it did not see the second.
+    assert_eq!(descriptions(history), ["b read x up to 1 of a, which appended 2 there afterwards"]);
+    // If it commits, it depends on a, and a depends on it, because it missed the second value.
     let committed = history.replace("rolled-back", "committed");
     assert_eq!(kinds(&committed), [Kind::G1b, Kind::GSingle]);
 }
@@ -135,8 +135,8 @@ fn g1b_intermediate_read() {
 fn g1c_circular_information_flow() {
     let history = "a committed: append x 1, read y [2]\nb committed: append y 2, read x [1]\nend: read x [1], read y [2]";
     assert_eq!(kinds(history), [Kind::G1c]);
-    let reported = "b read x with 1 of a in it (wr),\n  then a read y with 2 of b in it (wr): a circle";
-    assert_eq!(stories(history), [reported]);
+    let reported = "b read x with 1 of a in it (wr),\n  then a read y with 2 of b in it (wr): a cycle";
+    assert_eq!(descriptions(history), [reported]);
 }
 
 #[test]
@@ -150,8 +150,8 @@ fn g_single_read_skew() {
     let history = "a committed: read x [], read y [2]\nb committed: append x 1, append y 2\nend: read x [1], read y [2]";
     assert_eq!(kinds(history), [Kind::GSingle]);
     let reported =
-        "a read x without 1, which b appended (rw),\n  then a read y with 2 of b in it (wr): a circle";
-    assert_eq!(stories(history), [reported]);
+        "a read x without 1, which b appended (rw),\n  then a read y with 2 of b in it (wr): a cycle";
+    assert_eq!(descriptions(history), [reported]);
 }
 
 #[test]
@@ -165,21 +165,21 @@ fn g2_write_skew() {
 fn lost_update() {
     let history = "a committed: read x [], append x 1\nb committed: read x [], append x 2\nend: read x [1 2]";
     assert_eq!(kinds(history), [Kind::GSingle, Kind::LostUpdate]);
-    assert!(stories(history).contains(&"b read x without 1 of a, and appended 2 behind it".to_owned()));
+    assert!(descriptions(history).contains(&"b read x without 1 of a, and appended 2 after it".to_owned()));
 }
 
 #[test]
 fn lost_append() {
     let history = "a committed: read x [], append x 1\nb committed: append x 2\nend: read x [1]";
     assert_eq!(kinds(history), [Kind::LostAppend]);
-    assert_eq!(stories(history), ["b appended 2 to x and committed, and in the end it is not there"]);
+    assert_eq!(descriptions(history), ["b appended 2 to x and committed, and in the end it is not there"]);
 }
 
 #[test]
 fn dirty_update() {
     let history = "a rolled-back: append x 1\nb committed: append x 2\nend: read x [1 2]";
     assert_eq!(kinds(history), [Kind::G1a, Kind::DirtyUpdate]);
-    assert!(stories(history).contains(&"b appended 2 to x on 1 of a, which did not commit".to_owned()));
+    assert!(descriptions(history).contains(&"b appended 2 to x on 1 of a, which did not commit".to_owned()));
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn incompatible_order() {
     let history =
         "a committed: append x 1\nb committed: append x 2\nc committed: read x [2 1]\nend: read x [1 2]";
     assert!(kinds(history).contains(&Kind::IncompatibleOrder), "{:?}", found(history));
-    // Where the end is not known the longest read is the order.
+    // Without a final state, the longest read gives the order.
     let history = "a committed: append x 1\nb committed: append x 2\nc committed: read x [2 1]\nd committed: read x [1]";
     assert!(kinds(history).contains(&Kind::IncompatibleOrder), "{:?}", found(history));
 }
@@ -224,7 +224,7 @@ fn long_histories_are_walked_without_recursion() {
     let all: Vec<String> = (0..count).map(|n| n.to_string()).collect();
     let clean = format!("{}\nend: read x [{}]", lines.join("\n"), all.join(" "));
     assert_eq!(found(&clean), []);
-    // The first comes back at the end.
+    // The first transaction closes the cycle.
     let closed = format!("{clean}, read y [0 1]").replace("append x 0\n", "append x 0, append y 1\n");
     let closed = closed
         .replace(&format!("append x {}\n", count - 1), &format!("append x {}, append y 0\n", count - 1));
@@ -253,17 +253,18 @@ fn a_bank_without_loss_is_clean() {
 
 #[test]
 fn money_that_is_lost_moved_or_miscounted_is_found() {
-    let stories = |bank: Bank| bank.check().into_iter().map(|anomaly| anomaly.story).collect::<Vec<_>>();
+    let descriptions =
+        |bank: Bank| bank.check().into_iter().map(|anomaly| anomaly.description).collect::<Vec<_>>();
     let mut lost = bank();
     lost.closing.insert("b".to_owned(), 12);
-    assert_eq!(stories(lost).len(), 2);
+    assert_eq!(descriptions(lost).len(), 2);
     let mut moved = bank();
     moved.closing = Balances::from([("a".to_owned(), 2), ("b".to_owned(), 18)]);
-    assert_eq!(stories(moved)[0], "a should hold 7 in the end, and holds Some(2)");
+    assert_eq!(descriptions(moved)[0], "a should hold 7 in the end, and holds Some(2)");
     let mut miscounted = bank();
     miscounted.audits[0].1.insert("a".to_owned(), 10);
-    assert_eq!(stories(miscounted), ["t3 counted 23 and not 20: {\"a\": 10, \"b\": 13}"]);
+    assert_eq!(descriptions(miscounted), ["t3 counted 23 and not 20: {\"a\": 10, \"b\": 13}"]);
     let mut blocked = bank();
     blocked.transfers[1].outcome = Outcome::Blocked;
-    assert_eq!(stories(blocked), ["t2 cannot be rolled back"]);
+    assert_eq!(descriptions(blocked), ["t2 cannot be rolled back"]);
 }

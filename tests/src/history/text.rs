@@ -1,5 +1,5 @@
-//! A history as text, a transaction a line: `T1 committed: append x 1, read x [1 2], plain y []`; what is left in the end
-//! is `end: read x [1 2]`. What a failing test prints can be pasted into a test.
+//! A history as text, one transaction per line: `T1 committed: append x 1, read x [1 2], plain y []`. The final state
+//! is `end: read x [1 2]`. The output of a failing test can be pasted into a unit test.
 
 use super::model::{History, Key, Op, Outcome, Reading, Transaction};
 use crate::{Context, Failure, Result};

@@ -1,7 +1,7 @@
-//! Drivers of other languages: PyMySQL, mysql2 and go-sql-driver; psycopg, asyncpg, node-postgres, pgx, lib/pq and
-//! pgjdbc. Their check programs lie in `tests/drivers`.
+//! Client drivers in other languages: PyMySQL, mysql2 and go-sql-driver; psycopg, asyncpg, node-postgres, pgx, lib/pq
+//! and pgjdbc. Their check programs are in `tests/drivers`.
 //!
-//! Libraries go into the cache by the ordinary clients of their languages, which know their own registries.
+//! Each language's own package manager installs the libraries into the cache.
 
 pub mod postgres;
 
@@ -47,7 +47,7 @@ fn python_program(language: &str, what: &str, file: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Debian splits `venv` off from Python: a first failure is answered by installing it.
+/// Debian packages `venv` separately, so install it if the first attempt fails.
 fn make_venv(python: &Path, dir: &Path) -> Result<()> {
     let make = || run(Command::new(python).args(["-m", "venv"]).arg(dir)).map(drop);
     make().or_else(|_| {
@@ -82,7 +82,7 @@ pub fn go() -> Result<Command> {
     go_program("go", "go-sql-driver", &["main.go"])
 }
 
-/// The program of a folder, made from these files and what its `go.mod` names.
+/// Compiles the program in a directory from these files and its `go.mod`.
 fn go_program(language: &str, what: &str, files: &[&str]) -> Result<Command> {
     let go = program("go", &["golang-go"])?;
     let name = name(language, &[&["go.mod", "go.sum"], files].concat())?;
@@ -90,7 +90,7 @@ fn go_program(language: &str, what: &str, files: &[&str]) -> Result<Command> {
         step(&format!("compiling the check program of {what}"));
         let mut build = Command::new(&go);
         build.args(["build", "-o"]).arg(dir.join("check")).arg(".").current_dir(folder(language));
-        // A machine without a home folder has no place for Go's own caches.
+        // Go keeps its caches in the home directory, which may not exist.
         if std::env::var_os("HOME").is_none() {
             build.env("GOPATH", cache().join("go")).env("GOCACHE", cache().join("go-build"));
         }

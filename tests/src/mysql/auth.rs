@@ -1,4 +1,4 @@
-//! Signing in by password on a bare connection, and changing the user in the middle.
+//! Password authentication on a raw connection, and COM_CHANGE_USER.
 
 use super::packet::{Packet, Reader};
 use super::raw::{Capabilities, Raw};
@@ -6,29 +6,29 @@ use crate::{Context, Failure, Result};
 use mysql_common::crypto;
 use mysql_common::packets::AuthPlugin;
 
-/// Long passwords and flags, a schema, local files, the protocol of 4.1, transactions, passwords by challenge, several
-/// statements and results, also prepared, named ways to sign in.
+/// Long passwords, long flags, connect with database, local files, protocol 4.1, transactions, secure connection,
+/// multi-statements, multi-results (also prepared), and authentication plugins.
 const ALWAYS: u64 = 1 << 0 | 1 << 2 | 1 << 3 | 1 << 7 | 1 << 9 | 1 << 13 | 1 << 15 | 7 << 16 | 1 << 19;
 const SESSION_TRACK: u64 = 1 << 23;
 const DEPRECATE_EOF: u64 = 1 << 24;
 const ATTRIBUTES: u64 = 1 << 27;
 
-/// Not comparable: compression and TLS are between the proxy and each of its sides.
-const LEGS_OWN: u64 = 1 << 5 | 1 << 11 | 1 << 26;
+/// Not compared: the proxy negotiates compression and TLS separately with each side.
+const PER_SIDE: u64 = 1 << 5 | 1 << 11 | 1 << 26;
 
-/// utf8mb4, in the collation that both servers know.
+/// utf8mb4, in a collation that both servers have.
 const UTF8MB4: u8 = 45;
 
 const ASK_KEY: u8 = 2;
 const FAST: u8 = 3;
 const WHOLE_PASSWORD: u8 = 4;
 
-/// A greeting, as far as it is needed to answer.
+/// The parts of the server's greeting that the reply needs.
 struct Greeting {
     capabilities: u64,
     nonce: Vec<u8>,
     plugin: Vec<u8>,
-    /// Without the connection's number, the challenge, and the flags that are each side's own.
+    /// The greeting without the connection id, the challenge, and the per-side flags.
     masked: Packet,
 }
 
@@ -49,7 +49,7 @@ impl Greeting {
         reader.take(1);
         let plugin = reader.text().to_vec();
         let mut masked = packet.clone();
-        let shared = (capabilities & !LEGS_OWN).to_le_bytes();
+        let shared = (capabilities & !PER_SIDE).to_le_bytes();
         masked.body[at..at + 12].fill(b'?');
         masked.body[at + 13..at + 15].copy_from_slice(&shared[..2]);
         masked.body[at + 18..at + 20].copy_from_slice(&shared[2..4]);
@@ -85,13 +85,16 @@ impl Raw {
         answer.extend(password);
         answer.extend([schema.as_bytes(), b"\0", &greeting.plugin, b"\0"].concat());
         self.reply(&answer).await?;
-        let mut ok = self.proven(user.1, greeting.nonce).await?.or_fail("signing in: the server has gone")?;
-        // Its number depends on whether the server remembered the account.
+        let mut ok = self
+            .proven(user.1, greeting.nonce)
+            .await?
+            .or_fail("authentication: the server closed the connection")?;
+        // Its sequence number depends on whether the server had cached the account.
         ok.number = 0;
         if ok.kind() != 0 {
-            return Err(Failure::new(format!("signing in: {ok}")));
+            return Err(Failure::new(format!("authentication: {ok}")));
         }
-        // MariaDB's own flags that are not relayed: progress reports, COM_MULTI, cached metadata.
+        // MariaDB flags that the proxy does not relay: progress reports, COM_MULTI, cached metadata.
         if greeting.capabilities & 1 == 0 {
             let end = greeting.masked.body.iter().skip(1).position(|byte| *byte == 0).or_fail("a version")?;
             greeting.masked.body[end + 2 + 27] &= 0b1100;
@@ -100,10 +103,11 @@ impl Raw {
         Ok(())
     }
 
-    /// COM_CHANGE_USER, and the last packet that answers it. Nothing if the server has closed the connection.
+    /// Sends COM_CHANGE_USER and returns the last packet of the response, or `None` if the server closed the
+    /// connection.
     pub async fn change_user(&mut self, user: (&str, &str), schema: &str) -> Result<Option<Packet>> {
         let native = b"mysql_native_password";
-        // The challenge for it is in the request to switch that follows: an answer of one byte fits none.
+        // A one-byte response matches no challenge, so the server sends an authentication switch with a new one.
         let mut request = vec![0x11];
         request.extend(
             [user.0.as_bytes(), b"\0\x01x", schema.as_bytes(), b"\0", &[UTF8MB4, 0], native, b"\0"].concat(),
@@ -113,7 +117,7 @@ impl Raw {
         Ok(last.map(|last| Packet { number: 0, ..last }))
     }
 
-    /// Answers what the server asks until it is content or not.
+    /// Replies to the server's authentication requests until it accepts or rejects.
     async fn proven(&mut self, password: &str, mut nonce: Vec<u8>) -> Result<Option<Packet>> {
         loop {
             let Some(packet) = self.message().await?.pop() else { return Ok(None) };

@@ -1,25 +1,25 @@
-//! What a client sends, built from the words of a script.
+//! Builds client commands from the tokens of a script.
 
 use crate::{Context, Failure, Result};
 
 /// How COM_STMT_EXECUTE is sent.
 #[derive(Clone, Copy)]
 pub struct Form {
-    /// Rows are to be fetched.
+    /// Opens a cursor.
     pub cursor: bool,
-    /// The types of the values are told; a repetition may leave them out.
+    /// Sends the parameter types. A repeated execution may omit them.
     pub types: bool,
-    /// The number of the values is told and each has a name, an empty one here: client and server have query attributes.
+    /// Sends the parameter count and an empty name for each, as required when query attributes are negotiated.
     pub attributes: bool,
 }
 
 /// A flag of COM_STMT_EXECUTE.
-const COUNT_IS_TOLD: u8 = 8;
+const PARAMETER_COUNT_AVAILABLE: u8 = 8;
 
 /// COM_STMT_EXECUTE.
 pub fn execute(statement: u32, form: Form, values: &str) -> Result<Vec<u8>> {
     let mut payload = with_number(0x17, statement);
-    payload.push(u8::from(form.cursor) | if form.attributes { COUNT_IS_TOLD } else { 0 });
+    payload.push(u8::from(form.cursor) | if form.attributes { PARAMETER_COUNT_AVAILABLE } else { 0 });
     payload.extend(1_u32.to_le_bytes());
     let values: Vec<Value> = match values.trim() {
         "" => Vec::new(),
@@ -44,7 +44,7 @@ pub fn execute(statement: u32, form: Form, values: &str) -> Result<Vec<u8>> {
     Ok(payload)
 }
 
-/// A command about a number.
+/// A command with one numeric argument.
 pub fn with_number(command: u8, number: u32) -> Vec<u8> {
     [&[command], &number.to_le_bytes()[..]].concat()
 }
@@ -77,7 +77,7 @@ fn lenenc(text: &[u8]) -> Vec<u8> {
     [&length(text.len()), text].concat()
 }
 
-/// A number that says its own length.
+/// A length-encoded integer.
 fn length(number: usize) -> Vec<u8> {
     let bytes = number.to_le_bytes();
     match number {
@@ -88,7 +88,7 @@ fn length(number: usize) -> Vec<u8> {
     }
 }
 
-/// Bytes written in hexadecimal digits.
+/// Decodes hexadecimal digits.
 pub fn bytes(hex: &str) -> Result<Vec<u8>> {
     let hex: Vec<char> = hex.chars().filter(|c| !c.is_whitespace()).collect();
     if !hex.len().is_multiple_of(2) {
@@ -97,7 +97,7 @@ pub fn bytes(hex: &str) -> Result<Vec<u8>> {
     hex.chunks(2).map(|pair| u8::from_str_radix(&String::from_iter(pair), 16).or_fail("hex")).collect()
 }
 
-/// A text with `{x*5}` for five x, `{#e4}` for a byte, and `\n` and `\t` as in Rust.
+/// Expands `{x*5}` to five x, `{#e4}` to a byte, and `\n` and `\t` as in Rust.
 pub fn expanded(text: &str) -> Result<Vec<u8>> {
     let mut out = Vec::new();
     let text = text.replace("\\n", "\n").replace("\\t", "\t");
@@ -121,7 +121,7 @@ pub fn expanded(text: &str) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// What stands between braces, if it means something.
+/// The expansion of the text between braces, if it has one.
 fn meaning(inner: &str) -> Option<Result<Vec<u8>>> {
     if let Some(hex) = inner.strip_prefix('#') {
         return Some(bytes(hex));

@@ -1,4 +1,4 @@
-//! Packets of MySQL's protocol as they are on the wire: a number, and at most 16 MiB - 1 bytes.
+//! MySQL packets as on the wire: a sequence number and at most 16 MiB - 1 bytes.
 
 use std::collections::hash_map::DefaultHasher;
 use std::fmt;
@@ -10,7 +10,7 @@ pub const FULL: usize = 0xff_ffff;
 /// Bodies longer than this are shown by their length and a hash.
 const SHOWN: usize = 400;
 
-/// A packet of the server.
+/// A packet from the server.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packet {
     /// Its sequence number.
@@ -47,7 +47,7 @@ fn shown(bytes: &[u8]) -> String {
     format!("{}… {} bytes, {:016x}", bytes[..40].escape_ascii(), bytes.len(), hasher.finish())
 }
 
-/// A payload as the packets that carry it, the first with this number.
+/// Splits a payload into packets, starting with this sequence number.
 pub fn framed(mut number: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(payload.len() + 8);
     let mut rest = payload;
@@ -64,7 +64,7 @@ pub fn framed(mut number: u8, payload: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Reads what a server sent; zeros where there is nothing left.
+/// Reads a packet body. It returns zeros after the end.
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -75,12 +75,12 @@ impl<'a> Reader<'a> {
         head
     }
 
-    /// A number of so many bytes, the lowest first.
+    /// A little-endian integer of this many bytes.
     pub fn number(&mut self, bytes: usize) -> u64 {
         self.take(bytes).iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
-    /// A number that says its own length.
+    /// A length-encoded integer.
     pub fn lenenc(&mut self) -> u64 {
         match self.number(1) {
             0xfc => self.number(2),

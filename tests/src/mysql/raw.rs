@@ -1,5 +1,4 @@
-//! A client that adds nothing to MySQL's protocol and hides nothing of it: it signs in, sends what it is told, and gives
-//! every packet as it came.
+//! A raw MySQL client. It authenticates, sends exactly what it is given, and returns every packet unchanged.
 
 use super::packet::{FULL, Packet, framed};
 use crate::{Context, Result, wait};
@@ -8,31 +7,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// What the client says it can, beyond what any client of the last ten years can.
+/// The optional capabilities that the client announces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Capabilities {
-    /// No more.
+    /// None.
     Old,
-    /// Rows that end with OK, the session's state with each OK, and attributes of queries where the server has them.
+    /// CLIENT_DEPRECATE_EOF, session state tracking, and query attributes if the server has them.
     New,
 }
 
-/// A connection that has signed in.
+/// An authenticated connection.
 pub struct Raw {
     reader: BufReader<OwnedReadHalf>,
     writer: OwnedWriteHalf,
-    /// The number of the last packet that was received.
+    /// The sequence number of the last packet received.
     last: u8,
     /// Rows end with OK.
     pub(super) deprecate_eof: bool,
     /// A query's text comes after its attributes.
     pub(super) attributes: bool,
-    /// The server's greeting and its OK, without what differs from connection to connection.
+    /// The server's greeting and OK packet, with per-connection values masked.
     pub greeting: Vec<Packet>,
 }
 
 impl Raw {
-    /// Signs in by password, without TLS.
+    /// Authenticates by password, without TLS.
     pub async fn connect(
         port: u16,
         user: (&str, &str),
@@ -55,7 +54,7 @@ impl Raw {
         version.windows(7).any(|word| word == b"MariaDB")
     }
 
-    /// Sends a command. A server that has gone is not noticed here but where its answer is missing.
+    /// Sends a command. A closed connection shows only when the response is read.
     pub async fn command(&mut self, payload: &[u8]) -> Result<()> {
         match self.writer.write_all(&framed(0, payload)).await {
             Err(error) if gone(error.kind()) => Ok(()),
@@ -63,14 +62,14 @@ impl Raw {
         }
     }
 
-    /// Sends a message within an exchange, numbered as the next.
+    /// Sends a message within an exchange, with the next sequence number.
     pub async fn reply(&mut self, payload: &[u8]) -> Result<()> {
         self.last = self.last.wrapping_add(1);
         self.writer.write_all(&framed(self.last, payload)).await.or_fail("sending")
     }
 
-    /// The next message of the server, in the packets that it came in, within the tests' patience. Nothing if the server
-    /// has closed the connection.
+    /// The packets of the server's next message, or none if the server closed the connection. Fails after
+    /// `wait::TIMEOUT`.
     pub async fn message(&mut self) -> Result<Vec<Packet>> {
         let mut packets = Vec::new();
         loop {
@@ -97,7 +96,7 @@ impl Raw {
         Ok(Some(Packet { number: header[3], body }))
     }
 
-    /// What comes until the server has closed the connection.
+    /// All packets until the server closes the connection.
     pub async fn closed(&mut self) -> Result<Vec<Packet>> {
         let mut packets = Vec::new();
         loop {

@@ -1,26 +1,26 @@
-//! Where the answer to a command ends, which MySQL's protocol leaves to be known from all that came before.
+//! Finds the end of a response. The MySQL protocol does not mark it, so it follows from the earlier packets.
 
 use super::packet::{Packet, Reader};
 use super::raw::Raw;
 use crate::{Failure, Result};
 
-/// What answers a command.
+/// The shape of a command's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Response {
     /// Nothing.
     None,
     /// A single packet.
     One,
-    /// OK, ERR, a request for a file, or rows; and more of them while the status says so.
+    /// OK, ERR, a LOCAL INFILE request, or a result set. More follow while the status flags say so.
     Results,
-    /// A statement's number, its parameters and its columns.
+    /// A statement id, its parameters and its columns.
     Prepared,
     /// Rows without their columns, or columns without rows.
     Rows,
 }
 
 const OK: u8 = 0;
-/// Asks the client for a file.
+/// The first byte of a LOCAL INFILE request.
 pub const FILE: u8 = 0xfb;
 const EOF: u8 = 0xfe;
 const ERR: u8 = 0xff;
@@ -29,13 +29,13 @@ const MORE_RESULTS: u64 = 8;
 const CURSOR_EXISTS: u64 = 64;
 
 impl Raw {
-    /// COM_QUERY, without attributes where there could be some.
+    /// COM_QUERY, with an empty attribute list if attributes are negotiated.
     pub fn query(&self, text: &[u8]) -> Vec<u8> {
         let head: &[u8] = if self.attributes { &[3, 0, 1] } else { &[3] };
         [head, text].concat()
     }
 
-    /// Runs a query whose answer is one row of one text, and gives the text.
+    /// Runs a query that returns one text value, and returns that value.
     pub async fn one(&mut self, sql: &str) -> Result<String> {
         self.command(&self.query(sql.as_bytes())).await?;
         let packets = self.answer(Response::Results).await?;
@@ -45,7 +45,7 @@ impl Raw {
         Ok(String::from_utf8_lossy(row.body.get(1..).unwrap_or_default()).into_owned())
     }
 
-    /// All packets of an answer, or those that came before the server closed the connection.
+    /// All packets of a response, or those that arrived before the server closed the connection.
     pub async fn answer(&mut self, answer: Response) -> Result<Vec<Packet>> {
         let mut packets = Vec::new();
         match answer {
@@ -58,14 +58,14 @@ impl Raw {
         Ok(packets)
     }
 
-    /// Reads a whole message, in as many packets as it has. Gives the first of them.
+    /// Reads all packets of one message, and returns the first.
     async fn next(&mut self, packets: &mut Vec<Packet>) -> Result<Option<Packet>> {
         let mut message = self.message().await?;
         packets.extend(message.iter().cloned());
         Ok(if message.is_empty() { None } else { Some(message.swap_remove(0)) })
     }
 
-    /// Reads one result. Gives whether another follows.
+    /// Reads one result, and returns whether another follows.
     async fn result(&mut self, packets: &mut Vec<Packet>) -> Result<bool> {
         let Some(first) = self.next(packets).await? else { return Ok(false) };
         match first.kind() {
@@ -88,7 +88,7 @@ impl Raw {
         Ok(self.rows(packets).await? & MORE_RESULTS != 0)
     }
 
-    /// Reads up to the end of rows or columns. Gives the status there.
+    /// Reads to the end of the rows or columns, and returns the status flags there.
     async fn rows(&mut self, packets: &mut Vec<Packet>) -> Result<u64> {
         loop {
             let Some(packet) = self.next(packets).await? else { return Ok(0) };
@@ -116,7 +116,7 @@ impl Raw {
     }
 }
 
-/// The status of an OK packet, also of one that stands for EOF.
+/// The status flags of an OK packet, including one that replaces EOF.
 fn ok_status(packet: &Packet) -> u64 {
     let mut reader = Reader(&packet.body[1..]);
     reader.lenenc();

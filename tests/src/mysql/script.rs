@@ -1,11 +1,11 @@
-//! Sessions written down as lines, so that many fit on a page. Played, they give everything the server said.
+//! Scripted MySQL sessions. Running a script returns everything that the server sent.
 //!
-//! A line is a command of the client: `Q text` (`q` does not wait for the answer); `P name text` (prepare),
-//! `E name a | b` (execute; values as in `command`), `A name a | b` (again, without the types), `O name a` (execute with
-//! a cursor), `F name 2` (fetch), `L name 0 text` (long data), `R name` (reset), `C name` (close), where a number may
-//! stand for a name; `D schema`, `ping`, `stat`, `reset`, `opt 1`, `fields t`, `user name password schema`; `file text`
-//! sends a file that was asked for; `x 00ff` any bytes with an answer of one packet; `X` says goodbye. `< results`,
-//! `< one` wait for an answer, `<` for the end. A line that begins with a digit is said by that session; the first is 1.
+//! Each line is one client command: `Q text` (`q` does not wait for the response); `P name text` (prepare), `E name a |
+//! b` (execute; values as in `command`), `A name a | b` (execute again, without the types), `O name a` (execute with a
+//! cursor), `F name 2` (fetch), `L name 0 text` (long data), `R name` (reset), `C name` (close), where a statement id
+//! may replace the name; `D schema`, `ping`, `stat`, `reset`, `opt 1`, `fields t`, `user name password schema`; `file
+//! text` sends a requested file; `x 00ff` sends raw bytes and expects one packet; `X` quits. `< results` and `< one`
+//! wait for a response, and `<` for the connection to close. A leading digit selects the session; the first is 1.
 
 use super::command::{Form, bytes, execute, expanded, with_number};
 use super::packet::{Packet, Reader};
@@ -14,22 +14,22 @@ use super::response::{self, Response};
 use crate::{Context, Failure, Result};
 use std::collections::HashMap;
 
-/// How the error begins that says that there is no such statement, 1243.
+/// The prefix of error 1243: unknown statement.
 const UNKNOWN_STATEMENT: [u8; 3] = [0xff, 0xdb, 0x04];
-/// The same for a statement without an open cursor, 1421.
+/// The prefix of error 1421: the statement has no open cursor.
 const NO_CURSOR: [u8; 3] = [0xff, 0x8d, 0x05];
-/// Stands for a statement that the server did not prepare.
+/// The id used for a statement that the server did not prepare.
 const NOT_PREPARED: u32 = 999_999;
 
 struct Session {
     raw: Raw,
-    /// The numbers of prepared statements.
+    /// The ids of prepared statements.
     statements: HashMap<String, u32>,
-    /// The last packet asked for a file.
+    /// The last packet requested a file.
     file_wanted: bool,
 }
 
-/// Plays a script; `connect` opens a session. What each said is told in lines, with the client's lines between.
+/// Runs a script. `connect` opens a session. Returns the client's lines, each followed by the server's packets.
 pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Result<Vec<String>> {
     let mut sessions = Vec::new();
     let mut log = Vec::new();
@@ -53,8 +53,8 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
 }
 
 impl Session {
-    /// A packet as it is told. MariaDB numbers the prepared statements of all sessions together, so that their numbers
-    /// are not comparable, neither where they are given nor where an error names one.
+    /// A packet as text. MariaDB numbers prepared statements across sessions, so statement ids are masked, also in
+    /// errors.
     fn masked(&self, line: &str, packet: &Packet) -> Packet {
         let mut packet = packet.clone();
         if self.raw.is_mariadb() && packet.body.len() > 4 {
@@ -76,7 +76,7 @@ impl Session {
                 self.raw.command(&[1]).await?;
                 self.raw.closed().await
             }
-            // Refused, it was not asked for.
+            // The server refused the statement and requested no file.
             "file" if !self.file_wanted => Ok(Vec::new()),
             "file" => {
                 self.raw.reply(&expanded(rest)?).await?;
@@ -93,7 +93,7 @@ impl Session {
             "stat" => {
                 self.raw.command(&[9]).await?;
                 let mut packets = self.raw.answer(Response::One).await?;
-                // Counters of the whole server.
+                // These counters are server-wide.
                 packets
                     .iter_mut()
                     .for_each(|packet| packet.body.retain(|b| !b.is_ascii_digit() && *b != b'.'));
@@ -128,7 +128,7 @@ impl Session {
         Ok(packets)
     }
 
-    /// A command's bytes, and what answers it.
+    /// A command's bytes and the shape of its response.
     fn encode(&self, word: &str, rest: &str) -> Result<(Vec<u8>, Response)> {
         let (name, more) = rest.split_once(' ').unwrap_or((rest, ""));
         let statement = || match self.statements.get(name) {
@@ -166,7 +166,7 @@ impl Session {
     }
 }
 
-/// Takes a number out of a sentence, the first one behind the sentence's code and state.
+/// Masks the first number in an error message after the code and SQLSTATE.
 fn mask_number(error: &mut Vec<u8>) {
     let state = b"\xff??#HY000".len();
     let digit = |byte: &u8| byte.is_ascii_digit();

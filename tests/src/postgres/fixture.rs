@@ -1,5 +1,5 @@
-//! The set-up of PostgreSQL's tests: an order database (MySQL), a ledger (PostgreSQL 15) and an archive (PostgreSQL 18),
-//! a coordinator and a proxy before all three; and in each PostgreSQL a schema per test.
+//! The fixture for PostgreSQL tests: MySQL (`orders`), PostgreSQL 15 (`ledger`), PostgreSQL 18 (`archive`), a
+//! coordinator, and a proxy for all three. Each test has its own schema.
 
 use super::raw::Raw;
 use super::sql;
@@ -15,7 +15,7 @@ use tokio_postgres::Client;
 
 static SHARED: OnceLock<PgFixture> = OnceLock::new();
 
-/// All the servers.
+/// The servers.
 pub struct PgFixture {
     /// MySQL.
     pub orders: Database,
@@ -25,12 +25,12 @@ pub struct PgFixture {
     pub archive: Database,
     /// The coordinator.
     pub coordinator: Coordinator,
-    /// The proxy before all databases.
+    /// The proxy for all databases.
     pub proxy: Proxy,
 }
 
 impl PgFixture {
-    /// Starts them.
+    /// Starts the servers.
     pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
         let [orders, ledger, archive] = Database::each([Kind::MySql, Kind::Pg15, Kind::Pg18], |kind| {
             Database::start_with(kind, durability)
@@ -40,7 +40,7 @@ impl PgFixture {
         Ok(Self { orders, ledger, archive, coordinator, proxy })
     }
 
-    /// The ones that all tests of this process share.
+    /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
@@ -51,17 +51,17 @@ impl PgFixture {
             Kind::MySql => &self.orders,
             Kind::Pg15 => &self.ledger,
             Kind::Pg18 => &self.archive,
-            Kind::Maria => panic!("{kind:?} is in the other world"),
+            Kind::Maria => panic!("{kind:?} is not in this fixture"),
         }
     }
 
-    /// The same, to kill it or start it again.
+    /// The database of this kind, to kill or restart it.
     pub fn database_mut(&mut self, kind: Kind) -> &mut Database {
         match kind {
             Kind::MySql => &mut self.orders,
             Kind::Pg15 => &mut self.ledger,
             Kind::Pg18 => &mut self.archive,
-            Kind::Maria => panic!("{kind:?} is in the other world"),
+            Kind::Maria => panic!("{kind:?} is not in this fixture"),
         }
     }
 
@@ -70,7 +70,7 @@ impl PgFixture {
         self.coordinator.api()
     }
 
-    /// A schema with these tables in this database. Any statements will do, in the words of `psql`.
+    /// Creates a schema in this database and runs these statements in it.
     pub async fn schema(&self, kind: Kind, name: &str, tables: &str) -> PgSchema<'_> {
         let schema = PgSchema::new(self, kind, name);
         schema.prepare(tables).await.unwrap_or_else(|error| panic!("{name} on {kind:?}: {error}"));
@@ -80,25 +80,25 @@ impl PgFixture {
 
 /// One test's schema in one database. The application owns it and its tables.
 pub struct PgSchema<'a> {
-    /// Where it is.
+    /// Its servers.
     pub fixture: &'a PgFixture,
-    /// In which database.
+    /// Its database.
     pub kind: Kind,
     /// The schema's name.
     pub name: String,
-    /// Connections of the service account and of the tables' owner, which cost more than most of what is asked on them.
+    /// Cached connections of the service account and of the owner. Connecting costs more than most of their queries.
     kept: [Mutex<Option<Arc<Client>>>; 2],
 }
 
 impl<'a> PgSchema<'a> {
-    /// One whose schema is there already, or will be.
+    /// A handle for a schema that exists or is created later.
     pub fn new(fixture: &'a PgFixture, kind: Kind, name: &str) -> Self {
         Self { fixture, kind, name: format!("shop_{name}"), kept: Default::default() }
     }
 }
 
 impl PgSchema<'_> {
-    /// Makes the schema anew, with these tables.
+    /// Drops and creates the schema, with these tables.
     pub async fn prepare(&self, tables: &str) -> Result<()> {
         if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture)) {
             schema_owners::claim(&self.name);
@@ -130,22 +130,22 @@ impl PgSchema<'_> {
     pub async fn app(&self) -> Client {
         sql::connect(self.fixture.proxy.port(self.kind), APP, Some(&self.name))
             .await
-            .expect("the proxy lets the application in")
+            .expect("the proxy accepts the application")
     }
 
-    /// The application's connection straight to the database.
+    /// The application's direct connection to the database.
     pub async fn direct(&self) -> Client {
         sql::connect(self.fixture.database(self.kind).port(), APP, Some(&self.name))
             .await
-            .expect("the database lets the application in")
+            .expect("the database accepts the application")
     }
 
-    /// The service account's connection straight to the database.
+    /// The service account's direct connection to the database.
     pub async fn service(&self) -> Result<Client> {
         sql::connect(self.fixture.database(self.kind).port(), SERVICE, None).await
     }
 
-    /// The application's raw connection through the proxy, or straight to the database.
+    /// The application's raw connection, through the proxy or direct.
     pub async fn raw(&self, through_the_proxy: bool) -> Result<Raw> {
         let port = if through_the_proxy {
             self.fixture.proxy.port(self.kind)
@@ -156,14 +156,13 @@ impl PgSchema<'_> {
         Raw::connect(port, APP, SHOP, &[("options", &options)]).await
     }
 
-    /// All of the schema.
+    /// Dumps the schema.
     pub async fn dump(&self) -> String {
-        let client = self.keeper().await.expect("the database lets the service account in");
+        let client = self.keeper().await.expect("the database accepts the service account");
         sql::dump(&client, &self.name).await.expect("the schema can be read")
     }
 
-    /// Waits until nothing is left of a transaction but its outcome: status final, no lock, no row in the undo table.
-    /// Gives the status.
+    /// Waits until a transaction has a final status, holds no lock and has no pending undo row. Returns the status.
     pub async fn wait_until_idle(&self, xid: &str) -> String {
         let api = self.fixture.api();
         let status = wait::until(&format!("{xid} is finished"), async || {
@@ -177,13 +176,13 @@ impl PgSchema<'_> {
         status
     }
 
-    /// Waits until the undo table holds no row of a transaction.
+    /// Waits until the sweeper has removed the last undo row of a transaction.
     pub async fn no_undo_rows(&self, xid: &str) {
         self.wait_for_undo_rows(xid, "TRUE").await;
     }
 
     async fn wait_for_undo_rows(&self, xid: &str, condition: &str) {
-        let client = self.keeper().await.expect("the database lets the service account in");
+        let client = self.keeper().await.expect("the database accepts the service account");
         let sql = format!("SELECT count(*) FROM atone.undo_log WHERE xid::text = '{xid}' AND {condition}");
         wait::until(&format!("no undo row of {xid} is left in {:?}", self.kind), async || {
             match sql::one(&client, &sql).await {

@@ -1,5 +1,5 @@
-//! Messages of PostgreSQL's protocol: building a client's, and writing down a server's so that two servers' can be
-//! compared. Numbers that differ from run to run (process numbers, new tables and types) are masked, nothing else.
+//! PostgreSQL protocol messages: builds client messages, and formats server messages for comparison. Only values that
+//! differ between runs are masked: process ids, and the OIDs of new tables and types.
 
 use std::collections::hash_map::DefaultHasher;
 use std::fmt::{self, Write};
@@ -8,10 +8,10 @@ use std::hash::{Hash, Hasher};
 /// Values longer than this are shown by their length and a hash.
 const SHOWN: usize = 400;
 
-/// The first number that is given to tables and types that are not the server's own.
+/// The first OID of user-defined objects.
 const FIRST_OWN: u32 = 16_384;
 
-/// A message of the server.
+/// A message from the server.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     /// Its first byte.
@@ -113,7 +113,7 @@ fn shown(bytes: &[u8]) -> String {
     format!("{}… {} bytes, {:016x}", bytes[..40].escape_ascii(), bytes.len(), hasher.finish())
 }
 
-/// Reads what a server sent; nothing where there is nothing left.
+/// Reads a message body. It returns nothing after the end.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -152,7 +152,7 @@ pub fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind], &length(body.len() + 4)[..], body].concat()
 }
 
-/// A message without a first byte, as the first ones of a connection are.
+/// A message without a type byte, such as the startup packet.
 pub fn first(body: &[u8]) -> Vec<u8> {
     [&length(body.len() + 4)[..], body].concat()
 }
@@ -161,7 +161,7 @@ fn length(bytes: usize) -> [u8; 4] {
     u32::try_from(bytes).expect("a message of less than 4 GiB").to_be_bytes()
 }
 
-/// Texts, each ended by a zero byte.
+/// Null-terminated strings.
 pub fn texts(texts: &[&str]) -> Vec<u8> {
     texts.iter().flat_map(|text| [text.as_bytes(), b"\0"].concat()).collect()
 }
@@ -207,7 +207,7 @@ pub fn name(kind: u8, what: u8, name: &str) -> Vec<u8> {
     message(kind, &[&[what], &texts(&[name])[..]].concat())
 }
 
-/// A value written for people, as one text with no line break.
+/// Messages as one readable line.
 pub fn line(messages: &[Message]) -> String {
     let mut text = String::new();
     for message in messages {

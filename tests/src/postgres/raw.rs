@@ -1,5 +1,4 @@
-//! A client that adds nothing to PostgreSQL's protocol and hides nothing of it: it signs in, sends what it is told, and
-//! gives every message as it came.
+//! A raw PostgreSQL client. It authenticates, sends exactly what it is given, and returns every message unchanged.
 
 use super::message::{self, Message};
 use crate::{Context, Failure, Result, wait};
@@ -12,21 +11,21 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 const PROTOCOL: u32 = 3 << 16;
 const CANCEL: [u8; 4] = 80_877_102_u32.to_be_bytes();
 
-/// A connection that has signed in.
+/// An authenticated connection.
 pub struct Raw {
     port: u16,
     reader: BufReader<OwnedReadHalf>,
     writer: OwnedWriteHalf,
-    /// The process number and the secret for a cancel request.
+    /// The process id and secret key for a cancel request.
     key: Vec<u8>,
-    /// What is sent when the next answer is awaited; None: everything is sent at once.
+    /// Output that is buffered until the next receive. `None`: output is sent at once.
     gathered: Option<Vec<u8>>,
-    /// What came from AuthenticationOk to the first ReadyForQuery.
+    /// The messages from AuthenticationOk to the first ReadyForQuery.
     pub greeting: Vec<Message>,
 }
 
 impl Raw {
-    /// Signs in by password, without TLS. `parameters` go with the startup message.
+    /// Authenticates by password, without TLS. `parameters` go into the startup packet.
     pub async fn connect(
         port: u16,
         user: (&str, &str),
@@ -36,7 +35,7 @@ impl Raw {
         Self::connect_by(PROTOCOL, port, user, database, parameters).await
     }
 
-    /// The same, asking for this version of the protocol.
+    /// Like `connect`, with this protocol version.
     pub async fn connect_by(
         protocol: u32,
         port: u16,
@@ -67,10 +66,10 @@ impl Raw {
         loop {
             let message = self.receive().await?;
             if message.kind == b'E' {
-                return Err(Failure::new(format!("signing in: {message}")));
+                return Err(Failure::new(format!("authentication: {message}")));
             }
             if message.kind == b'v' {
-                // What of the version and the options the server does not know.
+                // NegotiateProtocolVersion: the version and options that the server does not support.
                 self.greeting.push(message);
                 continue;
             }
@@ -89,12 +88,12 @@ impl Raw {
                     self.send(&answer).await?;
                 }
                 (b'R', 12) => scram.finish(rest).or_fail("SCRAM")?,
-                _ => return Err(Failure::new(format!("signing in: {message}"))),
+                _ => return Err(Failure::new(format!("authentication: {message}"))),
             }
         }
     }
 
-    /// As drivers do: it sends nothing before it awaits an answer, and then all in one piece.
+    /// Buffers output until the next receive, and then sends it in one write, as drivers do.
     pub fn gathering(self) -> Self {
         Self { gathered: Some(Vec::new()), ..self }
     }
@@ -108,7 +107,7 @@ impl Raw {
         self.writer.write_all(bytes).await.or_fail("sending")
     }
 
-    /// The next message of the server, within the tests' patience.
+    /// The server's next message. Fails after `wait::TIMEOUT`.
     pub async fn receive(&mut self) -> Result<Message> {
         tokio::time::timeout(wait::TIMEOUT, self.read()).await.or_fail("no message came")?
     }
@@ -148,14 +147,14 @@ impl Raw {
         }
     }
 
-    /// A simple Query, and all that answers it.
+    /// Sends a simple Query and returns the whole response.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Message>> {
         self.send(&message::message(b'Q', &message::texts(&[sql]))).await?;
         self.until(b'Z').await
     }
 
-    /// The same through Parse, Describe, Bind and Execute without parameters, as drivers do it: first prepared and
-    /// described, then run, with results in this format.
+    /// Runs a statement without parameters as drivers do: Parse and Describe, then Bind and Execute with this result
+    /// format.
     pub async fn prepared(&mut self, sql: &str, format: i16) -> Result<Vec<Message>> {
         let sync = message::message(b'S', b"");
         let prepare = [message::parse("", sql, &[]), message::name(b'D', b'S', ""), sync.clone()].concat();
@@ -169,8 +168,8 @@ impl Raw {
         Ok(answers)
     }
 
-    /// The single value of the single row that a statement answers, or the server's error as a failure. A rollback of the
-    /// session's own is asked about until it is over, however busy the machine is.
+    /// The only value of the only row that a statement returns. A server error becomes a failure. A rollback of the
+    /// session's own transaction is repeated until its status is final.
     pub async fn one(&mut self, sql: &str) -> Result<String> {
         if sql != "SELECT atone_rollback()" {
             return self.value(sql).await;
@@ -191,17 +190,17 @@ impl Raw {
         value.or_fail(format!("{sql} answered {}", message::line(&answers)))
     }
 
-    /// Asks the server, on another connection, to cancel what this session does.
+    /// Sends a cancel request for this session on another connection.
     pub async fn cancel(&self) -> Result<()> {
         let mut other = TcpStream::connect(("127.0.0.1", self.port)).await.or_fail("a cancel request")?;
         let request = message::first(&[&CANCEL[..], &self.key].concat());
         other.write_all(&request).await.or_fail("a cancel request")?;
-        // The server closes without an answer.
+        // The server closes the connection without a reply.
         let mut rest = Vec::new();
         other.read_to_end(&mut rest).await.or_fail("a cancel request").map(drop)
     }
 
-    /// Whether the server has closed the connection, once it has.
+    /// Waits until the server closes the connection, and returns the messages before that.
     pub async fn closed(&mut self) -> Result<Vec<Message>> {
         let mut messages = Vec::new();
         while let Ok(message) = self.receive().await {

@@ -1,16 +1,16 @@
-//! Sessions written down as lines, so that many fit on a page. Played, they give everything the server said.
+//! Scripted PostgreSQL sessions. Running a script returns everything that the server sent.
 //!
-//! A line is a message of the client, named as in the protocol: `Q text` and `S` (Sync) wait for ReadyForQuery, `q text`
-//! and `s` do not; `P name [types] text`, `B portal name a | b > 1` (a value of `\N` is NULL, `x:00ff` is binary; after
-//! `>` the formats of the results), `D S name`, `D P portal`, `C S name`, `E portal limit`, `H` (Flush); `d text` and
-//! `x 00ff` are CopyData, `c` CopyDone, `f why` CopyFail. `-` is the empty name. `< A` waits for a message, `<` for the
-//! end. A line that begins with a digit is said by that session; the first is 1. `X` is Terminate.
+//! Each line is one client message, named as in the protocol: `Q text` and `S` (Sync) wait for ReadyForQuery, `q text`
+//! and `s` do not; `P name [types] text`, `B portal name a | b > 1` (`\N` is NULL, `x:00ff` is binary, and the result
+//! formats follow `>`), `D S name`, `D P portal`, `C S name`, `E portal limit`, `H` (Flush); `d text` and `x 00ff` are
+//! CopyData, `c` CopyDone, `f why` CopyFail; `X` is Terminate. `-` is the empty name. `< A` waits for a message of that
+//! type, and `<` for the connection to close. A leading digit selects the session; the first is 1.
 
 use super::message::{self, Message, Parameter};
 use super::raw::Raw;
 use crate::{Context, Failure, Result};
 
-/// Plays a script; `connect` opens a session. What each said is told in lines, with the client's lines between.
+/// Runs a script. `connect` opens a session. Returns the client's lines, each followed by the server's messages.
 pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Result<Vec<String>> {
     let mut sessions = Vec::new();
     let mut log = Vec::new();

@@ -1,11 +1,11 @@
-//! PostgreSQL through an ordinary driver: connections, the functions of Atone, and a dump that shows every byte.
+//! PostgreSQL through an ordinary driver: connections, Atone's SQL functions, and an exact dump.
 
 use crate::servers::postgres::SHOP;
 use crate::wait::Deadline;
 use crate::{Context, Result};
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
-/// Where a connection goes; `schema` becomes its `search_path`.
+/// Connection settings. `schema` becomes the `search_path`.
 pub fn config(port: u16, user: (&str, &str), schema: Option<&str>) -> Config {
     let mut config = Config::new();
     config.host("127.0.0.1").port(port).user(user.0).password(user.1).dbname(SHOP);
@@ -22,19 +22,19 @@ pub async fn connect(port: u16, user: (&str, &str), schema: Option<&str>) -> Res
     Ok(client)
 }
 
-/// The single value of the single row that a statement answers; NULL is `None`.
+/// The only value of the only row that a statement returns. NULL is `None`.
 pub async fn one(client: &Client, sql: &str) -> Result<Option<String>> {
     let messages = client.simple_query(sql).await?;
     let row = messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row.get(0).map(str::to_owned)),
         _ => None,
     });
-    row.or_fail(format!("{sql} answered no row"))
+    row.or_fail(format!("{sql} returned no row"))
 }
 
 /// `SELECT atone_begin()`.
 pub async fn begin(client: &Client) -> Result<String> {
-    one(client, "SELECT atone_begin()").await?.or_fail("atone_begin() answered NULL")
+    one(client, "SELECT atone_begin()").await?.or_fail("atone_begin() returned NULL")
 }
 
 /// `SELECT atone_join('…')`.
@@ -44,10 +44,10 @@ pub async fn join(client: &Client, xid: &str) -> Result<()> {
 
 /// `SELECT atone_commit()`: the status.
 pub async fn commit(client: &Client) -> Result<String> {
-    one(client, "SELECT atone_commit()").await?.or_fail("atone_commit() answered NULL")
+    one(client, "SELECT atone_commit()").await?.or_fail("atone_commit() returned NULL")
 }
 
-/// `SELECT atone_rollback()`: the status, however long a busy machine takes to give the last one.
+/// `SELECT atone_rollback()`: the status. The call is repeated until the status is final.
 pub async fn rollback(client: &Client) -> Result<String> {
     let xid = one(client, "SELECT atone_xid()").await?.unwrap_or_default();
     let mut status = one(client, "SELECT atone_rollback()").await?;
@@ -55,15 +55,15 @@ pub async fn rollback(client: &Client) -> Result<String> {
     while status.as_deref() == Some("rolling_back") && !deadline.is_over() {
         status = one(client, &format!("SELECT atone_rollback('{xid}')")).await?;
     }
-    status.or_fail("atone_rollback() answered NULL")
+    status.or_fail("atone_rollback() returned NULL")
 }
 
-/// The SQLSTATE and sentence that a statement fails with.
+/// The SQLSTATE and message that a statement fails with.
 pub async fn error_of(client: &Client, sql: &str) -> (String, String) {
     state(&client.simple_query(sql).await)
 }
 
-/// The SQLSTATE and sentence of anything that failed at the server; an empty state for no or another error.
+/// The server's SQLSTATE and message. The SQLSTATE is empty if there is no server error.
 pub fn state<T>(result: &std::result::Result<T, tokio_postgres::Error>) -> (String, String) {
     match result {
         Err(error) => match error.as_db_error() {
@@ -74,8 +74,8 @@ pub fn state<T>(result: &std::result::Result<T, tokio_postgres::Error>) -> (Stri
     }
 }
 
-/// Every row of every table of a schema, in order, each value in a form that loses nothing. Sequences are left out: a
-/// number that was taken is not given back.
+/// Dumps every row of every table of a schema, sorted, with each value in a lossless form. Sequences are omitted,
+/// because a rollback does not restore them.
 pub async fn dump(client: &Client, schema: &str) -> Result<String> {
     client
         .batch_execute(

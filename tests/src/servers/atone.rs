@@ -1,4 +1,4 @@
-//! Runs the product: a coordinator or a proxy, which can be killed and started again where it was.
+//! Runs a coordinator or a proxy, which a test can kill and restart in place.
 
 use super::binaries::{Profile, binaries};
 use super::database::{Database, Kind};
@@ -14,13 +14,13 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A program of ours with its configuration, restartable.
+/// One of Atone's programs with its configuration.
 struct Service {
     name: &'static str,
     program: PathBuf,
-    /// The planted bug, if it was built with some.
+    /// The planted bug to enable, or empty.
     bug: &'static str,
-    /// The network it runs in, if that is not ours.
+    /// Its network namespace, if it has its own.
     inside: Option<Inside>,
     process: Option<Process>,
     dir: TempDir,
@@ -55,7 +55,7 @@ impl Service {
         Ok(service)
     }
 
-    /// Kills what runs, and starts it anew with the same configuration and these failpoints.
+    /// Kills the process and starts it with the same configuration and these failpoints.
     fn restart(&mut self, failpoints: &str) -> Result<()> {
         self.process = None;
         let mut command =
@@ -82,53 +82,53 @@ impl Service {
     }
 }
 
-/// What the tests do with either program.
+/// The methods that `Coordinator` and `Proxy` share.
 macro_rules! common {
     ($type:ty) => {
         impl $type {
-            /// Kills it at once; its folder and ports stay its own.
+            /// Kills it with SIGKILL. It keeps its directory and ports.
             pub fn kill9(&mut self) {
                 self.0.kill9();
             }
 
-            /// Starts it again on the same ports and folder, without failpoints.
+            /// Restarts it with the same ports and directory, without failpoints.
             pub fn restart(&mut self) -> Result<()> {
                 self.0.restart("")
             }
 
-            /// Starts it again with these failpoints (`name=abort@2;name=pause:500`).
+            /// Restarts it with these failpoints (`name=abort@2;name=pause:500`).
             pub fn restart_with(&mut self, failpoints: &str) -> Result<()> {
                 self.0.restart(failpoints)
             }
 
-            /// Waits until it has ended by itself, as it does at a failpoint.
+            /// Waits until it exits by itself, as it does at a failpoint.
             pub fn wait_for_end(&mut self) -> Result<std::process::ExitStatus> {
                 self.0.process()?.wait_for_end()
             }
 
-            /// Whether it has ended by itself.
+            /// Whether it has exited by itself.
             pub fn has_ended(&mut self) -> bool {
                 self.0.process().is_ok_and(|process| process.exit_status().is_some())
             }
 
-            /// Asks it to end, and waits.
+            /// Sends SIGTERM and waits for the exit.
             pub fn stop(&mut self) -> Result<std::process::ExitStatus> {
                 self.0.process()?.stop()
             }
 
-            /// Asks it to end, and starts this program in its place.
+            /// Stops it and starts this program in its place.
             pub fn replace(&mut self, program: PathBuf) -> Result<()> {
                 self.stop()?;
                 self.0.program = program;
                 self.restart()
             }
 
-            /// Its process number.
+            /// Its process id.
             pub fn pid(&mut self) -> Result<u32> {
                 Ok(self.0.process()?.pid())
             }
 
-            /// What it printed so far.
+            /// Its output so far.
             pub fn log(&mut self) -> String {
                 self.0.process().map(|process| process.log()).unwrap_or_default()
             }
@@ -136,21 +136,21 @@ macro_rules! common {
     };
 }
 
-/// A running `atone-tc`, the address where others reach it, and that of its HTTP API.
+/// A running `atone-tc`, with its advertised gRPC address and its HTTP address.
 pub struct Coordinator(Service, String, String);
 
-/// The ports of one that has an address to itself.
+/// The ports of a node that has its own IP address.
 const OWN: (u16, u16) = (8091, 7091);
 
 common!(Coordinator);
 
 impl Coordinator {
-    /// Starts one with an empty data folder.
+    /// Starts one with an empty data directory.
     pub fn start(profile: Profile) -> Result<Self> {
         Self::start_with(profile, "")
     }
 
-    /// Starts one with more in its configuration file, at its end.
+    /// Starts one with this text appended to its configuration.
     pub fn start_with(profile: Profile, more: &str) -> Result<Self> {
         let (grpc, http) = (ports::free(), ports::free());
         let service = Service::start("atone-tc", profile, binaries(profile)?.coordinator, &|dir| {
@@ -162,7 +162,7 @@ impl Coordinator {
         Ok(Self(service, loopback(grpc), loopback(http)))
     }
 
-    /// One that waits to be taken into a cluster, and the way by which everybody else reaches it.
+    /// Starts a node that waits to join a cluster. All traffic to it passes through the returned forwarder.
     pub fn joining(profile: Profile, data: Option<&Path>) -> Result<(Self, Forwarder)> {
         let (grpc, http) = (ports::free(), ports::free());
         let way = Forwarder::to(grpc)?;
@@ -171,11 +171,11 @@ impl Coordinator {
         Ok((Self(service, loopback(way.port()), loopback(http)), way))
     }
 
-    /// One that waits to be taken into a cluster, on a host of its own.
+    /// Starts a node on its own host that waits to join a cluster.
     pub fn joining_on(host: &Host, profile: Profile, data: Option<&Path>) -> Result<Self> {
         let at = |port| format!("{}:{port}", host.address());
         let (grpc, http) = (at(OWN.0), at(OWN.1));
-        // The network is ours, and nobody else is in it.
+        // The network is private to this test.
         let service = join(Some(host.inside()), profile, data, &grpc, &http, "insecure = true\n")?;
         Ok(Self(service, grpc, http))
     }
@@ -190,12 +190,12 @@ impl Coordinator {
         Api::at(&self.2)
     }
 
-    /// Where it keeps its log, if it was given no other place.
+    /// Its default data directory.
     pub fn data(&self) -> PathBuf {
         self.0.dir.join("data")
     }
 
-    /// The address of its HTTP API, as the command line takes it.
+    /// The URL of its HTTP API, for the CLI.
     pub fn url(&self) -> String {
         format!("http://{}", self.2)
     }
@@ -234,13 +234,13 @@ struct Listeners {
 }
 
 impl Proxy {
-    /// Starts one before these databases; without a coordinator's address it has one inside. Several addresses have commas
-    /// between them.
+    /// Starts a proxy for these databases. `coordinator` is a comma-separated address list. Without it, the proxy
+    /// embeds a coordinator.
     pub fn start(profile: Profile, coordinator: Option<&str>, databases: &[&Database]) -> Result<Self> {
         Self::start_with(profile, coordinator, databases, "")
     }
 
-    /// Starts one with more in its configuration file, at its end.
+    /// Starts one with this text appended to its configuration.
     pub fn start_with(
         profile: Profile,
         coordinator: Option<&str>,
@@ -251,7 +251,7 @@ impl Proxy {
         Self::start_at(profile, coordinator, &databases, more)
     }
 
-    /// Starts one before databases of these kinds on these ports.
+    /// Starts a proxy for databases of these kinds on these ports.
     pub fn start_at(
         profile: Profile,
         coordinator: Option<&str>,
@@ -270,12 +270,12 @@ impl Proxy {
         Ok(Self(service, listeners))
     }
 
-    /// The port that stands before this kind of database.
+    /// Its listening port for this kind of database.
     pub fn port(&self, kind: Kind) -> u16 {
         self.1.databases[&kind]
     }
 
-    /// Its configuration file, which it reads when it is started.
+    /// Its configuration file.
     pub fn config(&self) -> PathBuf {
         self.0.dir.join("config.toml")
     }
@@ -285,7 +285,7 @@ impl Proxy {
         Api::new(self.1.http)
     }
 
-    /// The API of the coordinator inside, if there is one.
+    /// The API of its embedded coordinator.
     pub fn coordinator_api(&self) -> Api {
         Api::new(self.1.coordinator_http)
     }

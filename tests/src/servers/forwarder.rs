@@ -1,5 +1,5 @@
-//! A loopback port that leads to a server, and can be made to lead to another, as the address of a database does after
-//! a failover. It can also change what clients say, frame by frame, to say what no driver at hand says.
+//! A loopback TCP forwarder. It can be redirected to another server, like a database address after a failover. It can
+//! also rewrite client packets, to send what no available driver sends.
 
 use crate::{Context, Result};
 use std::sync::Arc;
@@ -10,27 +10,27 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-/// Makes another frame of a client's frame, both with their headers.
+/// Rewrites one MySQL client packet, including its header.
 pub type Edit = Arc<dyn Fn(Vec<u8>) -> Vec<u8> + Send + Sync>;
 
-/// The port; closed when dropped.
+/// A listening port. It closes when dropped.
 pub struct Forwarder {
     port: u16,
     target: Arc<AtomicU16>,
     cut: watch::Sender<()>,
     held: watch::Sender<bool>,
-    /// Its own: a test that waits for a process to start must not keep it from starting.
+    /// A separate runtime, so that forwarding continues while the test blocks.
     runtime: Option<Runtime>,
 }
 
 impl Forwarder {
-    /// A port that leads to `target`.
+    /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
-        // Bytes, not frames: what is said under TLS has none that can be read here.
+        // Forward bytes, because packets are not visible under TLS.
         Self::start(target, None)
     }
 
-    /// A port that leads to `target`, and changes what clients say on the way.
+    /// Forwards to `target`, and rewrites client packets.
     pub fn editing(target: u16, edit: Edit) -> Result<Self> {
         Self::start(target, Some(edit))
     }
@@ -38,9 +38,9 @@ impl Forwarder {
     fn start(target: u16, edit: Option<Edit>) -> Result<Self> {
         let port = super::ports::free();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.or_fail("a switch")?;
-        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("a switch")?;
-        listener.set_nonblocking(true).or_fail("a switch")?;
+        let runtime = runtime.or_fail("starting a forwarder")?;
+        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("starting a forwarder")?;
+        listener.set_nonblocking(true).or_fail("starting a forwarder")?;
         let target = Arc::new(AtomicU16::new(target));
         let (cut, held) = (watch::channel(()).0, watch::channel(false).0);
         let (now, cuts, holds) = (target.clone(), cut.clone(), held.clone());
@@ -70,12 +70,12 @@ impl Forwarder {
         self.port
     }
 
-    /// New connections go to `target`; those that are there stay where they are.
+    /// Sends new connections to `target`. Open connections stay.
     pub fn redirect(&self, target: u16) {
         self.target.store(target, Relaxed);
     }
 
-    /// New connections go to `target`, and those that are there break.
+    /// Sends new connections to `target`, and breaks the open ones.
     pub fn fail_over(&self, target: u16) {
         self.redirect(target);
         self.cut.send_replace(());
@@ -83,7 +83,7 @@ impl Forwarder {
 }
 
 impl Forwarder {
-    /// While it is held nothing arrives on either side, and no connection breaks: as with a network that loses everything.
+    /// While held, no data passes and no connection breaks, as in a network that drops all packets.
     pub fn hold(&self, held: bool) {
         self.held.send_replace(held);
     }
@@ -123,7 +123,7 @@ async fn bytes(
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = from.read(&mut buffer).await?;
-        // An error means that the switch itself is gone.
+        // An error means that the forwarder was dropped.
         let _ = held.wait_for(|held| !held).await;
         if length == 0 {
             return to.shutdown().await;

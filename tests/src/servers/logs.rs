@@ -1,17 +1,16 @@
-//! Shows the ends of the servers' logs when a test fails.
+//! Prints the end of each server's log when a test fails.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once};
 
 const LINES: usize = 40;
 
-/// Lines that have these are of every run, and would push out the ones that matter: clients that tests dropped, and what
-/// comes of small logs.
+/// Lines with these texts occur in every run and would hide the relevant ones.
 const USUAL: [&str; 2] = ["Aborted connection", "innodb_redo_log_capacity"];
 
 static LOGS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Shows this log too when a test panics.
+/// Also prints this log when a test panics.
 pub(super) fn show_on_panic(log: &Path) {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -37,7 +36,7 @@ fn show() {
     }
 }
 
-/// The last lines of a file, without the usual ones; empty if there is none.
+/// The last relevant lines of a log, or nothing if it does not exist.
 pub(super) fn end_of(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

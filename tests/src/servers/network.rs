@@ -1,9 +1,8 @@
-//! A network of this process's own, in which programs have addresses of their own and lose sight of each other when they
-//! are told to.
+//! A private network in which programs have their own addresses and can be partitioned.
 //!
-//! Network namespaces of Linux, joined by a bridge. What is lost is lost in silence, as in a real network: nobody is told,
-//! no connection breaks, and either direction can go by itself. Nothing of it is seen outside, and all of it ends with the
-//! processes inside. Making one takes root.
+//! It consists of Linux network namespaces joined by a bridge. Packets are dropped silently, in one direction or both,
+//! and no connection breaks. Nothing is visible outside, and it all disappears with its processes. Creating it needs
+//! root.
 
 use crate::{Context, Failure, Result, install};
 use std::ffi::OsStr;
@@ -11,15 +10,15 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Set in a process that is inside.
+/// Set in a process that is already in the private network.
 const INSIDE: &str = "ATONE_OWN_NETWORK";
-/// Addresses that are set aside for trying out networks.
+/// A range that is reserved for network tests (RFC 2544).
 const PREFIX: &str = "198.18.0";
-/// On the link, and nobody's.
-const NOBODY: &str = "02:00:00:00:00:00";
+/// A MAC address that no host has.
+const UNUSED_MAC: &str = "02:00:00:00:00:00";
 
-/// Puts this process into a network of its own, in which there is nothing but loopback yet, by starting it anew. What it
-/// needs from elsewhere must be there already. False: this user may not make one.
+/// Executes this program again in a new network namespace, which has only loopback. Downloads must happen before.
+/// Returns false if this user cannot create a namespace.
 pub fn enter() -> Result<bool> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(true);
@@ -29,33 +28,33 @@ pub fn enter() -> Result<bool> {
         command.args(["--net", "--mount", "--"]);
         command
     };
-    let trial = own().args(["ip", "link", "add", "town", "type", "bridge"]).output();
+    let trial = own().args(["ip", "link", "add", "bridge0", "type", "bridge"]).output();
     if !trial.is_ok_and(|output| output.status.success()) {
         return Ok(false);
     }
-    let mut anew = own();
-    anew.args(["sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
-    anew.arg(std::env::current_exe().or_fail("this program")?).args(std::env::args_os().skip(1));
-    let error = anew.env(INSIDE, "yes").env("CARGO_NET_OFFLINE", "true").exec();
-    Err(Failure::new(format!("starting anew in a network of its own: {error}")))
+    let mut again = own();
+    again.args(["sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
+    again.arg(std::env::current_exe().or_fail("this program")?).args(std::env::args_os().skip(1));
+    let error = again.env(INSIDE, "yes").env("CARGO_NET_OFFLINE", "true").exec();
+    Err(Failure::new(format!("restarting in a private network: {error}")))
 }
 
-/// Somebody with an address.
+/// A host with its own address.
 pub struct Host {
     address: String,
-    /// What leads to the others.
+    /// Its network device.
     device: &'static str,
     inside: Inside,
-    /// Keeps the namespace until we are gone; none for the one that this process is in.
+    /// Keeps the namespace alive until this process exits. `None` for this process's own namespace.
     keeper: Option<Child>,
 }
 
-/// The namespace of a process; None: our own.
+/// The network namespace of a process. `None` is this process's own.
 #[derive(Clone, Copy)]
 pub(super) struct Inside(Option<u32>);
 
 impl Inside {
-    /// A program in there.
+    /// A command that runs in the namespace.
     pub(super) fn command(self, program: impl AsRef<OsStr>) -> Command {
         let Some(pid) = self.0 else { return Command::new(program) };
         let mut command = Command::new("nsenter");
@@ -69,30 +68,30 @@ impl Inside {
 }
 
 impl Host {
-    /// This process and whatever it starts, among others of whom it can have `new` ones.
-    pub fn town() -> Result<Self> {
+    /// Creates the bridge, and returns the host of this process and its children.
+    pub fn bridge() -> Result<Self> {
         let inside = Inside(None);
-        inside.ip("link add town type bridge")?;
-        inside.ip(&format!("address add {PREFIX}.1/24 dev town"))?;
-        inside.ip("link set town up")?;
-        Ok(Self { address: format!("{PREFIX}.1"), device: "town", inside, keeper: None })
+        inside.ip("link add bridge0 type bridge")?;
+        inside.ip(&format!("address add {PREFIX}.1/24 dev bridge0"))?;
+        inside.ip("link set bridge0 up")?;
+        Ok(Self { address: format!("{PREFIX}.1"), device: "bridge0", inside, keeper: None })
     }
 
-    /// One more, with a number from 2 to 254 of its own.
+    /// Adds a host. `number` is the last part of its address, from 2 to 254.
     pub fn new(number: u8) -> Result<Self> {
         let mut keeper = Command::new("unshare");
-        // It ends when our end of the pipe is closed.
+        // It exits when our end of the pipe closes.
         keeper.args(["--net", "--", "sh", "-c", "ip link set lo up && echo there && exec cat >&2"]);
         let mut keeper = keeper.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().or_fail("unshare")?;
-        let mut said = String::new();
+        let mut output = String::new();
         let out = keeper.stdout.take().or_fail("its output")?;
-        BufReader::new(out).read_line(&mut said).or_fail("a namespace")?;
-        let (town, inside) = (Inside(None), Inside(Some(keeper.id())));
-        town.ip(&format!("link add host{number} type veth peer name way netns {}", keeper.id()))?;
-        town.ip(&format!("link set host{number} master town up"))?;
-        inside.ip(&format!("address add {PREFIX}.{number}/24 dev way"))?;
-        inside.ip("link set way up")?;
-        Ok(Self { address: format!("{PREFIX}.{number}"), device: "way", inside, keeper: Some(keeper) })
+        BufReader::new(out).read_line(&mut output).or_fail("a namespace")?;
+        let (bridge, inside) = (Inside(None), Inside(Some(keeper.id())));
+        bridge.ip(&format!("link add host{number} type veth peer name eth0 netns {}", keeper.id()))?;
+        bridge.ip(&format!("link set host{number} master bridge0 up"))?;
+        inside.ip(&format!("address add {PREFIX}.{number}/24 dev eth0"))?;
+        inside.ip("link set eth0 up")?;
+        Ok(Self { address: format!("{PREFIX}.{number}"), device: "eth0", inside, keeper: Some(keeper) })
     }
 
     /// Its address.
@@ -104,14 +103,14 @@ impl Host {
         self.inside
     }
 
-    /// From now on all that it sends to `other` is lost on the way.
-    pub fn lose(&self, other: &Self) -> Result<()> {
+    /// Drops all packets from this host to `other`.
+    pub fn block(&self, other: &Self) -> Result<()> {
         let (to, device) = (&other.address, self.device);
-        self.inside.ip(&format!("neigh replace {to} lladdr {NOBODY} dev {device} nud permanent"))
+        self.inside.ip(&format!("neigh replace {to} lladdr {UNUSED_MAC} dev {device} nud permanent"))
     }
 
-    /// What it sends to `other` arrives again.
-    pub fn find(&self, other: &Self) -> Result<()> {
+    /// Delivers packets from this host to `other` again.
+    pub fn unblock(&self, other: &Self) -> Result<()> {
         self.inside.ip(&format!("neigh del {} dev {}", other.address, self.device))
     }
 }
@@ -119,7 +118,7 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         if let Some(mut keeper) = self.keeper.take() {
-            // It fails only for one that has ended already.
+            // These fail only if it has already exited.
             let _ = (keeper.kill(), keeper.wait());
         }
     }

@@ -1,4 +1,4 @@
-//! One child process with its log file. Dropped means killed.
+//! A child process with its log file. Dropping it kills the process.
 
 use super::{logs, reaper};
 use crate::{Context, Failure, Result, wait};
@@ -15,8 +15,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it in a process group of its own, so that Ctrl-C at the terminal reaches only us; we tell it ourselves.
-    /// All it prints goes to the file `log`.
+    /// Starts it in its own process group, so that Ctrl-C reaches only this process. Its output goes to the file `log`.
     pub fn start(name: &str, command: &mut Command, log: &Path) -> Result<Self> {
         let file = File::options().create(true).append(true).open(log).or_fail(log.display())?;
         let twin = file.try_clone().or_fail(log.display())?;
@@ -27,12 +26,12 @@ impl Process {
         Ok(Self { name: name.to_owned(), child, log: log.to_owned() })
     }
 
-    /// The process number.
+    /// The process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until `ready` gives something; fails with the end of the log if the process ends first.
+    /// Polls `ready` until it returns a value. Fails with the end of the log if the process exits first.
     pub fn until<T>(&mut self, what: &str, mut ready: impl FnMut() -> Option<T>) -> Result<T> {
         let deadline = wait::Deadline::new();
         loop {
@@ -58,12 +57,12 @@ impl Process {
         ))
     }
 
-    /// How it ended, if it has.
+    /// Its exit status, if it has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits until it exits by itself.
     pub fn wait_for_end(&mut self) -> Result<ExitStatus> {
         let deadline = wait::Deadline::new();
         while !deadline.is_over() {
@@ -72,37 +71,36 @@ impl Process {
             }
             std::thread::sleep(wait::POLL_INTERVAL);
         }
-        Err(self.failure("still runs, though it should have ended"))
+        Err(self.failure("is still running but should have exited"))
     }
 
-    /// Kills it like a power cut would: no handler runs.
+    /// Kills it with SIGKILL, so that no handler runs.
     pub fn kill9(&mut self) {
-        // Both fail only for a process that has ended already.
+        // These fail only if it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         reaper::ended(self.child.id());
     }
 
-    /// Asks it to end and waits until it has.
+    /// Sends SIGTERM and waits for the exit.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         self.stop_by("TERM")
     }
 
-    /// Asks it to end by this signal and waits until it has.
+    /// Sends this signal and waits for the exit.
     pub fn stop_by(&mut self, signal: &str) -> Result<ExitStatus> {
         let pid = self.pid().to_string();
         crate::install::run(Command::new("sh").args(["-c", "kill -\"$1\" \"$0\"", &pid, signal]))?;
         self.wait_for_end()
     }
 
-    /// Kills it together with its children at the same instant, and waits until all are gone. A server of many
-    /// processes would else live on in its children for a while, and could not be started again.
+    /// Kills it and its children together, and waits until all are gone. PostgreSQL cannot restart while a child lives.
     pub fn kill9_with_children(&mut self) {
         let pid = self.pid();
         let children =
             std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         let children: Vec<&str> = children.split_whitespace().collect();
-        // Fails for those that have ended already, which is well too.
+        // This fails for processes that have already exited.
         let _ = Command::new("sh")
             .args(["-c", "kill -9 \"$@\"", "kill", &pid.to_string()])
             .args(&children)
@@ -119,7 +117,7 @@ impl Process {
         }
     }
 
-    /// What it printed so far.
+    /// Its output so far.
     pub fn log(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()

@@ -1,7 +1,7 @@
-//! Ends what this process started, however this process ends.
+//! Cleans up after this process, however it exits.
 //!
-//! A shell reads from a pipe what there is to tidy. When this process dies, by whatever signal, the pipe closes and the
-//! shell kills the process groups and removes the folders. Statics need it (Rust never drops them), and so does Ctrl-C.
+//! A shell reads process groups and directories from a pipe. When this process dies, the pipe closes, and the shell
+//! kills the groups and removes the directories. This covers Ctrl-C, and statics, which Rust never drops.
 
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -28,7 +28,7 @@ fn shell() -> &'static Mutex<Child> {
     static SHELL: OnceLock<Mutex<Child>> = OnceLock::new();
     SHELL.get_or_init(|| {
         let mut shell = Command::new("sh");
-        shell.args(["-c", SCRIPT, "janitor"]).process_group(0);
+        shell.args(["-c", SCRIPT, "reaper"]).process_group(0);
         let shell = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         Mutex::new(shell.expect("sh runs"))
     })
@@ -37,22 +37,22 @@ fn shell() -> &'static Mutex<Child> {
 fn tell(verb: &str, what: &str) {
     let mut shell = shell().lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     if let Some(pipe) = &mut shell.stdin {
-        // A janitor that is gone can tidy nothing; the test itself is none the worse.
+        // If the reaper is gone, the test can still run.
         let _ = writeln!(pipe, "{verb} {what}");
     }
 }
 
-/// A process group to kill.
+/// Registers a process group to kill.
 pub(super) fn group(id: u32) {
     tell("group", &id.to_string());
 }
 
-/// A process group that has ended: its number may soon be somebody else's.
+/// Unregisters a process group that has exited, because its id may be reused.
 pub(super) fn ended(id: u32) {
     tell("ended", &id.to_string());
 }
 
-/// A folder to remove.
+/// Registers a directory to remove.
 pub(super) fn dir(path: &std::path::Path) {
     tell("dir", &path.display().to_string());
 }

@@ -1,5 +1,5 @@
-//! A loopback port that leads to a server and counts, connection by connection, how often its client spoke after it had been
-//! answered: round trips, on any machine, however busy it is. What is said under TLS counts like anything else.
+//! A loopback forwarder that counts round trips per connection: how often the client sent after it had received. The
+//! count does not depend on machine load, and also works under TLS.
 
 use crate::{Context, Result};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -8,32 +8,33 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
-/// More than anybody sends in one go here.
-const GO: usize = 1 << 20;
+/// Larger than any single write in these tests.
+const BUFFER_SIZE: usize = 1 << 20;
 
-/// How often each thing is done: the difference of the two is what counts, without signing in and first looks.
+/// Two repetition counts. The difference between their totals cancels out the handshake and cache warm-up.
 const ROUNDS: [usize; 2] = [5, 25];
 
-/// The port; closed when dropped.
+/// A listening port. It closes when dropped.
 pub struct RoundTripCounter {
     port: u16,
     connections: Arc<Mutex<Vec<Arc<AtomicUsize>>>>,
-    /// Its own: a test that waits for a process to start must not keep it from starting.
+    /// A separate runtime, so that forwarding continues while the test blocks.
     runtime: Option<Runtime>,
 }
 
 impl RoundTripCounter {
-    /// What the proxy asks on connections of its own meanwhile can only add to what is counted: then it is counted again, so often.
+    /// The proxy's background queries can only raise a count, so an unexpected count is measured again, up to this
+    /// often.
     pub const ATTEMPTS: usize = 3;
 
-    /// The round trips of a round, `expected` ones, where `trips` does so many rounds and counts all.
+    /// The round trips of one round. `trips` runs the given number of rounds and returns the total count.
     pub async fn in_a_round(expected: usize, trips: impl AsyncFn(usize) -> usize) -> usize {
         let rounds = ROUNDS[1] - ROUNDS[0];
         let (mut few, mut many, mut each) = (usize::MAX, usize::MAX, 0);
         for _ in 0..Self::ATTEMPTS {
             few = few.min(trips(ROUNDS[0]).await);
             many = many.min(trips(ROUNDS[1]).await);
-            // Signing in under TLS may take a message more or less.
+            // Round to the nearest, because a TLS handshake may take one message more or less.
             each = (many.saturating_sub(few) + rounds / 2) / rounds;
             if each == expected {
                 break;
@@ -42,13 +43,14 @@ impl RoundTripCounter {
         each
     }
 
-    /// A port that leads to `target`.
+    /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
         let port = super::ports::free();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.or_fail("a port that counts")?;
-        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("a port that counts")?;
-        listener.set_nonblocking(true).or_fail("a port that counts")?;
+        let runtime = runtime.or_fail("starting a round-trip counter")?;
+        let listener =
+            std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("starting a round-trip counter")?;
+        listener.set_nonblocking(true).or_fail("starting a round-trip counter")?;
         let connections = Arc::new(Mutex::new(Vec::new()));
         let known = connections.clone();
         runtime.spawn(async move {
@@ -57,7 +59,7 @@ impl RoundTripCounter {
                 let round_trips = Arc::new(AtomicUsize::new(0));
                 known.lock().unwrap_or_else(PoisonError::into_inner).push(round_trips.clone());
                 tokio::spawn(async move {
-                    // An error ends this connection, as its end does.
+                    // An error only ends this connection.
                     let _ = relay(client, target, &round_trips).await;
                 });
             }
@@ -70,12 +72,12 @@ impl RoundTripCounter {
         self.port
     }
 
-    /// How many connections there have been.
+    /// The number of connections so far.
     pub fn connections(&self) -> usize {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// The most round trips of a connection behind the first so many.
+    /// The highest count among the connections from this index on.
     pub fn most_since(&self, connection: usize) -> usize {
         let known = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         known[connection..].iter().map(|round_trips| round_trips.load(SeqCst)).max().unwrap_or_default()
@@ -97,8 +99,8 @@ async fn relay(client: TcpStream, target: u16, round_trips: &AtomicUsize) -> std
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
     let answered = AtomicBool::new(true);
-    let asks = async {
-        let mut bytes = vec![0; GO];
+    let requests = async {
+        let mut bytes = vec![0; BUFFER_SIZE];
         loop {
             let count = from_client.read(&mut bytes).await?;
             if count == 0 {
@@ -108,8 +110,8 @@ async fn relay(client: TcpStream, target: u16, round_trips: &AtomicUsize) -> std
             to_server.write_all(&bytes[..count]).await?;
         }
     };
-    let answers = async {
-        let mut bytes = vec![0; GO];
+    let responses = async {
+        let mut bytes = vec![0; BUFFER_SIZE];
         loop {
             let count = from_server.read(&mut bytes).await?;
             if count == 0 {
@@ -119,5 +121,5 @@ async fn relay(client: TcpStream, target: u16, round_trips: &AtomicUsize) -> std
             to_client.write_all(&bytes[..count]).await?;
         }
     };
-    tokio::try_join!(asks, answers).map(drop)
+    tokio::try_join!(requests, responses).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Clients that move money between databases, whatever happens, and remember what they heard.
+//! Clients that transfer money between databases during faults, and record the outcomes that they see.
 
 use crate::cluster::{Cluster, KINDS};
 use crate::ledger::{ACCOUNTS, SCHEMA};
@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 const CLIENTS: u64 = 6;
-/// After this a transaction that nobody ends is rolled back.
+/// The timeout of each global transaction.
 const TIMEOUT_MS: u32 = 6_000;
-/// A client that is answered nothing goes elsewhere.
+/// A client that gets no reply for this long reconnects.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Errors by which the end of a transaction is told: it was rolled back, or never was.
-const OVER: [&str; 2] = ["1792", "25006"];
+/// Errors that say the transaction was rolled back or does not exist.
+const FINISHED: [&str; 2] = ["1792", "25006"];
 
-/// What a client heard in the end.
+/// The outcome that a client saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum Seen {
     Committed,
     RolledBack,
     Nothing,
@@ -34,92 +34,92 @@ pub enum Heard {
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub xid: String,
-    pub heard: Heard,
+    pub seen: Seen,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 #[derive(Clone)]
-pub struct Till {
+pub struct Workload {
     /// By proxy, then by database.
     ports: Arc<Vec<[u16; 3]>>,
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
-    /// The last commit, and the longest time without one.
-    silence: Arc<Mutex<(Instant, Duration)>>,
+    /// The time of the last commit, and the longest gap between commits.
+    gap: Arc<Mutex<(Instant, Duration)>>,
 }
 
-impl Till {
+impl Workload {
     pub fn open(cluster: &Cluster) -> Self {
         let ports = cluster.proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
-        let silence = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
-        Self { ports: Arc::new(ports), closed: Arc::default(), commits: Arc::default(), silence }
+        let gap = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
+        Self { ports: Arc::new(ports), closed: Arc::default(), commits: Arc::default(), gap }
     }
 
     fn close(&self) {
         self.closed.store(true, Relaxed);
     }
 
-    /// Waits until a transaction has committed from now on.
+    /// Waits for the next commit.
     pub async fn next_commit(&self) {
         let before = self.commits.load(Relaxed);
         let look = async || if self.commits.load(Relaxed) > before { Ok(()) } else { Err("none") };
         wait::until("something commits again", look).await;
     }
 
-    /// The longest time without a commit since this was last asked.
-    pub fn longest_silence(&self) -> Duration {
-        std::mem::take(&mut self.silence.lock().unwrap().1)
+    /// The longest gap between commits since the last call.
+    pub fn longest_gap(&self) -> Duration {
+        std::mem::take(&mut self.gap.lock().unwrap().1)
     }
 
     fn committed(&self) {
         self.commits.fetch_add(1, Relaxed);
-        let mut silence = self.silence.lock().unwrap();
-        *silence = (Instant::now(), silence.1.max(silence.0.elapsed()));
+        let mut gap = self.gap.lock().unwrap();
+        *gap = (Instant::now(), gap.1.max(gap.0.elapsed()));
     }
 
-    /// Works until the till is closed.
+    /// Runs transfers until the workload stops.
     pub async fn work(self, seed: u64) -> Vec<Attempt> {
         let mut client =
-            Client { till: self, random: StdRng::seed_from_u64(seed), sessions: [None, None, None] };
+            Client { workload: self, random: StdRng::seed_from_u64(seed), sessions: [None, None, None] };
         let mut attempts = Vec::new();
-        while !client.till.closed.load(Relaxed) {
+        while !client.workload.closed.load(Relaxed) {
             let mut begun = None;
             let moved = tokio::time::timeout(TIMEOUT, client.transfer(&mut begun)).await;
-            let heard = match moved {
-                Ok(Ok(heard)) => heard,
-                // What was under way in these sessions ends with them.
+            let seen = match moved {
+                Ok(Ok(seen)) => seen,
+                // Closing the sessions ends their open local transactions.
                 Ok(Err(_)) | Err(_) => {
                     client.sessions = [None, None, None];
                     tokio::time::sleep(PAUSE).await;
-                    Heard::Nothing
+                    Seen::Nothing
                 }
             };
-            if heard == Heard::Committed {
-                client.till.committed();
+            if seen == Seen::Committed {
+                client.workload.committed();
             }
-            attempts.extend(begun.map(|xid| Attempt { xid, heard }));
+            attempts.extend(begun.map(|xid| Attempt { xid, seen }));
         }
         attempts
     }
 }
 
-/// All clients at work.
-pub struct Crowd {
-    pub till: Till,
+/// The running clients.
+pub struct Clients {
+    pub workload: Workload,
     working: Vec<JoinHandle<Vec<Attempt>>>,
 }
 
-impl Crowd {
-    /// They begin.
+impl Clients {
+    /// Starts the clients.
     pub fn enter(cluster: &Cluster, random: &mut StdRng) -> Self {
-        let till = Till::open(cluster);
-        let working = (0..CLIENTS).map(|_| tokio::spawn(till.clone().work(random.random()))).collect();
-        Self { till, working }
+        let workload = Workload::open(cluster);
+        let working = (0..CLIENTS).map(|_| tokio::spawn(workload.clone().work(random.random()))).collect();
+        Self { workload, working }
     }
 
-    /// They end, and say what they have heard.
+    /// Stops the clients and returns their attempts.
     pub async fn leave(self) -> atone_tests::Result<Vec<Attempt>> {
-        self.till.close();
+        self.workload.close();
         let mut attempts = Vec::new();
         for client in self.working {
             attempts.extend(client.await.or_fail("a client")?);
@@ -129,7 +129,7 @@ impl Crowd {
 }
 
 struct Client {
-    till: Till,
+    workload: Workload,
     random: StdRng,
     /// By database.
     sessions: [Option<Session>; 3],
@@ -138,8 +138,8 @@ struct Client {
 impl Client {
     async fn query(&mut self, side: usize, sql: &str) -> Result<String, ServerError> {
         if self.sessions[side].is_none() {
-            let proxy = self.random.random_range(0..self.till.ports.len());
-            let port = self.till.ports[proxy][side];
+            let proxy = self.random.random_range(0..self.workload.ports.len());
+            let port = self.workload.ports[proxy][side];
             let session = Session::open(KINDS[side], port, SCHEMA).await;
             self.sessions[side] = Some(session.map_err(|error| (String::new(), error.to_string()))?);
         }
@@ -149,7 +149,7 @@ impl Client {
     }
 
     /// Moves money between two or three databases.
-    async fn transfer(&mut self, begun: &mut Option<String>) -> Result<Heard, ServerError> {
+    async fn transfer(&mut self, begun: &mut Option<String>) -> Result<Seen, ServerError> {
         let mut sides = vec![0, 1, 2];
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
@@ -162,25 +162,32 @@ impl Client {
         let mut fine = true;
         for (n, side) in sides.iter().enumerate() {
             let share = if n == 0 { -amount * (sides.len() as i64 - 1) } else { amount };
-            fine = fine && self.book(*side, &xid, share, sides.len()).await?;
+            fine = fine && self.run_branch(*side, &xid, share, sides.len()).await?;
         }
         let commits = fine && self.random.random_bool(0.85);
         let end = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
         let last = sides[self.random.random_range(0..sides.len())];
-        let heard = match self.query(last, end).await.as_deref() {
-            Ok("committed") => Heard::Committed,
-            Ok("rolled_back" | "rolling_back") => Heard::RolledBack,
-            Err((code, _)) if OVER.contains(&code.as_str()) => Heard::RolledBack,
-            Ok(_) | Err(_) => Heard::Nothing,
+        let seen = match self.query(last, end).await.as_deref() {
+            Ok("committed") => Seen::Committed,
+            Ok("rolled_back" | "rolling_back") => Seen::RolledBack,
+            Err((code, _)) if FINISHED.contains(&code.as_str()) => Seen::RolledBack,
+            Ok(_) | Err(_) => Seen::Nothing,
         };
         for side in sides {
             self.query(side, "SELECT atone_leave()").await?;
         }
-        Ok(heard)
+        Ok(seen)
     }
 
-    /// One local transaction: the account, and a line in the ledger. False: refused, and to be rolled back.
-    async fn book(&mut self, side: usize, xid: &str, share: i64, sides: usize) -> Result<bool, ServerError> {
+    /// One branch: updates the account and adds a ledger entry. Returns false if it was refused and must be rolled
+    /// back.
+    async fn run_branch(
+        &mut self,
+        side: usize,
+        xid: &str,
+        share: i64,
+        sides: usize,
+    ) -> Result<bool, ServerError> {
         let id = self.random.random_range(0..ACCOUNTS);
         let statements = [
             "BEGIN".to_owned(),
@@ -191,7 +198,7 @@ impl Client {
         for statement in statements {
             match self.query(side, &statement).await {
                 Ok(_) => {}
-                // The connection has gone, or nobody knows.
+                // The connection is lost, or the outcome is unknown.
                 Err((code, message)) if code.is_empty() => return Err((code, message)),
                 Err(_) => {
                     self.query(side, "ROLLBACK").await?;

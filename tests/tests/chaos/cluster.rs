@@ -1,4 +1,4 @@
-//! Everything that runs.
+//! The databases, coordinators and proxies under test.
 
 use crate::disk::Disk;
 use crate::links::Links;
@@ -15,11 +15,11 @@ pub struct Cluster {
     pub coordinators: Vec<Coordinator>,
     pub links: Links,
     pub proxies: Vec<Proxy>,
-    /// Of the last coordinator.
+    /// The last coordinator's disk.
     pub disk: Option<Disk>,
 }
 
-/// Leaves the machine's network for one of our own, if this user may make one; first all is fetched that comes from there.
+/// Builds and installs everything, then enters a private network. Returns false if this user cannot create one.
 pub fn enter_private_network(profile: Profile) -> Result<bool> {
     binaries(profile)?;
     for kind in KINDS {
@@ -31,7 +31,7 @@ pub fn enter_private_network(profile: Profile) -> Result<bool> {
 impl Cluster {
     pub async fn begin(own_network: bool, profile: Profile) -> Result<Self> {
         let databases = std::thread::scope(|scope| {
-            // Some of them are killed.
+            // Full durability, because faults kill them.
             let start = |kind| scope.spawn(move || Database::start_with(kind, Durability::Full));
             let starting: Vec<_> = KINDS.into_iter().map(start).collect();
             starting.into_iter().map(|one| one.join().expect("no panic")).collect::<Result<Vec<_>>>()
@@ -55,7 +55,7 @@ impl Cluster {
         Ok(Self { databases, coordinators, links, proxies, disk })
     }
 
-    /// The index of the coordinator that leads, if one does.
+    /// The index of the leader, if there is one.
     pub fn leader(&self) -> Option<usize> {
         self.coordinators.iter().position(|coordinator| {
             let health = coordinator.api().get("/v1/health");

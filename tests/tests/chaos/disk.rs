@@ -1,4 +1,4 @@
-//! A small disk of its own, which can be full and slow.
+//! A small loop-mounted disk that can be made full or slow.
 
 use atone_tests::api::atone;
 use atone_tests::servers::Coordinator;
@@ -9,53 +9,53 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// As large as a coordinator may ever need, so that it is full only when it is meant to be. What is not written takes no room.
+/// A sparse image, large enough that it is full only when a fault fills it.
 const MAKE: &str = "truncate --size 1G image && mkfs.ext4 -q -m 0 -N 1024 -J size=4 image \
     && mkdir disk && mount -o loop image disk";
 
-/// Both fail when there is no more room, and that is the point.
+/// Both commands are expected to fail when the disk is full.
 const FILL: &str = "fallocate --length 1G disk/filler; ! cat /dev/zero >> disk/filler";
 
-/// For so many milliseconds nothing is written, each time.
+/// The length of one stall.
 const STALL_MS: u128 = 300;
 
-/// Whoever writes or flushes meanwhile waits. It is a process group of its own: the disk must not stay frozen if we are
-/// killed, since nobody could end those who wait for it.
+/// Freezes the file system repeatedly. It runs in its own process group and must outlive a kill of the test, because
+/// processes that wait for a frozen disk cannot be killed.
 const STALLS: &str = "for time in $(seq $1); do \
     fsfreeze --freeze disk && { sleep $2; fsfreeze --unfreeze disk; } || exit 1; sleep 0.02; done";
 
-/// What a power cut leaves: what has reached the disk itself, not what the system keeps in memory for it.
+/// Copies what a power cut would leave: the disk image without the page cache.
 const CUT: &str = "cp --sparse=always image left";
 const AGAIN: &str = "umount disk && mv left image && mount -o loop image disk";
 
-/// Transactions that are answered before a power cut.
-const ANSWERED: usize = 30;
+/// The transactions that are acknowledged before the power cut.
+const ACKNOWLEDGED: usize = 30;
 
 /// The disk.
 pub struct Disk(TempDir);
 
-/// Is all that a coordinator has answered on its disk, where nothing has written it back yet but the coordinator's own syncs?
-pub fn keeps_what_was_answered(profile: Profile) -> Result<()> {
+/// Checks that everything a coordinator acknowledged is on disk, before any background writeback could put it there.
+pub fn check_durability(profile: Profile) -> Result<()> {
     let Some(disk) = Disk::mount()? else { return Ok(()) };
     let (mut coordinator, _way) = Coordinator::joining(profile, Some(&disk.data()))?;
     let (code, _, error) = atone(&coordinator.url(), &["cluster", "init"])?;
     (code == 0).then_some(()).or_fail(error)?;
     let api = coordinator.api();
     let begun =
-        (0..ANSWERED).map(|_| api.begin("before a power cut", 600_000)).collect::<Result<Vec<_>>>()?;
+        (0..ACKNOWLEDGED).map(|_| api.begin("before a power cut", 600_000)).collect::<Result<Vec<_>>>()?;
     disk.run(CUT)?;
     coordinator.kill9();
     disk.run(AGAIN)?;
     coordinator.restart()?;
     for xid in begun {
         let status = api.status(&xid)?;
-        (status == "active").then_some(()).or_fail(format!("{xid} was answered, and is {status}"))?;
+        (status == "active").then_some(()).or_fail(format!("{xid} was acknowledged, but is {status}"))?;
     }
     Ok(())
 }
 
 impl Disk {
-    /// None where this user may not mount one.
+    /// Returns `None` if this user cannot mount a disk.
     pub fn mount() -> Result<Option<Self>> {
         let place = TempDir::new("disk")?;
         let mounted = Command::new("sh").args(["-c", MAKE]).current_dir(place.path()).output();
@@ -66,12 +66,12 @@ impl Disk {
         install::run(Command::new("sh").args(["-c", script]).current_dir(self.0.path())).map(drop)
     }
 
-    /// A folder on it, which is not there yet.
+    /// The path for a data directory on it.
     pub fn data(&self) -> PathBuf {
         self.0.join("disk/data")
     }
 
-    /// Leaves no room on it.
+    /// Fills the disk.
     pub fn fill(&self) -> Result<()> {
         self.run(FILL)
     }
@@ -80,9 +80,9 @@ impl Disk {
         std::fs::remove_file(self.0.join("disk/filler")).or_fail("the filler")
     }
 
-    /// For so long each flush takes as long as a stall does.
-    pub async fn stall(&self, lasts: Duration) -> Result<()> {
-        let times = (lasts.as_millis() / STALL_MS).max(1).to_string();
+    /// Stalls flushes for this long.
+    pub async fn stall(&self, duration: Duration) -> Result<()> {
+        let times = (duration.as_millis() / STALL_MS).max(1).to_string();
         let seconds = format!("0.{STALL_MS}");
         let mut stalls = tokio::process::Command::new("sh");
         stalls.args(["-c", STALLS, "sh", &times, &seconds]).current_dir(self.0.path()).process_group(0);
@@ -94,7 +94,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         let disk = self.0.join("disk");
-        // In a mount namespace of its own it would go by itself.
+        // Needed only without a private mount namespace.
         let _ = install::run(Command::new("umount").arg("--lazy").arg(disk));
     }
 }

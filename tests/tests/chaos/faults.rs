@@ -1,8 +1,8 @@
-//! What goes wrong, and how it is mended.
+//! The faults, and the recovery from each.
 
 use crate::cluster::Cluster;
 use crate::ledger::SCHEMA;
-use crate::links::Cut;
+use crate::links::Partition;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::Session;
@@ -14,45 +14,45 @@ use std::time::Duration;
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// kill -9 of the coordinator that leads.
+    /// kill -9 of the leader.
     LeaderDies,
-    /// kill -9 of one that follows.
+    /// kill -9 of a follower.
     FollowerDies,
-    /// kill -9 of all of them at once.
+    /// kill -9 of all coordinators.
     CoordinatorsDie,
-    /// SIGTERM, and a new start: maintenance.
+    /// SIGTERM and restart of the leader, as for maintenance.
     LeaderRestarts,
-    /// SIGSTOP and SIGCONT: it comes back and believes that it leads.
+    /// SIGSTOP and SIGCONT of the leader, which resumes as a stale leader.
     LeaderHangs,
-    /// The leading coordinator loses sight of others.
-    Cut(Cut),
-    /// A coordinator's disk is full: it must end, and say nothing wrong before.
+    /// A network partition of the leader.
+    Partition(Partition),
+    /// A coordinator's disk is full. It must exit without acknowledging a failed write.
     DiskIsFull,
-    /// Whatever one of them writes takes long to reach its disk.
+    /// A coordinator's disk is slow.
     DiskIsSlow,
     /// kill -9 of a proxy.
     ProxyDies,
-    /// SIGSTOP and SIGCONT of a proxy, with whatever it has under way.
+    /// SIGSTOP and SIGCONT of a proxy with requests in flight.
     ProxyHangs,
-    /// kill -9 of a database, in whatever it is doing.
+    /// kill -9 of a database at any time.
     DatabaseDies,
-    /// kill -9 of a database while a COMMIT runs there.
+    /// kill -9 of a database during a COMMIT.
     DatabaseDiesInCommit,
-    /// A database is ended in good order, and started again.
+    /// A clean restart of a database.
     DatabaseRestarts,
-    /// Everything at once, as in a power cut.
+    /// kill -9 of everything, as in a power cut.
     PowerCut,
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Cut(cut) => return cut.fmt(f),
-            Self::LeaderDies => "the leading coordinator dies",
-            Self::FollowerDies => "a following coordinator dies",
+            Self::Partition(partition) => return partition.fmt(f),
+            Self::LeaderDies => "the leader dies",
+            Self::FollowerDies => "a follower dies",
             Self::CoordinatorsDie => "all coordinators die",
-            Self::LeaderRestarts => "the leading coordinator is restarted",
-            Self::LeaderHangs => "the leading coordinator hangs",
+            Self::LeaderRestarts => "the leader is restarted",
+            Self::LeaderHangs => "the leader hangs",
             Self::DiskIsFull => "a coordinator's disk is full",
             Self::DiskIsSlow => "a coordinator's disk is slow",
             Self::ProxyDies => "a proxy dies",
@@ -71,7 +71,7 @@ fn signal(name: &str, pid: u32) -> Result<()> {
 }
 
 impl Fault {
-    /// All that this machine can have, and that have this in their name.
+    /// The faults that this machine supports and whose names contain this text.
     pub fn all(cluster: &Cluster, name: &str) -> Vec<Self> {
         let mut possible = vec![
             Self::LeaderDies,
@@ -86,7 +86,7 @@ impl Fault {
             Self::DatabaseRestarts,
             Self::PowerCut,
         ];
-        possible.extend(cluster.links.cuts().iter().copied().map(Self::Cut));
+        possible.extend(cluster.links.partitions().iter().copied().map(Self::Partition));
         if cluster.disk.is_some() {
             possible.extend([Self::DiskIsFull, Self::DiskIsSlow]);
         }
@@ -94,17 +94,17 @@ impl Fault {
         possible
     }
 
-    /// Lets it happen, last so long, and be mended.
-    pub async fn strike(self, cluster: &mut Cluster, lasts: Duration) -> Result<()> {
+    /// Injects the fault for this long, and then recovers from it.
+    pub async fn inject(self, cluster: &mut Cluster, duration: Duration) -> Result<()> {
         let count = cluster.coordinators.len();
         let leader = cluster.leader().unwrap_or_default();
         let follower = (leader + 1) % count;
-        // Some time decides, so that each of several is hit now and then.
-        let any = lasts.subsec_micros() as usize / 1_000;
+        // The random duration also selects the target.
+        let any = duration.subsec_micros() as usize / 1_000;
         match self {
-            Self::LeaderDies => die(cluster, &[leader], lasts).await,
-            Self::FollowerDies => die(cluster, &[follower], lasts).await,
-            Self::CoordinatorsDie => die(cluster, &(0..count).collect::<Vec<_>>(), lasts).await,
+            Self::LeaderDies => die(cluster, &[leader], duration).await,
+            Self::FollowerDies => die(cluster, &[follower], duration).await,
+            Self::CoordinatorsDie => die(cluster, &(0..count).collect::<Vec<_>>(), duration).await,
             Self::LeaderRestarts => {
                 let coordinator = &mut cluster.coordinators[leader];
                 coordinator.stop()?;
@@ -112,37 +112,39 @@ impl Fault {
             }
             Self::LeaderHangs => {
                 let pid = cluster.coordinators[leader].pid()?;
-                hang(pid, lasts).await
+                hang(pid, duration).await
             }
-            Self::Cut(cut) => {
-                cluster.links.cut(cut, leader, true)?;
-                tokio::time::sleep(lasts).await;
-                cluster.links.cut(cut, leader, false)
+            Self::Partition(partition) => {
+                cluster.links.partition(partition, leader, true)?;
+                tokio::time::sleep(duration).await;
+                cluster.links.partition(partition, leader, false)
             }
-            Self::DiskIsFull => fill(cluster, lasts).await,
-            Self::DiskIsSlow => cluster.disk.as_ref().or_fail("there is no small disk")?.stall(lasts).await,
+            Self::DiskIsFull => fill(cluster, duration).await,
+            Self::DiskIsSlow => {
+                cluster.disk.as_ref().or_fail("there is no small disk")?.stall(duration).await
+            }
             Self::ProxyDies => {
                 let which = any % cluster.proxies.len();
                 cluster.proxies[which].kill9();
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 cluster.proxies[which].restart()
             }
             Self::ProxyHangs => {
                 let which = any % cluster.proxies.len();
                 let pid = cluster.proxies[which].pid()?;
-                hang(pid, lasts).await
+                hang(pid, duration).await
             }
             Self::DatabaseDies => {
                 let which = any % cluster.databases.len();
                 cluster.databases[which].kill9();
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 cluster.databases[which].restart()
             }
             Self::DatabaseDiesInCommit => {
                 let which = any % cluster.databases.len();
                 until_it_commits(&cluster.databases[which]).await;
                 cluster.databases[which].kill9();
-                tokio::time::sleep(lasts).await;
+                tokio::time::sleep(duration).await;
                 cluster.databases[which].restart()
             }
             Self::DatabaseRestarts => {
@@ -165,7 +167,7 @@ impl Fault {
     }
 }
 
-/// Returns when somebody's COMMIT is under way there, or after a second in which none was seen.
+/// Returns when a COMMIT is running in the database, or after a second without one.
 async fn until_it_commits(database: &Database) {
     let committing = match database.kind() {
         Kind::Maria | Kind::MySql => {
@@ -183,23 +185,23 @@ async fn until_it_commits(database: &Database) {
     let _ = tokio::time::timeout(Duration::from_secs(1), look).await;
 }
 
-async fn die(cluster: &mut Cluster, who: &[usize], lasts: Duration) -> Result<()> {
+async fn die(cluster: &mut Cluster, who: &[usize], duration: Duration) -> Result<()> {
     who.iter().for_each(|index| cluster.coordinators[*index].kill9());
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     who.iter().try_for_each(|index| cluster.coordinators[*index].restart())
 }
 
-async fn hang(pid: u32, lasts: Duration) -> Result<()> {
+async fn hang(pid: u32, duration: Duration) -> Result<()> {
     signal("STOP", pid)?;
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     signal("CONT", pid)
 }
 
-/// The last node has the small disk. It ends when it finds no room, which may be later than this lasts.
-async fn fill(cluster: &mut Cluster, lasts: Duration) -> Result<()> {
+/// The last node has the small disk. It exits at its first failed write, which may come after the fault's duration.
+async fn fill(cluster: &mut Cluster, duration: Duration) -> Result<()> {
     let disk = cluster.disk.as_ref().or_fail("there is no small disk")?;
     disk.fill()?;
-    tokio::time::sleep(lasts).await;
+    tokio::time::sleep(duration).await;
     disk.clear()?;
     let last = cluster.coordinators.len() - 1;
     cluster.coordinators[last].restart()

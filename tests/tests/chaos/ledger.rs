@@ -1,6 +1,6 @@
-//! The tables, and what must be true of them when everything is well again.
+//! The tables, and the invariants that must hold after recovery.
 
-use crate::client::{Attempt, Heard};
+use crate::client::{Attempt, Seen};
 use crate::cluster::{Cluster, KINDS};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind};
@@ -13,7 +13,7 @@ pub const SCHEMA: &str = "shop_chaos";
 pub const ACCOUNTS: u32 = 12;
 const BALANCE: i64 = 100_000;
 
-/// Makes the tables.
+/// Creates the tables.
 pub async fn open(databases: &[Database]) -> Result<()> {
     let accounts: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = [
@@ -47,8 +47,8 @@ async fn query(database: &Database, sql: &str) -> Result<Rows> {
     session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)
 }
 
-/// How many undo records are left, open transactions, those of the proxies too, and sessions of the clients. Only the service
-/// account may look.
+/// Counts the undo records, the open transactions (including the proxies') and the client sessions. This needs the
+/// service account.
 async fn left(database: &Database) -> Result<[String; 3]> {
     let mut session = Session::open_as(SERVICE, database.kind(), database.port(), SCHEMA).await?;
     let open = match database.kind() {
@@ -72,10 +72,10 @@ async fn left(database: &Database) -> Result<[String; 3]> {
     Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
-/// Waits until all coordinators are there, and nothing is under way any more.
+/// Waits until all coordinators are up and no work is pending.
 async fn wait_until_idle(cluster: &Cluster) {
     wait::until("nothing is left of any transaction", async || {
-        let api = cluster.api().or_fail("no node leads")?;
+        let api = cluster.api().or_fail("there is no leader")?;
         let (_, members) = api.get("/v1/cluster")?;
         let up = members["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "up");
         if up.count() != cluster.coordinators.len() {
@@ -112,11 +112,11 @@ async fn wait_until_idle(cluster: &Cluster) {
     .await;
 }
 
-/// What is not as it must be.
-pub async fn judge(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<String>> {
+/// Returns the violated invariants.
+pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<String>> {
     wait_until_idle(cluster).await;
     let mut violations = Vec::new();
-    // By transaction: in how many databases it should be, and in which it is.
+    // By transaction: the expected number of databases, and those that have it.
     let mut ledger: BTreeMap<String, (usize, Vec<Kind>)> = BTreeMap::new();
     let mut sum = 0;
     for database in &cluster.databases {
@@ -136,11 +136,13 @@ pub async fn judge(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<String
             violations.push(format!("{xid} wrote to {sides} databases and is in {there:?} only"));
         }
     }
-    for Attempt { xid, heard } in attempts {
-        match (heard, ledger.contains_key(xid)) {
-            (Heard::Committed, false) => violations.push(format!("{xid} was answered committed and is gone")),
-            (Heard::RolledBack, true) => {
-                violations.push(format!("{xid} was answered rolled back and is there"));
+    for Attempt { xid, seen } in attempts {
+        match (seen, ledger.contains_key(xid)) {
+            (Seen::Committed, false) => {
+                violations.push(format!("{xid} was acknowledged as committed but is missing"))
+            }
+            (Seen::RolledBack, true) => {
+                violations.push(format!("{xid} was acknowledged as rolled back but is present"));
             }
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! How the coordinators are reached, and what is lost on the way.
+//! The network links to the coordinators, and their partitions.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::network::Host;
@@ -7,40 +7,40 @@ use atone_tests::{Context, Failure, Result};
 use std::fmt;
 use std::path::Path;
 
-/// What a coordinator loses sight of.
+/// The kind of partition of one coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cut {
-    /// Nothing reaches it any more, but it reaches the others.
-    Deaf,
-    /// It hears everybody, and nobody hears it.
-    Mute,
-    /// Nothing gets through to it or from it.
-    Alone,
-    /// The other coordinators and it do not hear each other; proxies reach all of them.
+pub enum Partition {
+    /// Its incoming packets are dropped.
+    Incoming,
+    /// Its outgoing packets are dropped.
+    Outgoing,
+    /// Packets in both directions are dropped.
+    Isolated,
+    /// It is separated from the other coordinators. Proxies reach all of them.
     Split,
 }
 
-impl fmt::Display for Cut {
+impl fmt::Display for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Deaf => "nothing reaches the leading coordinator",
-            Self::Mute => "nobody hears the leading coordinator",
-            Self::Alone => "the leading coordinator is cut off",
-            Self::Split => "coordinators lose sight of their leader",
+            Self::Incoming => "packets to the leader are dropped",
+            Self::Outgoing => "packets from the leader are dropped",
+            Self::Isolated => "the leader is isolated",
+            Self::Split => "the leader is split from its followers",
         })
     }
 }
 
-/// The ways to all coordinators.
+/// The links to all coordinators.
 pub enum Links {
-    /// Each has a network namespace of its own; this process, proxies and databases are in the first.
+    /// Each coordinator has its own network namespace. This process, the proxies and the databases share the first.
     Hosts(Host, Vec<Host>),
-    /// All are on loopback, and each is reached through a port that can be held.
+    /// All coordinators are on loopback, each behind a forwarder that can hold its traffic.
     Ports(Vec<Forwarder>),
 }
 
 impl Links {
-    /// Starts so many coordinators; the last one has its data there.
+    /// Starts this many coordinators. The last one uses `data` as its data directory.
     pub fn begin(
         own_network: bool,
         profile: Profile,
@@ -53,41 +53,43 @@ impl Links {
             let (coordinators, links) = started.collect::<Result<Vec<_>>>()?.into_iter().unzip();
             return Ok((Self::Ports(links), coordinators));
         }
-        let town = Host::town()?;
-        // The town is the first.
+        let bridge = Host::bridge()?;
+        // The bridge host comes first.
         let hosts = (0..count).map(|n| Host::new(n + 2)).collect::<Result<Vec<_>>>()?;
         let start = |(host, n)| Coordinator::joining_on(host, profile, data(n));
         let coordinators = hosts.iter().zip(0..).map(start).collect::<Result<_>>()?;
-        Ok((Self::Hosts(town, hosts), coordinators))
+        Ok((Self::Hosts(bridge, hosts), coordinators))
     }
 
-    /// What can be lost here.
-    pub fn cuts(&self) -> &'static [Cut] {
+    /// The partitions that these links support.
+    pub fn partitions(&self) -> &'static [Partition] {
         match self {
-            Self::Hosts(..) => &[Cut::Deaf, Cut::Mute, Cut::Alone, Cut::Split],
-            Self::Ports(_) => &[Cut::Deaf],
+            Self::Hosts(..) => {
+                &[Partition::Incoming, Partition::Outgoing, Partition::Isolated, Partition::Split]
+            }
+            Self::Ports(_) => &[Partition::Incoming],
         }
     }
 
-    /// Lets it happen to this coordinator, or mends it.
-    pub fn cut(&self, cut: Cut, which: usize, happens: bool) -> Result<()> {
-        let (town, hosts) = match self {
-            Self::Hosts(town, hosts) => (town, hosts),
-            Self::Ports(links) if cut == Cut::Deaf => {
+    /// Applies or heals a partition of this coordinator.
+    pub fn partition(&self, partition: Partition, which: usize, happens: bool) -> Result<()> {
+        let (bridge, hosts) = match self {
+            Self::Hosts(bridge, hosts) => (bridge, hosts),
+            Self::Ports(links) if partition == Partition::Incoming => {
                 links[which].hold(happens);
                 return Ok(());
             }
-            Self::Ports(_) => return Err(Failure::new(format!("{cut}: it takes a network of its own"))),
+            Self::Ports(_) => return Err(Failure::new(format!("{partition}: this needs a private network"))),
         };
         let one = hosts.get(which).or_fail("no such coordinator")?;
         let others = hosts.iter().enumerate().filter(|(n, _)| *n != which).map(|(_, host)| host);
-        let town = Some(town).filter(|_| cut != Cut::Split);
-        for other in others.chain(town) {
-            let change = if happens { Host::lose } else { Host::find };
-            if cut != Cut::Mute {
+        let bridge = Some(bridge).filter(|_| partition != Partition::Split);
+        for other in others.chain(bridge) {
+            let change = if happens { Host::block } else { Host::unblock };
+            if partition != Partition::Outgoing {
                 change(other, one)?;
             }
-            if cut != Cut::Deaf {
+            if partition != Partition::Incoming {
                 change(one, other)?;
             }
         }
@@ -100,7 +102,7 @@ impl fmt::Display for Links {
         f.write_str(match self {
             Self::Hosts(..) => "each coordinator has a network namespace of its own",
             Self::Ports(_) => {
-                "all coordinators are on loopback and can only be made deaf: this user may make no network namespaces"
+                "only incoming traffic can be dropped: this user cannot create network namespaces"
             }
         })
     }

@@ -1,15 +1,17 @@
-//! Real processes under real faults: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL, of which something
-//! dies, hangs, is cut off or finds its disk full or slow all the time, while clients move money between the databases.
+//! The chaos test: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL run as real processes while clients
+//! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow.
 //!
-//! `cargo test --test chaos` runs for a minute, `cargo test --test chaos -- --minutes 60` for as long as it says.
-//! With `cargo test --release` the programs are those that users run.
-//! With `--fault "coordinator dies"` nothing else goes wrong than what is named so.
-//! With `--upgrade-from DIR` nothing goes wrong: all begins with the `atone-tc` and `atone-proxy` of a former release, which lie in
-//! DIR, and goes over to this one step by step (`upgrade`), and then on for as long as `--minutes` says.
-//! `ATONE_SEED` repeats the choices, not their timing. Every few minutes, and in the end, everything is well again, and then
-//! must be true: the ledgers of all databases hold the same transactions, those that were answered "committed" are there, those
-//! that were answered "rolled back" are not, no money was made or lost, and nothing is left: no lock, no undo record, no open
-//! transaction or session. Before all, a coordinator's disk is looked at as a power cut would leave it. Networks that lose packets and slow disks are real ones, for which one must be root; else there are fewer faults.
+//! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
+//! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
+//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade. `ATONE_SEED`
+//! repeats the random choices, but not their timing.
+//!
+//! Every few minutes and at the end, faults stop and the invariants are checked. All ledgers hold the same
+//! transactions. Acknowledged commits are present and acknowledged rollbacks are absent. No money is created or lost.
+//! No lock, undo record, open transaction or session remains. Before the run, a simulated power cut checks a
+//! coordinator's durability.
+//!
+//! Network partitions and disk faults need root. Other users get fewer faults.
 
 mod client;
 mod cluster;
@@ -22,7 +24,7 @@ mod upgrade;
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::{Context, Result, tier};
-use client::Crowd;
+use client::Clients;
 use cluster::Cluster;
 use faults::Fault;
 use rand::rngs::StdRng;
@@ -33,62 +35,62 @@ use std::time::{Duration, Instant};
 
 /// The duration of a run in the quick and in the full tier.
 const MINUTES: (f64, f64) = (0.25, 3.0);
-/// How long the city runs undisturbed before the first fault, and after each.
-const PEACE: Duration = Duration::from_millis(1500);
-/// After so long all is looked at, and goes on.
+/// How long the cluster runs undisturbed before each fault.
+const QUIET_PERIOD: Duration = Duration::from_millis(1500);
+/// The time between two checks of the invariants.
 const ROUND: Duration = Duration::from_secs(300);
 
-/// What the command line asks for.
-struct Wanted {
+/// The command-line options.
+struct Options {
     minutes: f64,
-    /// Faults have this in their name.
+    /// Only faults with this text in their name are injected.
     fault: String,
-    /// What the city begins with.
+    /// The binaries to start with.
     profile: Profile,
 }
 
-/// None: something else than this test.
-fn wanted(arguments: &[String]) -> Option<Wanted> {
-    let mut wanted =
-        Wanted { minutes: tier::pick(MINUTES.0, MINUTES.1), fault: String::new(), profile: Profile::OWN };
+/// Parses the command line. Returns `None` if it does not select this test.
+fn options(arguments: &[String]) -> Option<Options> {
+    let mut options =
+        Options { minutes: tier::pick(MINUTES.0, MINUTES.1), fault: String::new(), profile: Profile::OWN };
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         match argument.as_str() {
             "--minutes" => {
                 let given = rest.next().and_then(|text| text.parse().ok());
-                wanted.minutes = given.expect("--minutes takes a number");
+                options.minutes = given.expect("--minutes takes a number");
             }
-            "--fault" => wanted.fault = rest.next().expect("--fault takes words of its name").clone(),
+            "--fault" => options.fault = rest.next().expect("--fault takes a part of a fault's name").clone(),
             "--upgrade-from" => {
                 let folder =
-                    rest.next().expect("--upgrade-from takes the folder of a former release's programs");
+                    rest.next().expect("--upgrade-from takes the directory of a previous release's programs");
                 let folder = absolute(folder).expect("a folder").into_boxed_path();
-                wanted.profile = Profile::Previous(Box::leak(folder));
+                options.profile = Profile::Previous(Box::leak(folder));
             }
             "--skip" | "--test-threads" => drop(rest.next()),
             "--list" => {
                 println!("chaos: test");
                 return None;
             }
-            // Cargo hands the same words to every test program: a filter that does not mean this one, and its options.
+            // Cargo passes the same filter and options to every test binary.
             option if option.starts_with('-') => {}
             filter if "chaos".contains(filter) => {}
             _ => return None,
         }
     }
-    Some(wanted)
+    Some(options)
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let Some(wanted) = wanted(&arguments) else { return };
+    let Some(options) = options(&arguments) else { return };
     let own_network =
-        cluster::enter_private_network(wanted.profile).unwrap_or_else(|error| panic!("{error}"));
+        cluster::enter_private_network(options.profile).unwrap_or_else(|error| panic!("{error}"));
     let given = std::env::var("ATONE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or_else(rand::random::<u64>);
-    println!("ATONE_SEED={seed}, for {} min", wanted.minutes);
+    println!("ATONE_SEED={seed}, for {} min", options.minutes);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let report = runtime.expect("a runtime").block_on(run(wanted, seed, own_network));
+    let report = runtime.expect("a runtime").block_on(run(options, seed, own_network));
     match report {
         Ok(report) if report.violations.is_empty() => println!("{report}"),
         Ok(report) => panic!("{report}"),
@@ -96,35 +98,35 @@ fn main() {
     }
 }
 
-async fn run(wanted: Wanted, seed: u64, own_network: bool) -> Result<Report> {
-    let Wanted { minutes, fault, profile } = wanted;
+async fn run(options: Options, seed: u64, own_network: bool) -> Result<Report> {
+    let Options { minutes, fault, profile } = options;
     let time = Duration::from_secs_f64(60.0 * minutes);
     let mut random = StdRng::seed_from_u64(seed);
-    disk::keeps_what_was_answered(profile).or_fail("after a power cut")?;
-    let mut cluster = Cluster::begin(own_network, profile).await.or_fail("the city does not begin")?;
+    disk::check_durability(profile).or_fail("after a power cut")?;
+    let mut cluster = Cluster::begin(own_network, profile).await.or_fail("starting the cluster")?;
     println!("{}", cluster.links);
     if cluster.disk.is_none() {
-        println!("no disk is full or slow: this user may mount none");
+        println!("no disk faults: this user cannot mount a disk");
     }
     let mut report = Report::default();
     if let Profile::Previous(_) = profile {
         upgrade::upgrade(&mut cluster, &mut random, time, &mut report).await?;
-        report.violations = ledger::judge(&cluster, &report.attempts).await?;
+        report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         return Ok(report);
     }
     let faults = Fault::all(&cluster, &fault);
-    assert!(!faults.is_empty(), "no fault that this machine can have has {fault:?} in its name");
+    assert!(!faults.is_empty(), "no fault available on this machine has {fault:?} in its name");
     let end = Instant::now() + time;
     while Instant::now() < end && report.violations.is_empty() {
         let pause = end.min(Instant::now() + ROUND);
         round(&mut cluster, &mut random, &faults, pause, &mut report).await?;
-        report.violations = ledger::judge(&cluster, &report.attempts).await?;
+        report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         println!("{} transactions, {} violations", report.attempts.len(), report.violations.len());
     }
     Ok(report)
 }
 
-/// Clients work, and things go wrong, until then.
+/// Runs clients and injects faults until `end`.
 async fn round(
     cluster: &mut Cluster,
     random: &mut StdRng,
@@ -132,17 +134,17 @@ async fn round(
     end: Instant,
     report: &mut Report,
 ) -> Result<()> {
-    let crowd = Crowd::enter(cluster, random);
+    let clients = Clients::enter(cluster, random);
     while Instant::now() < end {
-        tokio::time::sleep(PEACE).await;
-        crowd.till.longest_silence();
+        tokio::time::sleep(QUIET_PERIOD).await;
+        clients.workload.longest_gap();
         let fault = faults[random.random_range(0..faults.len())];
-        let lasts = Duration::from_millis(random.random_range(200..3_000));
-        fault.strike(cluster, lasts).await.or_fail(fault)?;
-        let mended = Instant::now();
-        crowd.till.next_commit().await;
-        report.note(fault.to_string(), crowd.till.longest_silence(), mended.elapsed());
+        let duration = Duration::from_millis(random.random_range(200..3_000));
+        fault.inject(cluster, duration).await.or_fail(fault)?;
+        let recovered = Instant::now();
+        clients.workload.next_commit().await;
+        report.note(fault.to_string(), clients.workload.longest_gap(), recovered.elapsed());
     }
-    report.attempts.extend(crowd.leave().await?);
+    report.attempts.extend(clients.leave().await?);
     Ok(())
 }

@@ -1,52 +1,52 @@
-//! What happened, for people.
+//! The summary of a chaos run.
 
-use crate::client::{Attempt, Heard};
+use crate::client::{Attempt, Seen};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 #[derive(Default)]
 pub struct Report {
-    /// By what happened, the longest time without a commit, and how long the first one took when all was mended.
-    silences: BTreeMap<String, Vec<(Duration, Duration)>>,
+    /// By fault: the longest gap between commits, and the time from recovery to the first commit.
+    gaps: BTreeMap<String, Vec<(Duration, Duration)>>,
     pub attempts: Vec<Attempt>,
-    /// What must never be.
+    /// The violated invariants.
     pub violations: Vec<String>,
 }
 
 impl Report {
-    /// A fault or a step, and how long nothing was committed from then on.
-    pub fn note(&mut self, what: String, silence: Duration, mended: Duration) {
-        let (silent, after) = (silence.as_secs_f64(), mended.as_secs_f64());
-        println!("{what}: {silent:.1} s without a commit, the next one {after:.1} s after it was mended");
-        self.silences.entry(what).or_default().push((silence, mended));
+    /// Records the commit gap and recovery time of a fault or upgrade step.
+    pub fn note(&mut self, what: String, gap: Duration, recovered: Duration) {
+        let (gap, after) = (gap.as_secs_f64(), recovered.as_secs_f64());
+        println!("{what}: {gap:.1} s without a commit, the next one {after:.1} s after recovery");
+        self.gaps.entry(what).or_default().push((gap, recovered));
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (silent, mended) = ("s without a commit", "s after it was mended");
-        writeln!(f, "\n{:<42} {:>5} {silent:>22} {mended:>22}", "what happened", "times")?;
-        for (name, silences) in &self.silences {
-            let silent = spread(silences.iter().map(|(silence, _)| silence));
-            let mended = spread(silences.iter().map(|(_, mended)| mended));
-            writeln!(f, "{name:<42} {:>5} {silent:>22} {mended:>22}", silences.len())?;
+        let (gap, recovered) = ("s without a commit", "s after recovery");
+        writeln!(f, "\n{:<42} {:>5} {gap:>22} {recovered:>22}", "what happened", "times")?;
+        for (name, gaps) in &self.gaps {
+            let gap = spread(gaps.iter().map(|(gap, _)| gap));
+            let recovered = spread(gaps.iter().map(|(_, recovered)| recovered));
+            writeln!(f, "{name:<42} {:>5} {gap:>22} {recovered:>22}", gaps.len())?;
         }
-        let heard = |what| self.attempts.iter().filter(|attempt| attempt.heard == what).count();
+        let seen = |what| self.attempts.iter().filter(|attempt| attempt.seen == what).count();
         writeln!(
             f,
-            "{} transactions: {} answered committed, {} rolled back, {} not known to their clients",
+            "{} transactions: {} committed, {} rolled back, {} not known to their clients",
             self.attempts.len(),
-            heard(Heard::Committed),
-            heard(Heard::RolledBack),
-            heard(Heard::Nothing)
+            seen(Seen::Committed),
+            seen(Seen::RolledBack),
+            seen(Seen::Nothing)
         )?;
         writeln!(f, "{} violations", self.violations.len())?;
         self.violations.iter().try_for_each(|violation| writeln!(f, "  {violation}"))
     }
 }
 
-/// The median, and the most.
+/// The median and the maximum.
 fn spread<'a>(times: impl Iterator<Item = &'a Duration>) -> String {
     let mut seconds: Vec<f64> = times.map(Duration::as_secs_f64).collect();
     seconds.sort_by(f64::total_cmp);

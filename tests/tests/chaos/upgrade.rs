@@ -1,7 +1,7 @@
-//! From a former release to this one while clients work, as the README tells an operator: the coordinators that follow, the
-//! one that leads, then the proxies, each when the one before is up again.
+//! A rolling upgrade from a previous release under load, in the documented order: followers, leader, then proxies. Each
+//! step waits until the previous process is up.
 
-use crate::client::{Crowd, Till};
+use crate::client::{Clients, Workload};
 use crate::cluster::Cluster;
 use crate::report::Report;
 use atone_tests::api::atone;
@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-/// How long the city runs undisturbed after each step.
-const PEACE: Duration = Duration::from_secs(5);
+/// How long the cluster runs undisturbed after each step.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// Upgrades all, and lets clients work on for so long.
+/// Upgrades everything, and then keeps the clients running for this long.
 pub async fn upgrade(
     cluster: &mut Cluster,
     random: &mut StdRng,
@@ -22,31 +22,31 @@ pub async fn upgrade(
     report: &mut Report,
 ) -> Result<()> {
     let new = binaries(Profile::OWN)?;
-    let crowd = Crowd::enter(cluster, random);
-    note(report, "the former release".to_owned(), &crowd.till).await;
+    let clients = Clients::enter(cluster, random);
+    note(report, "the previous release".to_owned(), &clients.workload).await;
     let mut old: Vec<usize> = (0..cluster.coordinators.len()).collect();
     while !old.is_empty() {
-        let leader = cluster.leader().or_fail("no coordinator leads")?;
+        let leader = cluster.leader().or_fail("there is no leader")?;
         let next = old.iter().position(|index| *index != leader).unwrap_or_default();
         let index = old.remove(next);
         let part = if index == leader { "leads" } else { "follows" };
-        crowd.till.longest_silence();
+        clients.workload.longest_gap();
         cluster.coordinators[index].replace(new.coordinator.clone())?;
         is_up(cluster, index).await;
-        note(report, format!("coordinator {}, which {part}", index + 1), &crowd.till).await;
+        note(report, format!("coordinator {}, which {part}", index + 1), &clients.workload).await;
     }
     for (proxy, number) in cluster.proxies.iter_mut().zip(1..) {
-        crowd.till.longest_silence();
+        clients.workload.longest_gap();
         proxy.replace(new.proxy.clone())?;
-        note(report, format!("proxy {number}"), &crowd.till).await;
+        note(report, format!("proxy {number}"), &clients.workload).await;
     }
     tokio::time::sleep(then).await;
-    note(report, "the new release".to_owned(), &crowd.till).await;
-    report.attempts.extend(crowd.leave().await?);
+    note(report, "the new release".to_owned(), &clients.workload).await;
+    report.attempts.extend(clients.leave().await?);
     Ok(())
 }
 
-/// Waits until another coordinator shows it so.
+/// Waits until another coordinator reports it as up.
 async fn is_up(cluster: &Cluster, index: usize) {
     let address = cluster.coordinators[index].grpc();
     let other = cluster.coordinators[(index + 1) % cluster.coordinators.len()].url();
@@ -60,10 +60,10 @@ async fn is_up(cluster: &Cluster, index: usize) {
     .await;
 }
 
-async fn note(report: &mut Report, step: String, till: &Till) {
-    let mended = Instant::now();
-    till.next_commit().await;
-    let after = mended.elapsed();
-    tokio::time::sleep(PEACE).await;
-    report.note(step, till.longest_silence(), after);
+async fn note(report: &mut Report, step: String, workload: &Workload) {
+    let recovered = Instant::now();
+    workload.next_commit().await;
+    let after = recovered.elapsed();
+    tokio::time::sleep(QUIET_PERIOD).await;
+    report.note(step, workload.longest_gap(), after);
 }

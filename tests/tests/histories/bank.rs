@@ -1,8 +1,9 @@
-//! Accounts in both databases, transfers within and between them, and audits, which read all of them under locks.
+//! The bank workload: accounts in both databases, transfers within and between them, and audits that read all accounts
+//! under locks.
 
 use crate::fixture::{Fixture, Schema};
 use crate::link::{Pair, Stopped};
-use crate::settled::{ServerError, outcome};
+use crate::outcomes::{ClientView, outcome};
 use atone_tests::history::Outcome;
 use atone_tests::history::bank::{Balances, Bank, Transfer};
 use atone_tests::session::Rows;
@@ -12,13 +13,13 @@ use rand::{Rng, SeedableRng};
 /// Accounts in each database.
 const ACCOUNTS: u32 = 8;
 const BALANCE: i64 = 1000;
-/// An audit needs all locks at once, and is tried so often.
+/// The most attempts of an audit, which needs all locks at once.
 const TRIES: u32 = 6;
 
-/// What a client did.
+/// One client's workload and results.
 #[derive(Default)]
 struct Work {
-    transfers: Vec<(Transfer, Option<ServerError>)>,
+    transfers: Vec<(Transfer, Option<ClientView>)>,
     audits: Vec<(String, Balances)>,
 }
 
@@ -26,11 +27,11 @@ struct Client {
     pair: Pair,
     schema: Schema,
     random: StdRng,
-    /// The transfer under way.
+    /// The current transfer.
     moves: Vec<(String, i64)>,
 }
 
-/// Runs all of it, in a schema of its own.
+/// Runs the workload in its own schema.
 pub async fn run(fixture: &Fixture, name: &str, clients: u64, each: u32, seed: u64) -> Bank {
     let rows: Vec<String> = (0..ACCOUNTS).map(|id| format!("({id}, {BALANCE})")).collect();
     let tables = format!(
@@ -96,8 +97,8 @@ async fn client(number: u64, schema: Schema, each: u32, seed: u64) -> Work {
 }
 
 impl Client {
-    /// Between two accounts anywhere, in a local transaction each.
-    async fn global(&mut self) -> (Transfer, Option<ServerError>) {
+    /// A global transfer between any two accounts, with one branch for each.
+    async fn global(&mut self) -> (Transfer, Option<ClientView>) {
         let (side, other) = (self.random.random_range(0..2), self.random.random_range(0..2));
         let xid = self.pair.begin(side).await.expect("it begins");
         let fine = self.between(side, other).await.is_ok();
@@ -105,7 +106,7 @@ impl Client {
         let reported = self.pair.end(self.random.random_range(0..2), commits).await.ok();
         let moves = std::mem::take(&mut self.moves);
         let transfer = Transfer { name: format!("global-{xid}"), moves, outcome: Outcome::Unknown };
-        (transfer, Some(ServerError { xid, reported }))
+        (transfer, Some(ClientView { xid, reported }))
     }
 
     async fn between(&mut self, from: usize, to: usize) -> Result<(), Stopped> {
@@ -114,8 +115,8 @@ impl Client {
         self.add(to, amount).await
     }
 
-    /// Between two accounts of one database, in one local transaction outside global ones.
-    async fn local(&mut self, name: String) -> (Transfer, Option<ServerError>) {
+    /// A local transfer between two accounts of one database.
+    async fn local(&mut self, name: String) -> (Transfer, Option<ClientView>) {
         let (side, commits) = (self.random.random_range(0..2), self.random.random_bool(0.85));
         let ended = self.transfer_locally(side, commits).await;
         let outcome = if ended.is_ok() && commits { Outcome::Committed } else { Outcome::RolledBack };
@@ -133,7 +134,7 @@ impl Client {
         ended.and(reported)
     }
 
-    /// Adds to some account: blindly, or by what it reads under a lock.
+    /// Adds to a random account, either blindly or after a locking read.
     async fn add(&mut self, side: usize, amount: i64) -> Result<(), Stopped> {
         let (id, prepared) = (self.random.random_range(0..ACCOUNTS), self.random.random_bool(0.3));
         let link = &mut self.pair.links[side];
@@ -150,7 +151,7 @@ impl Client {
         Ok(())
     }
 
-    /// All accounts under locks, in one global transaction.
+    /// Reads all accounts under locks in one global transaction.
     async fn audit(&mut self) -> Option<(String, Balances)> {
         let side = self.random.random_range(0..2);
         let xid = self.pair.begin(side).await.expect("it begins");
@@ -170,7 +171,7 @@ impl Client {
                 break;
             }
         }
-        // What it read under locks is true, however it ends.
+        // The locking reads are valid whatever the outcome.
         let _ = self.pair.end(side, fine).await;
         fine.then(|| (format!("global-{xid}"), balances))
     }

@@ -1,4 +1,4 @@
-//! The servers: one that speaks MySQL's protocol, one that speaks PostgreSQL's, a coordinator and a proxy before both.
+//! The servers: one MySQL or MariaDB, one PostgreSQL, a coordinator, and a proxy for both.
 
 use atone_tests::api::Api;
 use atone_tests::postgres;
@@ -8,7 +8,7 @@ use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::{Result, sql};
 use mysql_async::prelude::Queryable;
 
-/// All of them.
+/// The servers.
 pub struct Fixture {
     databases: [Database; 2],
     coordinator: Coordinator,
@@ -16,7 +16,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Starts them, with these failpoints in proxy and coordinator.
+    /// Starts them, with these failpoints in the proxy and the coordinator.
     pub fn start(profile: Profile, kinds: [Kind; 2], failpoints: &str) -> Result<Self> {
         let databases = std::thread::scope(|scope| {
             let second = scope.spawn(|| Database::lease(kinds[1]));
@@ -34,8 +34,8 @@ impl Fixture {
         Ok(Self { databases, coordinator, proxy })
     }
 
-    /// Kills these at once, and starts them again.
-    pub fn die(&mut self, proxy: bool, coordinator: bool) -> Result<()> {
+    /// Kills the selected processes together, and restarts them.
+    pub fn crash(&mut self, proxy: bool, coordinator: bool) -> Result<()> {
         if proxy {
             self.proxy.kill9();
         }
@@ -53,9 +53,9 @@ impl Fixture {
         self.coordinator.api()
     }
 
-    /// A schema with these tables in both databases. Statements are parted by `; `.
-    /// `mortal`: what the clients talk to may die meanwhile.
-    pub async fn schema(&self, name: &str, tables: &str, mortal: bool) -> Result<Schema> {
+    /// Creates a schema with these tables in both databases. `; ` separates the statements. `may_crash`: the proxy or
+    /// the coordinator may be killed while clients use it.
+    pub async fn schema(&self, name: &str, tables: &str, may_crash: bool) -> Result<Schema> {
         let schema = format!("shop_{name}");
         let [mysql, postgres] = &self.databases;
         let mut conn = sql::connect(mysql.port(), SERVICE, None).await?;
@@ -70,24 +70,30 @@ impl Fixture {
         owner.batch_execute(tables).await?;
         let kinds = [mysql.kind(), postgres.kind()];
         let direct = [mysql.port(), postgres.port()];
-        Ok(Schema { name: schema, kinds, mortal, direct, through: kinds.map(|kind| self.proxy.port(kind)) })
+        Ok(Schema {
+            name: schema,
+            kinds,
+            may_crash,
+            direct,
+            through: kinds.map(|kind| self.proxy.port(kind)),
+        })
     }
 }
 
-/// A schema of the same name in both.
+/// A schema with the same name in both databases.
 #[derive(Clone)]
 pub struct Schema {
     pub name: String,
     pub kinds: [Kind; 2],
-    pub mortal: bool,
+    pub may_crash: bool,
     /// The databases' ports.
     pub direct: [u16; 2],
-    /// The proxy's.
+    /// The proxy's ports.
     pub through: [u16; 2],
 }
 
 impl Schema {
-    /// How a row of one of the databases is called in a history.
+    /// The name of a row in a history.
     pub fn row_name(&self, side: usize, id: u32) -> String {
         format!("{}.{id}", self.kinds[side].resource())
     }

@@ -1,4 +1,4 @@
-//! An application's sessions, one with each database, and what may stop them.
+//! An application's sessions, one per database, and the errors that stop them.
 
 use crate::fixture::Schema;
 use atone_tests::Result as Made;
@@ -7,54 +7,53 @@ use atone_tests::servers::Kind;
 use atone_tests::session::{Rows, ServerError, Session};
 use atone_tests::wait::{Deadline, POLL_INTERVAL};
 
-/// Errors after which a driver tries the whole transaction again: lock waits, deadlocks, and 1792 and 25006, by which
-/// somebody who works for a global transaction hears that it has been ended.
-const AGAIN: [&str; 7] = ["1205", "1213", "1792", "55P03", "40P01", "40001", "25006"];
+/// Errors after which a driver retries the transaction: lock timeouts, deadlocks, and 1792 and 25006, which mean that
+/// the session's global transaction has ended.
+const RETRYABLE: [&str; 7] = ["1205", "1213", "1792", "55P03", "40P01", "40001", "25006"];
 
-/// Errors that tell of the death of somebody, as does a connection that breaks.
-const DEATH: [&str; 3] = ["1105", "08006", "08007"];
+/// Errors that indicate a crash, like a broken connection.
+const CRASH_ERRORS: [&str; 3] = ["1105", "08006", "08007"];
 
-/// How sessions read.
+/// The isolation settings of a session.
 #[derive(Debug, Clone, Copy, Default)]
-struct How {
-    /// At another isolation level than the default.
+struct Isolation {
+    /// Uses a non-default isolation level.
     other: bool,
-    /// Plain reads too see only what is decided.
+    /// Plain reads see only decided data.
     strict: bool,
 }
 
 /// A session.
 pub struct Link {
     session: Session,
-    /// Somebody may die.
-    mortal: bool,
+    /// The proxy or the coordinator may crash.
+    may_crash: bool,
 }
 
-/// Why it did not go on.
+/// Why a statement failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stopped {
-    /// Nothing was done, and it may be tried again.
+    /// Nothing was done, and it may be retried.
     Refused,
-    /// Nobody knows. The session is of no use any more.
+    /// The outcome is unknown, and the session is unusable.
     Lost,
 }
 
 impl Link {
-    /// A proxy that was killed comes back.
-    async fn opened(kind: Kind, port: u16, schema: &str, how: How, mortal: bool) -> Self {
+    /// A killed proxy restarts soon.
+    async fn opened(kind: Kind, port: u16, schema: &str, how: Isolation, may_crash: bool) -> Self {
         let deadline = Deadline::new();
         loop {
-            match Self::open(kind, port, schema, how, mortal).await {
+            match Self::open(kind, port, schema, how, may_crash).await {
                 Ok(link) => return link,
-                Err(error) => assert!(mortal && !deadline.is_over(), "port {port}: {error}"),
+                Err(error) => assert!(may_crash && !deadline.is_over(), "port {port}: {error}"),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// So that nobody waits long for a row lock that the other database keeps from being freed, row locks are waited for
-    /// shortly.
-    async fn open(kind: Kind, port: u16, schema: &str, how: How, mortal: bool) -> Made<Self> {
+    /// Row lock timeouts are short, so that a deadlock across databases ends quickly.
+    async fn open(kind: Kind, port: u16, schema: &str, how: Isolation, may_crash: bool) -> Made<Self> {
         let mut session = Session::open(kind, port, schema).await?;
         let (patience, strict, other) = match session {
             Session::MySql(_) => (
@@ -73,7 +72,7 @@ impl Link {
                 session.query(set).await.map_err(|(_, message)| message).or_fail(set)?;
             }
         }
-        Ok(Self { session, mortal })
+        Ok(Self { session, may_crash })
     }
 
     /// Runs a statement as text.
@@ -82,7 +81,7 @@ impl Link {
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
-    /// Runs a statement that answers no rows, as text or prepared.
+    /// Runs a statement that returns no rows, as text or prepared.
     pub async fn run(&mut self, sql: &str, prepared: bool) -> Result<(), Stopped> {
         if !prepared {
             return self.query(sql).await.map(drop);
@@ -91,57 +90,60 @@ impl Link {
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
-    /// How a text is put behind another.
-    pub fn behind(&self, column: &str, text: &str) -> String {
+    /// The dialect's string concatenation.
+    pub fn concatenate(&self, column: &str, text: &str) -> String {
         match self.session {
             Session::MySql(_) => format!("CONCAT({column}, '{text}')"),
             Session::Postgres(_) => format!("{column} || '{text}'"),
         }
     }
 
-    /// What fails in any other way is a failure of the test.
+    /// Any other error fails the test.
     fn stopped(&self, sql: &str, (code, message): &ServerError) -> Stopped {
         let code = code.as_str();
-        if AGAIN.contains(&code) {
+        if RETRYABLE.contains(&code) {
             return Stopped::Refused;
         }
-        assert!(self.mortal && (code.is_empty() || DEATH.contains(&code)), "{sql}: {code} {message}");
+        assert!(
+            self.may_crash && (code.is_empty() || CRASH_ERRORS.contains(&code)),
+            "{sql}: {code} {message}"
+        );
         Stopped::Lost
     }
 }
 
-/// One client's sessions with both databases, through the proxy or straight.
+/// One client's sessions on both databases, through the proxy or direct.
 pub struct Pair {
     pub links: [Link; 2],
-    /// Not the default levels.
+    /// Uses non-default isolation levels.
     pub other_isolation: bool,
-    /// Its plain reads see only what is decided.
+    /// Its plain reads see only decided data.
     pub strict: bool,
-    /// Milliseconds after which a global transaction is rolled back that nobody ends.
+    /// The timeout of its global transactions, in milliseconds.
     timeout: u32,
 }
 
 impl Pair {
-    /// Every other client has other isolation levels.
+    /// Every second client uses non-default isolation levels.
     pub async fn through(schema: &Schema, client: u64) -> Self {
-        let how = How { other: client % 2 == 1, strict: !client.is_multiple_of(3) };
-        Self::open(schema.through, schema, how, schema.mortal).await
+        let how = Isolation { other: client % 2 == 1, strict: !client.is_multiple_of(3) };
+        Self::open(schema.through, schema, how, schema.may_crash).await
     }
 
     pub async fn direct(schema: &Schema) -> Self {
-        Self::open(schema.direct, schema, How::default(), false).await
+        Self::open(schema.direct, schema, Isolation::default(), false).await
     }
 
-    async fn open(ports: [u16; 2], schema: &Schema, how: How, mortal: bool) -> Self {
+    async fn open(ports: [u16; 2], schema: &Schema, how: Isolation, may_crash: bool) -> Self {
         let links = [
-            Link::opened(schema.kinds[0], ports[0], &schema.name, how, mortal).await,
-            Link::opened(schema.kinds[1], ports[1], &schema.name, how, mortal).await,
+            Link::opened(schema.kinds[0], ports[0], &schema.name, how, may_crash).await,
+            Link::opened(schema.kinds[1], ports[1], &schema.name, how, may_crash).await,
         ];
         Self {
             links,
             other_isolation: how.other,
             strict: how.strict,
-            timeout: if mortal { 4_000 } else { 30_000 },
+            timeout: if may_crash { 4_000 } else { 30_000 },
         }
     }
 
@@ -154,7 +156,7 @@ impl Pair {
         Ok(xid)
     }
 
-    /// Ends it from this side, and tells its status.
+    /// Commits or rolls back from this side, and returns the status.
     pub async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
         let call = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
         let reported = self.links[side].query(call).await.map(|rows| rows[0][0].clone());

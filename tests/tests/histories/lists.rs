@@ -1,11 +1,11 @@
-//! Lists that are appended to and read, by global transactions over both databases and by local ones, some of which are
-//! rolled back, all at the same time; and the history of it.
+//! The list-append workload: concurrent global and local transactions append to lists and read them, and some roll
+//! back. It records their history.
 
 use crate::fixture::{Fixture, Schema};
 use crate::link::{Pair, Stopped};
-use crate::settled::{ServerError, outcome};
+use crate::outcomes::{ClientView, outcome};
+use crate::stats::Stats;
 use crate::steps::Steps;
-use crate::tally::Tally;
 use atone_tests::history::{History, Key, Op, Outcome, Transaction, Value};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -13,59 +13,59 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-/// How much, and in how narrow a place.
+/// The size and contention of a run.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub clients: u64,
-    /// Transactions of each client.
+    /// Transactions per client.
     pub each: u32,
-    /// Lists in each database. The first is taken a quarter of the time.
+    /// Lists per database. A quarter of the operations use the first.
     pub lists: u32,
-    /// So many of a hundred are rolled back though nothing was refused.
+    /// The percentage of transactions that roll back voluntarily.
     pub rollbacks: u32,
-    /// Milliseconds between local transactions of a global one, at most.
+    /// The longest pause between two branches, in milliseconds.
     pub pause: u64,
-    /// So often the proxy, the coordinator or both die.
-    pub deaths: u32,
+    /// The number of crashes of the proxy, the coordinator or both.
+    pub crashes: u32,
 }
 
 impl Shape {
-    /// What a list's text holds.
+    /// Parses a list.
     pub fn parse(text: &str) -> Vec<Value> {
         text.split_terminator(',').map(|value| value.parse().expect("a number")).collect()
     }
 }
 
-/// A transaction of which it is not known yet what became of it, if it is a global one.
+/// A finished transaction. If it is global, its outcome is still to be confirmed.
 struct Done {
     transaction: Transaction,
-    global: Option<ServerError>,
+    global: Option<ClientView>,
 }
 
-/// What a client has done.
+/// One client's workload and results.
 #[derive(Default)]
 struct Work {
     done: Vec<Done>,
     refusals: u32,
 }
 
-/// Runs all of it, in a schema of its own.
+/// Runs the workload in its own schema.
 pub async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> History {
     let rows: Vec<String> = (0..shape.lists).map(|id| format!("({id}, '')")).collect();
     let tables = format!(
         "CREATE TABLE list (id INT PRIMARY KEY, v TEXT NOT NULL); INSERT INTO list VALUES {}",
         rows.join(", ")
     );
-    let schema = fixture.schema(name, &tables, shape.deaths > 0).await.expect("a room");
+    let schema = fixture.schema(name, &tables, shape.crashes > 0).await.expect("a room");
     let values = Arc::new(AtomicU64::new(1));
     let clients: Vec<_> = (0..shape.clients)
         .map(|number| tokio::spawn(client(number, schema.clone(), shape, seed, Arc::clone(&values))))
         .collect();
     let mut random = StdRng::seed_from_u64(seed);
-    for _ in 0..shape.deaths {
+    for _ in 0..shape.crashes {
         tokio::time::sleep(Duration::from_millis(random.random_range(300..1500))).await;
         let [proxy, coordinator] = [[true, false], [false, true], [true, true]][random.random_range(0..3)];
-        tokio::task::block_in_place(|| fixture.die(proxy, coordinator)).expect("they start again");
+        tokio::task::block_in_place(|| fixture.crash(proxy, coordinator)).expect("they start again");
     }
     let (mut history, mut refusals) = (History::default(), 0);
     for client in clients {
@@ -85,7 +85,7 @@ pub async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> 
             history.end.insert(Key(schema.row_name(side, id)), Shape::parse(&row[1]));
         }
     }
-    println!("{name}: {refusals} transactions were refused something; {}", Tally::of(&history));
+    println!("{name}: {refusals} transactions had a refusal; {}", Stats::of(&history));
     history
 }
 
@@ -107,8 +107,8 @@ async fn client(number: u64, schema: Schema, shape: Shape, seed: u64, values: Ar
             client.steps.pair = Pair::through(&client.steps.schema, client.number).await;
         }
     }
-    let taken_back = std::mem::take(&mut client.steps.taken_back).into_iter();
-    work.done.extend(taken_back.map(|transaction| Done { transaction, global: None }));
+    let savepoint_rollbacks = std::mem::take(&mut client.steps.savepoint_rollbacks).into_iter();
+    work.done.extend(savepoint_rollbacks.map(|transaction| Done { transaction, global: None }));
     work
 }
 
@@ -118,13 +118,13 @@ struct Client {
 }
 
 impl Client {
-    /// Two or three local transactions on either side.
+    /// A global transaction of two or three branches.
     async fn global(&mut self) -> (Option<Done>, Option<Stopped>) {
         let steps = &mut self.steps;
         let first = steps.random.random_range(0..2);
         let xid = match steps.pair.begin(first).await {
             Ok(xid) => xid,
-            // Begun or not, nothing was done in it.
+            // It may have begun, but it wrote nothing.
             Err(stopped) => return (None, Some(stopped)),
         };
         let mut stopped = None;
@@ -149,7 +149,7 @@ impl Client {
             }
         }
         let transaction = self.transaction(format!("global-{xid}"), Outcome::Unknown);
-        (Some(Done { transaction, global: Some(ServerError { xid, reported }) }), stopped)
+        (Some(Done { transaction, global: Some(ClientView { xid, reported }) }), stopped)
     }
 
     async fn local_block(&mut self, name: String) -> (Option<Done>, Option<Stopped>) {
@@ -163,7 +163,7 @@ impl Client {
         (Some(Done { transaction: self.transaction(name, outcome), global: None }), ended.err())
     }
 
-    /// One that commits by itself.
+    /// An autocommit statement.
     async fn local_statement(&mut self, name: String) -> (Option<Done>, Option<Stopped>) {
         let side = self.steps.random.random_range(0..2);
         let ended = self.steps.local_step(side).await;

@@ -1,27 +1,27 @@
-//! Histories of random transactions, global ones over both protocols among local ones, checked for every anomaly that may
-//! not be (`atone_tests::history` says which); and programs with bugs put in on purpose, which the same check must find.
+//! Randomised tests. Histories of global and local transactions on both protocols are checked for isolation anomalies
+//! (see `atone_tests::history`). `planted` shows that the checker finds real bugs. `property` tests random SQL.
 //!
-//! `ATONE_HISTORY_SEED` repeats a run's choices (not its timing).
+//! `ATONE_HISTORY_SEED` repeats a history's random choices, but not their timing.
 
 mod bank;
 mod fixture;
 mod link;
 mod lists;
+mod outcomes;
 mod planted;
 mod property;
-mod settled;
+mod stats;
 mod steps;
-mod tally;
 
 use atone_tests::history::{Anomaly, History, Outcome, check};
 use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::{Profile, binaries};
 use fixture::Fixture;
 use lists::Shape;
-use tally::Tally;
+use stats::Stats;
 use tokio::sync::{OnceCell, RwLock, RwLockReadGuard};
 
-/// The programs with bugs are built where the others are: not while anybody runs those. While this is held none are built.
+/// The planted build briefly replaces the normal binaries. It does not run while this guard is held.
 async fn programs(profile: Profile) -> RwLockReadGuard<'static, ()> {
     static PROGRAMS: RwLock<()> = RwLock::const_new(());
     static PLANTED: OnceCell<()> = OnceCell::const_new();
@@ -42,7 +42,7 @@ fn seed() -> u64 {
     seed
 }
 
-/// Fails with what is wrong, and leaves the whole history where it can be looked at.
+/// Fails if there are anomalies, and saves the history to a file.
 fn assert_clean(name: &str, seed: u64, history: &History, anomalies: &[Anomaly]) {
     if anomalies.is_empty() {
         return;
@@ -60,25 +60,25 @@ async fn lists_are_clean(name: &str, kinds: [Kind; 2], shape: Shape, failpoints:
     let mut fixture = Fixture::start(Profile::Debug, kinds, failpoints).expect("the servers start");
     let history = lists::run(&mut fixture, name, shape, seed).await;
     assert_clean(name, seed, &history, &check(&history));
-    Tally::of(&history).must_mean_something(shape);
+    Stats::of(&history).assert_coverage(shape);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lists() {
-    let shape = Shape { clients: 6, each: 50, lists: 12, rollbacks: 17, pause: 15, deaths: 0 };
+    let shape = Shape { clients: 6, each: 50, lists: 12, rollbacks: 17, pause: 15, crashes: 0 };
     lists_are_clean("lists", [Kind::Maria, Kind::Pg15], shape, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_row() {
-    let shape = Shape { clients: 4, each: 40, lists: 1, rollbacks: 17, pause: 15, deaths: 0 };
+    let shape = Shape { clients: 4, each: 40, lists: 1, rollbacks: 17, pause: 15, crashes: 0 };
     lists_are_clean("hot_row", [Kind::MySql, Kind::Pg18], shape, "").await;
 }
 
-/// Each step that others might come between takes its time.
+/// Failpoints widen each window in which another transaction could interleave.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pauses() {
-    let shape = Shape { clients: 6, each: 25, lists: 10, rollbacks: 30, pause: 15, deaths: 0 };
+    let shape = Shape { clients: 6, each: 25, lists: 10, rollbacks: 30, pause: 15, crashes: 0 };
     let places = [
         "proxy.after_register=pause:10",
         "proxy.before_local_commit=pause:10",
@@ -91,10 +91,10 @@ async fn pauses() {
     lists_are_clean("pauses", [Kind::MySql, Kind::Pg18], shape, &places.join(";")).await;
 }
 
-/// Of the proxy, of the coordinator and of both, so that of many a COMMIT nobody knows.
+/// The proxy, the coordinator or both crash, so that many commits have an unknown outcome.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deaths() {
-    let shape = Shape { clients: 6, each: 50, lists: 8, rollbacks: 17, pause: 15, deaths: 7 };
+async fn crashes() {
+    let shape = Shape { clients: 6, each: 50, lists: 8, rollbacks: 17, pause: 15, crashes: 7 };
     lists_are_clean("deaths", [Kind::Maria, Kind::Pg15], shape, "").await;
 }
 
@@ -113,5 +113,5 @@ async fn bank() {
     assert!(wrong.is_empty(), "ATONE_HISTORY_SEED={seed}:\n{}", wrong.join("\n"));
     let all = clients as usize * each as usize;
     let enough = committed >= all / 5 && rolled_back >= all / 20 && audits >= all / 100;
-    assert!(enough, "of {all} transactions: this says too little");
+    assert!(enough, "of {all} transactions: too few for a meaningful check");
 }

@@ -1,5 +1,4 @@
-//! Bugs put in on purpose (`atone_protocol::planted`): the check must find each, and by more than that Atone itself says
-//! that a rollback is blocked.
+//! Planted bugs (`atone_protocol::planted`). The checker must find each one, and not only through a blocked rollback.
 
 use crate::fixture::Fixture;
 use crate::lists::{self, Shape};
@@ -9,15 +8,15 @@ use atone_tests::servers::Kind;
 use atone_tests::servers::binaries::Profile;
 use std::collections::BTreeMap;
 
-/// A bug is tried so often at most, though most are found in one to five. Each time in new tables: what is blocked keeps
-/// its locks.
+/// The most attempts per bug. Most need one to five. Each uses new tables, because a blocked transaction keeps its
+/// locks.
 const ATTEMPTS: u64 = 30;
 
-/// What comes of writes on top of what is not decided, when it is rolled back.
+/// The anomalies from writing over undecided data that is then rolled back.
 const DIRTY: [Anomaly; 3] = [Anomaly::G1a, Anomaly::DirtyUpdate, Anomaly::Blocked];
 
-/// What comes of them though all commit: writers and readers that are not one behind the other any more.
-const CIRCLES: [Anomaly; 7] = [
+/// The anomalies that occur even if everything commits: violations of serializability.
+const CYCLES: [Anomaly; 7] = [
     Anomaly::G0,
     Anomaly::G1b,
     Anomaly::G1c,
@@ -27,11 +26,10 @@ const CIRCLES: [Anomaly; 7] = [
     Anomaly::Internal,
 ];
 
-/// Much is rolled back.
-const ROLLING_BACK: Shape = Shape { clients: 4, each: 15, lists: 2, rollbacks: 40, pause: 60, deaths: 0 };
+/// A workload with many rollbacks.
+const ROLLING_BACK: Shape = Shape { clients: 4, each: 15, lists: 2, rollbacks: 40, pause: 60, crashes: 0 };
 
-/// Runs programs with this bug until all that is `DIRTY` and one of `any` have been found. Every other time nothing is rolled
-/// back but what was refused.
+/// Runs with this bug until all of `DIRTY` and one of `any` are found. Every second attempt has no voluntary rollbacks.
 async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &[Anomaly]) {
     let _programs = programs(Profile::Planted(bug)).await;
     let seed = seed();
@@ -39,7 +37,7 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
     let mut fixture = Fixture::start(Profile::Planted(bug), kinds, failpoints).expect("the servers start");
     let mut found: BTreeMap<Anomaly, usize> = BTreeMap::new();
     for attempt in 0..ATTEMPTS {
-        // What is blocked keeps everybody out, so that some anomalies are seen only where nothing is rolled back.
+        // A blocked transaction excludes all others, so some anomalies appear only without rollbacks.
         let shape = if attempt % 2 == 0 { ROLLING_BACK } else { committing };
         let history = lists::run(&mut fixture, &format!("{bug}_{attempt}"), shape, seed ^ attempt).await;
         for anomaly in check(&history) {
@@ -63,15 +61,15 @@ async fn is_found(bug: &'static str, failpoints: &str, committing: Shape, any: &
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier"]
 async fn check_before_the_row_lock() {
-    // The bug asks about whole tables, and seldom finds one free.
+    // The bug checks whole tables, and rarely finds one free.
     let shape = Shape { lists: 1, rollbacks: 0, ..ROLLING_BACK };
-    is_found("check_before_row_lock", "", shape, &CIRCLES).await;
+    is_found("check_before_row_lock", "", shape, &CYCLES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier"]
 async fn release_at_the_rollback_decision() {
-    // Between the decision and the undo. Who commits is not concerned: there is nothing else to be found.
+    // The window lies between the decision and the undo. Commits are unaffected, so there is no other anomaly to find.
     is_found("release_at_rollback_decision", "tc.before_dispatch=pause:150", ROLLING_BACK, &[]).await;
 }
 
@@ -79,5 +77,5 @@ async fn release_at_the_rollback_decision() {
 #[ignore = "full tier"]
 async fn stale_lock_read() {
     let shape = Shape { each: 20, rollbacks: 0, pause: 30, ..ROLLING_BACK };
-    is_found("stale_lock_read", "", shape, &CIRCLES).await;
+    is_found("stale_lock_read", "", shape, &CYCLES).await;
 }

@@ -1,4 +1,4 @@
-//! What a client does with lists, statement by statement, and what it keeps of it.
+//! The statements that a client runs on lists, and the operations that it records.
 
 use crate::fixture::Schema;
 use crate::link::{Pair, Stopped};
@@ -10,29 +10,29 @@ use rand::rngs::StdRng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// A client at work.
+/// A running client.
 pub struct Steps {
     pub pair: Pair,
     pub schema: Schema,
     pub shape: Shape,
     pub random: StdRng,
-    /// The next value to append, of all clients.
+    /// The next value to append, shared by all clients.
     values: Arc<AtomicU64>,
-    /// Of the transaction under way.
+    /// The operations of the current transaction.
     pub ops: Vec<Op>,
-    /// What was taken back to savepoints, each as a transaction of its own.
-    pub taken_back: Vec<Transaction>,
+    /// Appends that were rolled back to a savepoint, each as its own transaction.
+    pub savepoint_rollbacks: Vec<Transaction>,
 }
 
-/// What became of a step.
+/// The result of a step.
 type Ended = Result<(), Stopped>;
 
 impl Steps {
     pub fn new(pair: Pair, schema: Schema, shape: Shape, random: StdRng, values: Arc<AtomicU64>) -> Self {
-        Self { pair, schema, shape, random, values, ops: Vec::new(), taken_back: Vec::new() }
+        Self { pair, schema, shape, random, values, ops: Vec::new(), savepoint_rollbacks: Vec::new() }
     }
 
-    /// A local transaction of several statements; and whether its end was asked for.
+    /// Runs a local transaction of several statements. Also returns whether its end was requested.
     pub async fn block(&mut self, side: usize, commits: bool) -> (bool, Ended) {
         if let Err(stopped) = self.pair.links[side].query("BEGIN").await {
             return (false, Err(stopped));
@@ -40,8 +40,8 @@ impl Steps {
         let mut ended = Ok(());
         for _ in 0..self.random.random_range(1..=2) {
             ended = match self.random.random_range(0..12) {
-                0 => self.take_back(side).await,
-                1 if self.searches(side) => self.append_obscurely(side, true).await,
+                0 => self.roll_back_to_savepoint(side).await,
+                1 if self.searches(side) => self.append_indirectly(side, true).await,
                 _ => self.global_step(side).await,
             };
             if ended.is_err() {
@@ -59,7 +59,7 @@ impl Steps {
         (true, ended.and(reported))
     }
 
-    /// Anything that may be done inside a global transaction.
+    /// A random step inside a global transaction.
     pub async fn global_step(&mut self, side: usize) -> Ended {
         match self.random.random_range(0..20) {
             0..8 => self.append(side).await,
@@ -71,19 +71,19 @@ impl Steps {
         }
     }
 
-    /// A statement that is a transaction by itself.
+    /// A random autocommit statement.
     pub async fn local_step(&mut self, side: usize) -> Ended {
         match self.random.random_range(0..20) {
             0..9 => self.append(side).await,
             9..11 => self.append_to_two(side).await,
-            11..13 => self.append_obscurely(side, false).await,
+            11..13 => self.append_indirectly(side, false).await,
             13..17 => self.read(side).await,
             17..19 => self.look(side).await,
             _ => self.read_all(side).await,
         }
     }
 
-    /// Does it commit, if nothing is refused?
+    /// Whether it commits, unless something is refused.
     pub fn commits(&mut self) -> bool {
         self.random.random_range(0..100) >= self.shape.rollbacks
     }
@@ -99,8 +99,8 @@ impl Steps {
         self.values.fetch_add(1, Relaxed)
     }
 
-    /// Runs a statement that appends to these lists. If nobody knows whether it was done it is kept as well: what became of
-    /// the transaction will be unknown.
+    /// Runs a statement that appends to these lists. If its outcome is unknown, the append is still recorded, and the
+    /// transaction's outcome becomes unknown.
     async fn write(&mut self, side: usize, lists: &[u32], value: Value, sql: &str) -> Ended {
         let prepared = self.random.random_bool(0.3);
         let ended = self.pair.links[side].run(sql, prepared).await;
@@ -113,20 +113,20 @@ impl Steps {
 
     async fn append(&mut self, side: usize) -> Ended {
         let (id, value) = (self.list(), self.value());
-        let longer = self.pair.links[side].behind("v", &format!("{value},"));
+        let longer = self.pair.links[side].concatenate("v", &format!("{value},"));
         self.write(side, &[id], value, &format!("UPDATE list SET v = {longer} WHERE id = {id}")).await
     }
 
-    /// One statement, two rows; or one, when both are the same.
+    /// One statement that appends to two rows, or to one if both are the same.
     async fn append_to_two(&mut self, side: usize) -> Ended {
         let (mut lists, value) = (vec![self.list(), self.list()], self.value());
-        let longer = self.pair.links[side].behind("v", &format!("{value},"));
+        let longer = self.pair.links[side].concatenate("v", &format!("{value},"));
         let sql = format!("UPDATE list SET v = {longer} WHERE id IN ({}, {})", lists[0], lists[1]);
         lists.dedup();
         self.write(side, &lists, value, &sql).await
     }
 
-    /// Is what statements do not tell found there, inside a global transaction too? At READ COMMITTED only.
+    /// Whether the proxy also finds hidden writes inside a global transaction here. It does only at READ COMMITTED.
     fn searches(&self, side: usize) -> bool {
         let default = !self.pair.other_isolation;
         match self.schema.kinds[side] {
@@ -135,11 +135,11 @@ impl Steps {
         }
     }
 
-    /// By a statement of which the proxy cannot tell the rows beforehand. (DO by itself could commit, so that PostgreSQL's is
-    /// not held up outside a block.)
-    async fn append_obscurely(&mut self, side: usize, in_block: bool) -> Ended {
+    /// Appends with a statement whose rows the proxy cannot determine in advance. A bare DO could commit, so on
+    /// PostgreSQL it is used only in a block.
+    async fn append_indirectly(&mut self, side: usize, in_block: bool) -> Ended {
         let (id, value) = (self.list(), self.value());
-        let longer = self.pair.links[side].behind("v", &format!("{value},"));
+        let longer = self.pair.links[side].concatenate("v", &format!("{value},"));
         let update = format!("UPDATE list SET v = {longer} WHERE id = {id}");
         let sql = match self.schema.kinds[side] {
             Kind::MySql | Kind::Maria => {
@@ -153,8 +153,8 @@ impl Steps {
         self.write(side, &[id], value, &sql).await
     }
 
-    /// Reads under a lock, and writes all of it anew with one more. Outside a block, and inside a global transaction, these
-    /// are two local transactions: its locks last.
+    /// Reads a list under a lock and writes it back with one more value. With autocommit in a global transaction these
+    /// are two local transactions, and the global lock spans both.
     async fn rewrite(&mut self, side: usize) -> Ended {
         let id = self.list();
         let lock = self.lock(side, false);
@@ -163,15 +163,15 @@ impl Steps {
         self.write(side, &[id], value, &format!("UPDATE list SET v = '{text}{value},' WHERE id = {id}")).await
     }
 
-    /// Appends, and takes it back to a savepoint.
-    async fn take_back(&mut self, side: usize) -> Ended {
+    /// Appends, and rolls back to a savepoint.
+    async fn roll_back_to_savepoint(&mut self, side: usize) -> Ended {
         self.pair.links[side].query("SAVEPOINT before_it").await?;
         let start = self.ops.len();
         let appended = self.append(side).await;
         let ops = self.ops.split_off(start);
         if let Some(Op::Append(_, value)) = ops.first() {
             let name = format!("taken-back-{value}");
-            self.taken_back.push(Transaction { name, ops, outcome: Outcome::RolledBack });
+            self.savepoint_rollbacks.push(Transaction { name, ops, outcome: Outcome::RolledBack });
         }
         appended?;
         self.pair.links[side].query("ROLLBACK TO SAVEPOINT before_it").await.map(drop)

@@ -1,4 +1,4 @@
-//! The harness itself: every kind of server starts, knows its users, and keeps them apart.
+//! The harness itself: every kind of server starts with its accounts, restarts, and is reset by the pool.
 
 use atone_tests::postgres::{self, Raw};
 use atone_tests::servers::database::{APP, SERVICE};
@@ -8,7 +8,7 @@ use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
 #[tokio::test]
-async fn both_servers_start_and_know_their_users() {
+async fn both_servers_start_with_their_accounts() {
     for kind in Kind::MYSQL_FAMILY {
         let database = Database::start(kind).unwrap();
         let mut service = sql::connect(database.port(), SERVICE, None).await.unwrap();
@@ -42,7 +42,7 @@ async fn a_killed_server_comes_back_with_what_it_committed() {
 }
 
 #[tokio::test]
-async fn both_postgresqls_start_and_know_their_users() {
+async fn both_postgresqls_start_with_their_accounts() {
     for (kind, version) in Kind::POSTGRES.into_iter().zip(["15.", "18."]) {
         let database = Database::start(kind).unwrap();
         let service = postgres::sql::connect(database.port(), SERVICE, None).await.unwrap();
@@ -97,5 +97,26 @@ async fn a_postgresql_with_tls_shows_its_certificate() {
         let database = Database::start_with_options(kind, &["ssl=on"]).unwrap();
         let client = postgres::sql::connect(database.port(), SERVICE, None).await.unwrap();
         assert_eq!(postgres::sql::one(&client, "SHOW ssl").await.unwrap().unwrap(), "on");
+    }
+}
+
+#[tokio::test]
+async fn a_leased_server_is_always_in_its_initial_state() {
+    let changes = [
+        // The pool undoes these.
+        "CREATE DATABASE shop_left",
+        "CREATE USER leftover@'%'",
+        // The pool cannot undo these, and must discard the server.
+        "SET GLOBAL max_connections = 77",
+        "GRANT PROCESS ON *.* TO app@'%'",
+    ];
+    let leftovers = "SELECT (SELECT COUNT(*) FROM information_schema.schemata WHERE schema_name = 'shop_left') \
+        + (SELECT COUNT(*) FROM mysql.user WHERE user = 'leftover' OR (user = 'app' AND process_priv = 'Y')) \
+        + (@@max_connections = 77)";
+    for change in changes.into_iter().chain(["DO 0"]) {
+        let database = Database::lease(Kind::Maria).unwrap();
+        let mut conn = sql::connect(database.port(), SERVICE, None).await.unwrap();
+        assert_eq!(sql::one(&mut conn, leftovers).await.unwrap().as_deref(), Some("0"), "before {change}");
+        conn.query_drop(change).await.unwrap();
     }
 }

@@ -49,7 +49,7 @@ pub fn java() -> Result<Command> {
         let mut copy = Command::new(maven);
         copy.args(["--quiet", "--batch-mode", "dependency:copy-dependencies", "-DincludeScope=runtime"]);
         copy.arg(format!("-DoutputDirectory={}", dir.join("lib").display()));
-        // Not in the home folder, where other projects' libraries are.
+        // Keep the downloads out of the user's own Maven repository.
         copy.arg(format!("-Dmaven.repo.local={}", dir.join("repository").display()));
         run(copy.arg("--file").arg(folder(language).join("pom.xml")))?;
         let mut compile = Command::new(javac);

@@ -1,8 +1,8 @@
-//! `tests/SUPPORT.md`, the page that says what is captured and what is refused, is written by real servers: every row of it is
-//! played here, and the page in the repository must be what comes out.
+//! Generates `docs/supported-sql.md`. Every row of that page runs on real servers, and the page in the repository must
+//! match the outcomes.
 //!
-//! `rows` lists what is tried, `play` tries one row and says what came of it, `mysql` and `postgres` are its two ways
-//! to talk to a server, `page` writes the outcomes down. `ATONE_WRITE=1 cargo test --test support` rewrites the page.
+//! `rows` lists the statements, `play` runs one row and classifies it, `mysql` and `postgres` connect to the servers,
+//! and `page` renders the result. With `ATONE_WRITE=1` the test rewrites the page.
 
 mod mysql;
 mod outcome;
@@ -20,7 +20,7 @@ use rows::{Form, Section};
 use servers::Servers;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_page_is_what_the_servers_say() {
+async fn the_page_matches_the_servers() {
     let servers = Servers::start().await.expect("the servers start");
     let (mysql, postgres) = (rows::mysql(), rows::postgres());
     let outcomes = tokio::join!(
@@ -33,14 +33,17 @@ async fn the_page_is_what_the_servers_say() {
     let [fifteen, eighteen] = [("PostgreSQL 15", outcomes.2), ("PostgreSQL 18", outcomes.3)];
     let all = [(&mysql, &mysql_9), (&mysql, &maria), (&postgres, &fifteen), (&postgres, &eighteen)];
     let wrong = all.iter().flat_map(|(sections, (server, outcomes))| wrong_ones(sections, server, outcomes));
-    let nowhere = [nowhere(&mysql, [&mysql_9.1, &maria.1]), nowhere(&postgres, [&fifteen.1, &eighteen.1])];
-    let wrong: Vec<String> = wrong.chain(nowhere.concat()).collect();
-    assert!(wrong.is_empty(), "{} outcomes are no answer:\n\n{}", wrong.len(), wrong.join("\n\n"));
+    let rejected_by_both = [
+        rejected_by_both(&mysql, [&mysql_9.1, &maria.1]),
+        rejected_by_both(&postgres, [&fifteen.1, &eighteen.1]),
+    ];
+    let wrong: Vec<String> = wrong.chain(rejected_by_both.concat()).collect();
+    assert!(wrong.is_empty(), "{} outcomes are wrong:\n\n{}", wrong.len(), wrong.join("\n\n"));
     let page = page::render(&[(&mysql, [mysql_9, maria]), (&postgres, [fifteen, eighteen])]);
     compare(&page);
 }
 
-/// What is neither captured nor refused nor a read.
+/// Outcomes that are neither captured, refused nor relayed.
 fn wrong_ones(sections: &[Section], server: &str, outcomes: &[Vec<Outcome>]) -> Vec<String> {
     let rows = sections.iter().flat_map(|section| &section.rows).zip(outcomes);
     let wrong = rows.flat_map(|(row, outcomes)| {
@@ -54,25 +57,25 @@ fn wrong_ones(sections: &[Section], server: &str, outcomes: &[Vec<Outcome>]) -> 
     wrong.collect()
 }
 
-/// Statements that neither server takes: the row is mistaken.
-fn nowhere(sections: &[Section], servers: [&Vec<Vec<Outcome>>; 2]) -> Vec<String> {
+/// Statements that neither server accepts, which means that the row has a mistake.
+fn rejected_by_both(sections: &[Section], servers: [&Vec<Vec<Outcome>>; 2]) -> Vec<String> {
     let rows = sections.iter().flat_map(|section| section.rows.iter().map(|row| (section.form, row)));
     let rows = rows.zip(servers[0].iter().zip(servers[1]));
     let mistaken = rows.filter_map(|((form, row), (first, second))| {
         let ([Outcome::Absent(first)], [Outcome::Absent(second)]) = (&first[..], &second[..]) else {
             return None;
         };
-        let text = format!("{}: no server takes it:\n  {first}\n  {second}", row.title);
+        let text = format!("{}: no server accepts it:\n  {first}\n  {second}", row.title);
         (form == Form::Statements).then_some(text)
     });
     mistaken.collect()
 }
 
-/// The page in the repository must be this one; with `ATONE_WRITE` it becomes it.
+/// Compares the page with the one in the repository, or rewrites that with `ATONE_WRITE`.
 fn compare(page: &str) {
-    let path = workspace().join("tests/SUPPORT.md");
+    let path = workspace().join("docs/supported-sql.md");
     if std::env::var_os("ATONE_WRITE").is_some() {
-        std::fs::write(&path, page).expect("SUPPORT.md can be written");
+        std::fs::write(&path, page).expect("the page can be written");
         return;
     }
     let written = std::fs::read_to_string(&path).unwrap_or_default();
@@ -83,7 +86,7 @@ fn compare(page: &str) {
     let differences = [other(&lines, &wanted, "-"), other(&wanted, &lines, "+")].concat();
     assert!(
         written == page,
-        "SUPPORT.md (-) is not what the servers say (+); ATONE_WRITE=1 cargo test --test support rewrites it:\n{}",
+        "docs/supported-sql.md (-) differs from the results (+); `ATONE_WRITE=1 cargo test --test all_databases supported_sql` rewrites it:\n{}",
         differences.join("\n")
     );
 }

@@ -1,7 +1,7 @@
-//! A MySQL or MariaDB for the play.
+//! Runs rows on MySQL or MariaDB.
 
 use super::outcome::ServerError;
-use super::play::{self, Way};
+use super::play::{self, Route};
 use super::rows::Row;
 use super::servers::Servers;
 use atone_tests::servers::Kind;
@@ -10,7 +10,7 @@ use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row as Response};
 
-/// One of the two, and the schema that is in use.
+/// One server, and its current schema.
 pub struct Server<'a> {
     servers: &'a Servers,
     kind: Kind,
@@ -19,17 +19,17 @@ pub struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// Connects the account that may do everything.
+    /// Connects as the service account.
     pub async fn new(servers: &'a Servers, kind: Kind) -> Self {
         let service = sql::connect(servers.direct(kind), SERVICE, None).await;
-        Self { servers, kind, service: service.expect("the service account is let in"), schemas: 0 }
+        Self { servers, kind, service: service.expect("the service account can connect"), schemas: 0 }
     }
 
     fn schema(&self) -> String {
         format!("shop_{}", self.schemas)
     }
 
-    /// An error without the names that are of this schema only.
+    /// An error without the names that are specific to this schema.
     fn reported(&self, error: mysql_async::Error) -> ServerError {
         let (code, text) = match error {
             mysql_async::Error::Server(error) => (error.code.to_string(), error.message),
@@ -43,7 +43,7 @@ impl<'a> Server<'a> {
     }
 
     async fn lines(&mut self, query: &str) -> String {
-        let rows: Vec<Response> = self.service.query(query).await.expect("the server tells its catalogue");
+        let rows: Vec<Response> = self.service.query(query).await.expect("the catalog can be read");
         let lines = rows.into_iter().map(|row| {
             let values = row.unwrap().into_iter().map(|value| value.as_sql(true));
             values.collect::<Vec<_>>().join(" ") + "\n"
@@ -52,7 +52,7 @@ impl<'a> Server<'a> {
     }
 }
 
-/// What of the server's own might be changed; `{}` is the schema.
+/// Catalog queries for what a statement might change besides rows. `{}` is the schema.
 const CATALOGUE: [&str; 7] = [
     "SELECT table_name, table_type, engine FROM information_schema.tables WHERE table_schema = '{}' ORDER BY 1",
     "SELECT table_name, column_name, column_type, column_default, extra FROM information_schema.columns \
@@ -68,7 +68,7 @@ impl play::Server for Server<'_> {
     type Session = Conn;
 
     async fn create_schema(&mut self, tables: &str) -> Result<(), ServerError> {
-        // What a play left there must not hold the next one up; it is not in the next room anyway.
+        // Errors are ignored: leftovers in the old schema do not affect the new one.
         let old = self.schema();
         self.clean(&format!("DROP DATABASE IF EXISTS {old}")).await;
         self.schemas += 1;
@@ -84,20 +84,20 @@ impl play::Server for Server<'_> {
 
     async fn dump(&mut self) -> String {
         let schema = self.schema();
-        let mut text = sql::dump(&mut self.service, &schema).await.expect("the room can be read");
+        let mut text = sql::dump(&mut self.service, &schema).await.expect("the schema can be read");
         for query in CATALOGUE {
             text += &self.lines(&query.replace("{}", &schema)).await;
         }
         text + &self.lines("SELECT @@GLOBAL.sort_buffer_size").await
     }
 
-    async fn session(&mut self, row: &Row, way: Way) -> Conn {
+    async fn session(&mut self, row: &Row, way: Route) -> Conn {
         let port = match way {
-            Way::Direct => self.servers.direct(self.kind),
-            Way::Proxy => self.servers.proxied(self.kind),
+            Route::Direct => self.servers.direct(self.kind),
+            Route::Proxy => self.servers.proxied(self.kind),
         };
         let account = if row.by_admin { SERVICE } else { APP };
-        sql::connect(port, account, Some(&self.schema())).await.expect("the account is let in")
+        sql::connect(port, account, Some(&self.schema())).await.expect("the account can connect")
     }
 
     async fn run(&mut self, session: &mut Conn, statement: &str) -> Result<Option<String>, ServerError> {

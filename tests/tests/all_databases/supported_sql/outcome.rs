@@ -1,33 +1,33 @@
-//! What came of a statement.
+//! The outcome of a statement.
 
-/// Of one statement, or of several that one row plays as one.
+/// The outcome of one statement, or of several that a row treats as one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It changed rows; a rollback brought back every byte, and a commit kept what was written.
+    /// It changed rows. A rollback restored every byte, and a commit kept the changes.
     Captured,
-    /// It passed and changed nothing that can be dumped.
+    /// It succeeded and changed nothing that a dump shows.
     Relayed,
-    /// Atone said no, in these words, and nothing was changed. The server itself takes the statement.
+    /// Atone refused it with this message, and nothing changed. The server itself accepts it.
     Refused(String),
-    /// The server itself does not take the statement, with or without Atone.
+    /// The server itself rejects it.
     Absent(String),
-    /// It passed, and a rollback did not undo it: a limit that is known, and told wherever limits are.
-    Unseen,
-    /// None of these: a fault, of Atone or of the row.
+    /// It succeeded, and a rollback did not undo it. This is a known, documented limit.
+    Uncaptured,
+    /// None of these: a bug in Atone or in the row.
     Wrong(String),
 }
 
-/// An error that a server or the proxy answered.
+/// An error from a server or the proxy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServerError {
     /// Its number or SQLSTATE.
     pub code: String,
-    /// Its sentence, with the schema's name left out.
+    /// Its message, without the schema name.
     pub text: String,
 }
 
 impl ServerError {
-    /// The sentence if it is Atone's own, without the word by which that is known.
+    /// The message without its `atone: ` prefix, if it is Atone's.
     pub fn ours(&self) -> Option<&str> {
         self.text.strip_prefix("atone: ")
     }

@@ -1,29 +1,34 @@
-//! Writes the outcomes down.
+//! Renders the outcomes as Markdown.
 
 use super::outcome::Outcome;
 use super::rows::{Form, Row, Section};
 use std::fmt::Write;
 
-const HEAD: &str = "# What is supported
+const HEAD: &str = "# Supported SQL
 
-Inside a global transaction every statement is captured, relayed or refused. This page was not written by hand: `tests/tests/support` plays every row on
-real servers, and `cargo test --test support` fails when the page is not what they say (`ATONE_WRITE=1 cargo test --test support` rewrites it).
-Outside a global transaction everything passes. Statements are sent as text, each a local transaction of its own where no BEGIN stands.
+Inside a global transaction, Atone captures, relays or refuses each statement. Outside a global transaction, it refuses none of these.
 
-* **captured**: it changes rows; after `atone_rollback()` a dump of all tables is the same byte for byte as before, and after `atone_commit()` what was
-  written is there.
-* **relayed**: it passes as it came, and changes no row and nothing else that a dump shows. What it changes besides (a setting of the session, the number of a
-  sequence, an advisory lock) is undone by nobody, as without Atone.
-* **refused**: it fails with the error that stands here, after the word `atone: `, and nothing is changed. The server itself takes it, which is tried too, unless it
-  needs a file or would stop the server.
-* **not seen**: a limit of this version: it passes, and a rollback does not undo it.
-* **–**: the server itself does not take it.
+This page is generated. A test runs every row on real servers, and fails if the page differs from the results. To regenerate it:
 
-A type is tried with values from its edges, which stand in `tests/tests/support/rows`: as a column, each of them and NULL is changed, deleted and inserted; as the
-key, rows are changed, inserted and deleted. Where nothing else stands, that holds for all three.
+```sh
+ATONE_WRITE=1 cargo test --test all_databases supported_sql
+```
+
+| outcome | meaning |
+|---|---|
+| captured | The statement changes rows. After `atone_rollback()`, a dump of all tables is identical to the one before. After `atone_commit()`, the changes stay. |
+| relayed | The statement reaches the server unchanged, and changes nothing that a dump shows. Other effects, such as session settings, sequence values and advisory locks, are not undone. |
+| refused | The statement fails with the error shown, prefixed by `atone: `, and changes nothing. The test also checks that the server itself accepts the statement, unless it needs a file or would stop the server. |
+| **not captured** | A known limit: the statement runs, and a rollback does not undo it. |
+| – | The server itself rejects the statement. |
+
+Statements are sent as text, with autocommit unless the example has a BEGIN. `(before)` marks a statement that runs before the global transaction begins.
+
+Each type is tested with edge values, which are listed in `tests/tests/all_databases/supported_sql/rows`. As a column, each value and NULL is updated,
+deleted and inserted. As the primary key, rows are updated, inserted and deleted. A single outcome applies to all three statements.
 ";
 
-/// What two servers of one family said of their rows.
+/// The outcomes on the two servers of one family.
 pub type Family<'a> = (&'a [Section], [(&'a str, Vec<Vec<Outcome>>); 2]);
 
 /// The whole page.
@@ -47,7 +52,7 @@ pub fn render(families: &[Family<'_>]) -> String {
 }
 
 fn statements(section: &Section, names: [&str; 2], outcomes: [&[Vec<Outcome>]; 2]) -> String {
-    let mut text = "| what | for example | outcome |\n|---|---|---|\n".to_owned();
+    let mut text = "| case | example | outcome |\n|---|---|---|\n".to_owned();
     for (at, row) in section.rows.iter().enumerate() {
         let cell = both(names, outcomes.map(|outcomes| cell(row, &outcomes[at])));
         let _ = writeln!(text, "| {} | {} | {cell} |", escaped(&row.title), example(row));
@@ -65,13 +70,13 @@ fn types(section: &Section, names: [&str; 2], outcomes: [&[Vec<Outcome>]; 2]) ->
     text
 }
 
-/// What both servers say, once if it is the same.
+/// The outcome on both servers, shown once if it is the same.
 fn both(names: [&str; 2], cells: [String; 2]) -> String {
     let [first, second] = cells;
     if first == second { first } else { format!("{}: {first}<br>{}: {second}", names[0], names[1]) }
 }
 
-/// What one server says of a row: in one word if it is so of all its statements.
+/// A row's outcome on one server, shown once if all its statements have the same.
 fn cell(row: &Row, outcomes: &[Outcome]) -> String {
     let words: Vec<String> = outcomes.iter().map(word).collect();
     if words.windows(2).all(|pair| pair[0] == pair[1]) {
@@ -87,20 +92,20 @@ fn word(outcome: &Outcome) -> String {
         Outcome::Captured => "captured".to_owned(),
         Outcome::Relayed => "relayed".to_owned(),
         Outcome::Refused(why) => format!("refused: {}", escaped(why)),
-        Outcome::Unseen => "**not seen**: passes, and is not undone".to_owned(),
+        Outcome::Uncaptured => "**not captured**: runs, and is not undone".to_owned(),
         Outcome::Absent(_) => "–".to_owned(),
         Outcome::Wrong(what) => format!("WRONG: {}", escaped(what)),
     }
 }
 
-/// The statements as they stand, before them those from outside the transaction.
+/// The row's statements, starting with those that run before the transaction.
 fn example(row: &Row) -> String {
     let outside = row.outside.iter().map(|statement| format!("{} (before)", code(statement)));
     let inside = row.inside.iter().map(|statement| code(statement));
     outside.chain(inside).collect::<Vec<_>>().join("<br>")
 }
 
-/// A statement as code; of one that brings its data with it, its first line.
+/// A statement as code. Inline COPY data is omitted.
 fn code(statement: &str) -> String {
     let line = statement.lines().next().unwrap_or_default();
     let tick = if line.contains('`') { "``" } else { "`" };

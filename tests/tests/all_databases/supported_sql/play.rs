@@ -1,47 +1,47 @@
-//! Plays a row: in a global transaction that is rolled back, then in one that commits; and where it is refused, directly.
+//! Runs a row in a global transaction that rolls back, then in one that commits, and directly if it is refused.
 //!
-//! What the row itself says about its outcome is nothing: what can be dumped before and after decides.
+//! A row does not declare its outcome. Dumps before and after the run determine it.
 
 use super::outcome::{Outcome, ServerError};
 use super::rows::{Row, Section};
 use std::time::Duration;
 
-/// A statement that takes longer hangs.
+/// A statement that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A server as the play needs it.
+/// The operations that a run needs from a server.
 pub trait Server {
     /// A client's connection.
     type Session;
 
-    /// Makes a new room with these tables, and forgets the one before.
+    /// Creates a new schema with these tables, and drops the previous one.
     async fn create_schema(&mut self, tables: &str) -> Result<(), ServerError>;
 
-    /// All that is in the schema, and what of the server's own a statement might have changed.
+    /// Dumps the schema, and the server state that a statement might have changed.
     async fn dump(&mut self) -> String;
 
     /// Connects to the schema.
-    async fn session(&mut self, row: &Row, way: Way) -> Self::Session;
+    async fn session(&mut self, row: &Row, way: Route) -> Self::Session;
 
-    /// Runs a statement, and gives the first value that it answers.
+    /// Runs a statement and returns its first value.
     async fn run(
         &mut self,
         session: &mut Self::Session,
         statement: &str,
     ) -> Result<Option<String>, ServerError>;
 
-    /// Runs a statement directly, by the account that may do everything.
+    /// Runs a statement directly as the service account.
     async fn clean(&mut self, statement: &str);
 }
 
 /// How a session reaches the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Route {
     Direct,
     Proxy,
 }
 
-/// Plays every row of all sections; for each row the outcomes of its statements, or the one of all of them.
+/// Runs every row of all sections. Returns for each row one outcome per statement, or one for all.
 pub async fn play_all(mut server: impl Server, sections: &[Section]) -> Vec<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     for section in sections {
@@ -62,7 +62,7 @@ async fn play(server: &mut impl Server, row: &Row) -> Vec<Outcome> {
     }
 }
 
-/// What became of the statements of one play.
+/// The responses to the statements of one run.
 type Answers = Vec<Result<(), ServerError>>;
 
 async fn story(server: &mut impl Server, row: &Row) -> Vec<Outcome> {
@@ -75,8 +75,8 @@ async fn story(server: &mut impl Server, row: &Row) -> Vec<Outcome> {
     };
     if row.limit {
         let passed = undone.answers.iter().all(Result::is_ok) && undone.after != undone.before;
-        let now = format!("it is no limit any more: {:?}", undone.answers);
-        return vec![if passed { Outcome::Unseen } else { Outcome::Wrong(now) }];
+        let now = format!("the known limit no longer applies: {:?}", undone.answers);
+        return vec![if passed { Outcome::Uncaptured } else { Outcome::Wrong(now) }];
     }
     if undone.after != undone.before {
         return vec![Outcome::Wrong(format!("a rollback does not restore: {}", undone.difference()))];
@@ -92,7 +92,7 @@ async fn of_all(server: &mut impl Server, row: &Row, undone: &Play) -> Outcome {
     }
 }
 
-/// The outcomes of a row that tells its statements apart. What passed, passed together.
+/// The outcomes of a row with independent statements. Those that succeeded share one outcome.
 async fn by_statement(server: &mut impl Server, row: &Row, undone: &Play) -> Vec<Outcome> {
     let mut together = None;
     let mut outcomes = Vec::new();
@@ -109,7 +109,7 @@ async fn by_statement(server: &mut impl Server, row: &Row, undone: &Play) -> Vec
 /// One global transaction around a row's statements.
 struct Play {
     before: String,
-    /// When all statements were done, and nothing was decided.
+    /// The dump after all statements and before the decision.
     between: String,
     after: String,
     answers: Answers,
@@ -128,7 +128,7 @@ impl Play {
 
 async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> Result<Play, String> {
     let before = server.dump().await;
-    let mut session = server.session(row, Way::Proxy).await;
+    let mut session = server.session(row, Route::Proxy).await;
     for statement in &row.outside {
         let reported = server.run(&mut session, statement).await;
         reported.map_err(|reported| format!("{statement}: {reported:?}"))?;
@@ -141,7 +141,7 @@ async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> R
         let failed = answer.is_err();
         answers.push(answer);
         if failed && !row.each {
-            // What the row opened is not to stand in the way of the decision.
+            // A local transaction that the row opened must not block the decision.
             let _ = server.run(&mut session, "ROLLBACK").await;
             break;
         }
@@ -155,12 +155,12 @@ async fn once(server: &mut impl Server, row: &Row, end: &str, wanted: &str) -> R
     Ok(Play { before, between, after, answers })
 }
 
-/// What passed: was anything written, and does a commit keep it?
+/// The statements succeeded: checks whether they wrote, and whether a commit keeps it.
 async fn passed(server: &mut impl Server, row: &Row, undone: &Play) -> Outcome {
     if undone.between == undone.before {
         return relayed(server, row).await;
     }
-    // A schema of its own: that the one before is the same again was proved, but not its generated numbers.
+    // Use a new schema: the rollback restored the rows, but not the auto-generated ids.
     if let Err(reported) = server.create_schema(&row.tables).await {
         return Outcome::Wrong(format!("{reported:?}"));
     }
@@ -180,7 +180,7 @@ async fn passed(server: &mut impl Server, row: &Row, undone: &Play) -> Outcome {
     }
 }
 
-/// It passed and wrote nothing: neither may it write anything directly.
+/// It succeeded and wrote nothing, so it must write nothing directly either.
 async fn relayed(server: &mut impl Server, row: &Row) -> Outcome {
     if let Err(reported) = server.create_schema(&row.tables).await {
         return Outcome::Wrong(format!("{reported:?}"));
@@ -195,7 +195,7 @@ async fn relayed(server: &mut impl Server, row: &Row) -> Outcome {
     }
 }
 
-/// It failed: by Atone's word, of a statement that the server takes; or by the server's, which says the same directly.
+/// It failed. If Atone refused it, the server must accept it directly. Otherwise it must fail in the same way directly.
 async fn refused(server: &mut impl Server, row: &Row, reported: &ServerError) -> Outcome {
     if !row.checked {
         return match reported.ours() {
@@ -214,9 +214,9 @@ async fn refused(server: &mut impl Server, row: &Row, reported: &ServerError) ->
     }
 }
 
-/// All of a row without Atone, up to the first error.
+/// Runs a row without Atone, up to the first error.
 async fn directly(server: &mut impl Server, row: &Row) -> Result<(), ServerError> {
-    let mut session = server.session(row, Way::Direct).await;
+    let mut session = server.session(row, Route::Direct).await;
     for statement in row.outside.iter().chain(&row.inside) {
         server.run(&mut session, statement).await?;
     }

@@ -1,7 +1,7 @@
-//! A PostgreSQL for the play.
+//! Runs rows on PostgreSQL.
 
 use super::outcome::ServerError;
-use super::play::{self, Way};
+use super::play::{self, Route};
 use super::rows::Row;
 use super::servers::Servers;
 use atone_tests::postgres::{Raw, message, sql};
@@ -10,7 +10,7 @@ use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-/// One of the two, and the schema that is in use.
+/// One server, and its current schema.
 pub struct Server<'a> {
     servers: &'a Servers,
     kind: Kind,
@@ -19,17 +19,17 @@ pub struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// Connects the account that may do everything.
+    /// Connects as the service account.
     pub async fn new(servers: &'a Servers, kind: Kind) -> Self {
         let service = sql::connect(servers.direct(kind), SERVICE, None).await;
-        Self { servers, kind, service: service.expect("the service account is let in"), schemas: 0 }
+        Self { servers, kind, service: service.expect("the service account can connect"), schemas: 0 }
     }
 
     fn schema(&self) -> String {
         format!("shop_{}", self.schemas)
     }
 
-    /// An error without the names that are of this schema only.
+    /// An error without the names that are specific to this schema.
     fn reported(&self, error: tokio_postgres::Error) -> ServerError {
         let (code, text) = match error.as_db_error() {
             Some(error) => (error.code().code().to_owned(), error.message().to_owned()),
@@ -38,20 +38,20 @@ impl<'a> Server<'a> {
         ServerError { code, text: self.plain(&text) }
     }
 
-    /// A sentence without what is of this schema and this server only.
+    /// A message without the parts that are specific to this schema and server.
     fn plain(&self, text: &str) -> String {
         let text = text.replace(&format!("{}.", self.schema()), "");
         let text = text.replace(&format!("'{}'", self.kind.resource()), "'…'");
         ["table number ", "pg_temp_"].into_iter().fold(text, |text, name| unnumbered(&text, name))
     }
 
-    /// Where the application's tables are, and the types of the extensions.
+    /// The `search_path`: the application's tables, and the extensions' types.
     fn path(&self) -> String {
         format!("{},public", self.schema())
     }
 }
 
-/// A sentence in which the number behind this name is left out.
+/// Removes the number that follows this name in a message.
 fn unnumbered(text: &str, name: &str) -> String {
     match text.split_once(name) {
         Some((head, tail)) => format!("{head}{name}…{}", tail.trim_start_matches(char::is_numeric)),
@@ -59,7 +59,7 @@ fn unnumbered(text: &str, name: &str) -> String {
     }
 }
 
-/// What of the server's own might be changed; `{}` is the schema.
+/// Catalog queries for what a statement might change besides rows. `{}` is the schema.
 const CATALOGUE: &str = "
     SELECT format('%s %s %s %s %s', relname, relkind, relpersistence, relrowsecurity, obj_description(oid)) FROM pg_class
         WHERE relnamespace = '{}'::regnamespace UNION ALL
@@ -86,16 +86,16 @@ impl play::Server for Server<'_> {
         let make = format!("CREATE SCHEMA {schema} AUTHORIZATION {}", APP.0);
         self.service.batch_execute(&make).await.map_err(|error| self.reported(error))?;
         let owner = sql::connect(self.servers.direct(self.kind), APP, Some(&self.path())).await;
-        let owner = owner.expect("the application is let in");
+        let owner = owner.expect("the application can connect");
         let tables = tables.replace("{schema}", &schema);
         owner.batch_execute(&tables).await.map_err(|error| self.reported(error))
     }
 
     async fn dump(&mut self) -> String {
         let schema = self.schema();
-        let mut text = sql::dump(&self.service, &schema).await.expect("the room can be read");
+        let mut text = sql::dump(&self.service, &schema).await.expect("the schema can be read");
         let catalogue = self.service.simple_query(&CATALOGUE.replace("{}", &schema)).await;
-        for message in catalogue.expect("the server tells its catalogue") {
+        for message in catalogue.expect("the catalog can be read") {
             if let SimpleQueryMessage::Row(row) = message {
                 text += &format!("{}\n", row.get(0).unwrap_or("NULL"));
             }
@@ -103,14 +103,14 @@ impl play::Server for Server<'_> {
         text
     }
 
-    async fn session(&mut self, row: &Row, way: Way) -> Raw {
+    async fn session(&mut self, row: &Row, way: Route) -> Raw {
         let port = match way {
-            Way::Direct => self.servers.direct(self.kind),
-            Way::Proxy => self.servers.proxied(self.kind),
+            Route::Direct => self.servers.direct(self.kind),
+            Route::Proxy => self.servers.proxied(self.kind),
         };
         let options = format!("-c search_path={}", self.path());
         let account = if row.by_admin { SERVICE } else { APP };
-        Raw::connect(port, account, SHOP, &[("options", &options)]).await.expect("the account is let in")
+        Raw::connect(port, account, SHOP, &[("options", &options)]).await.expect("the account can connect")
     }
 
     async fn run(&mut self, session: &mut Raw, statement: &str) -> Result<Option<String>, ServerError> {
@@ -119,7 +119,7 @@ impl play::Server for Server<'_> {
             Some((copy, data)) => (format!("{copy} FROM STDIN"), data),
             None => (statement.clone(), ""),
         };
-        let answer = say(session, &query, data).await;
+        let answer = simple_query(session, &query, data).await;
         answer.map_err(|(code, text)| ServerError { code, text: self.plain(&text) })
     }
 
@@ -129,8 +129,12 @@ impl play::Server for Server<'_> {
     }
 }
 
-/// A simple query, and the data that the server then asks for; the first value that it answers, or its error.
-async fn say(session: &mut Raw, query: &str, data: &str) -> Result<Option<String>, (String, String)> {
+/// Sends a simple query and any COPY data that it needs. Returns the first value, or the error.
+async fn simple_query(
+    session: &mut Raw,
+    query: &str,
+    data: &str,
+) -> Result<Option<String>, (String, String)> {
     let lost = |failure: atone_tests::Failure| (String::new(), failure.to_string());
     session.send(&message::message(b'Q', &message::texts(&[query]))).await.map_err(lost)?;
     let mut answer = Ok(None);

@@ -1,4 +1,4 @@
-//! What is tried: rows in sections. A row is a schema and statements; what comes of them it does not say.
+//! The rows of the page, in sections. A row has a schema and statements, but no expected outcome.
 
 mod mysql_objects;
 mod mysql_types;
@@ -18,32 +18,32 @@ pub struct Section {
 /// How a section looks on the page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// A line for each row.
+    /// One line per row.
     Statements,
-    /// A line for each two rows: a type as a column and as the key.
+    /// One line per pair of rows: a type as a column and as the key.
     Types,
 }
 
-/// One thing that is tried.
+/// One statement or sequence to try.
 #[derive(Clone, Default)]
 pub struct Row {
-    /// What it is.
+    /// Its description on the page.
     pub title: String,
-    /// What is there before, as the application's own. `{schema}` is the schema's name, here and in the statements.
+    /// The application's initial tables. `{schema}` is the schema name, here and in the statements.
     pub tables: String,
-    /// Said before the transaction begins.
+    /// Runs before the transaction begins.
     pub outside: Vec<String>,
-    /// Said inside it; the first error ends the row. After `FROM STDIN` and a line break comes the data.
+    /// Runs inside it, up to the first error. COPY data follows `FROM STDIN` and a line break.
     pub inside: Vec<String>,
-    /// Said afterwards, directly, by the account that may do everything.
+    /// Runs afterwards, directly, as the service account.
     pub cleanup: Vec<String>,
-    /// Each statement has an outcome of its own, and errors end nothing.
+    /// Each statement has its own outcome, and an error does not stop the row.
     pub each: bool,
-    /// It takes more rights than the application has.
+    /// It needs more privileges than the application has.
     pub by_admin: bool,
-    /// Where it is refused, it is tried directly, too.
+    /// If it is refused, it also runs directly.
     pub checked: bool,
-    /// A limit of this version, known and told: it passes, and a rollback does not undo it.
+    /// A known limit: it succeeds, and a rollback does not undo it.
     pub limit: bool,
 }
 
@@ -56,23 +56,23 @@ fn row(title: &str, statement: &str) -> Row {
     rows(title, &[statement])
 }
 
-/// A row of several.
+/// A row of several statements.
 fn rows(title: &str, inside: &[&str]) -> Row {
     Row { title: title.to_owned(), inside: strings(inside), checked: true, ..Row::default() }
 }
 
 impl Row {
-    /// These must have been said before.
+    /// Statements to run before the transaction.
     fn after(self, outside: &[&str]) -> Self {
         Self { outside: strings(outside), ..self }
     }
 
-    /// With tables of its own beside those of the section.
+    /// Adds tables to those of the section.
     fn on(self, tables: &str) -> Self {
         Self { tables: tables.to_owned(), ..self }
     }
 
-    /// Leaves something that the next row must not find.
+    /// Statements that remove what the row leaves behind.
     fn cleaned_by(self, cleanup: &[&str]) -> Self {
         Self { cleanup: strings(cleanup), ..self }
     }
@@ -81,12 +81,12 @@ impl Row {
         Self { by_admin: true, ..self }
     }
 
-    /// A limit of this version.
+    /// Marks a known limit.
     fn limit(self) -> Self {
         Self { limit: true, ..self }
     }
 
-    /// Cannot be tried directly: it ends the session, needs a file, or the like.
+    /// Marks a row that cannot run directly, for example because it ends the session or needs a file.
     fn unchecked(self) -> Self {
         Self { checked: false, ..self }
     }
@@ -98,7 +98,7 @@ fn section(title: &'static str, tables: &str, rows: Vec<Row>) -> Section {
     Section { title, form: Form::Statements, rows: rows.into_iter().map(furnished).collect() }
 }
 
-/// All of MySQL and MariaDB.
+/// The sections for MySQL and MariaDB.
 pub fn mysql() -> Vec<Section> {
     [mysql_writes::sections(), mysql_objects::sections(), mysql_types::sections()]
         .into_iter()
@@ -106,7 +106,7 @@ pub fn mysql() -> Vec<Section> {
         .collect()
 }
 
-/// All of PostgreSQL.
+/// The sections for PostgreSQL.
 pub fn postgres() -> Vec<Section> {
     let all = [postgres_writes::sections(), postgres_objects::sections(), postgres_types::sections()];
     all.into_iter().flatten().collect()

@@ -7,7 +7,7 @@ use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 
-/// What the rows' tables need of a PostgreSQL beyond its bare self.
+/// The PostgreSQL extensions that the rows need.
 const EXTENSIONS: [&str; 4] = ["citext", "hstore", "ltree", "postgres_fdw"];
 
 /// The servers.
@@ -23,7 +23,7 @@ impl Servers {
         let kinds = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
         let databases = Database::each(kinds, Database::lease)?;
         for database in &databases[2..] {
-            furnish(database).await?;
+            install_extensions(database).await?;
         }
         let coordinator = Coordinator::start(Profile::Debug)?;
         let all: Vec<&Database> = databases.iter().collect();
@@ -37,14 +37,14 @@ impl Servers {
         database.expect("all kinds are there").port()
     }
 
-    /// The proxy's port before it.
+    /// The proxy's port for it.
     pub fn proxied(&self, kind: Kind) -> u16 {
         self.proxy.port(kind)
     }
 }
 
-/// Makes the extensions, a foreign server that leads back to the database, and a function that hides from its counters.
-async fn furnish(database: &Database) -> Result<()> {
+/// Creates the extensions, a foreign server that loops back to the database, and a function that disables statistics.
+async fn install_extensions(database: &Database) -> Result<()> {
     let service = sql::connect(database.port(), SERVICE, None).await?;
     for extension in EXTENSIONS {
         service.batch_execute(&format!("CREATE EXTENSION {extension}")).await?;

@@ -1,4 +1,4 @@
-//! A bank over both databases: each transfer takes money in one and gives it in the other, and both keep a journal.
+//! A bank across both databases. Each transfer debits one and credits the other, and both keep a journal.
 
 use atone_tests::fixture::Fixture;
 use atone_tests::servers::binaries::Profile;
@@ -12,42 +12,41 @@ use tokio::sync::{Mutex, MutexGuard};
 
 const SCHEMA: &str = "shop_bank";
 
-/// Accounts per database, and what each holds at first.
+/// The number of accounts per database, and their initial balance.
 pub const ACCOUNTS: u64 = 4;
 const BALANCE: i64 = 1000;
 
-/// How the client means to end a transfer.
+/// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     Commit,
     Rollback,
-    /// The client goes away without a word.
-    Vanish,
+    /// The client disconnects without a decision.
+    Disconnect,
 }
 
-/// What became of a transfer as far as its client knows.
+/// The outcome of a transfer as its client saw it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
     pub xid: String,
-    /// `committed`, `rolled_back`, or nothing certain.
+    /// `committed`, `rolled_back`, or unknown.
     pub reported: Option<String>,
 }
 
-/// Where the proxy listens.
+/// The proxy's ports.
 #[derive(Clone, Copy)]
 pub struct Ports {
     orders: u16,
     accounts: u16,
 }
 
-/// The servers and what was tried on them.
+/// The servers, and the transfers attempted on them.
 pub struct Bank {
     pub fixture: Fixture,
     pub attempts: Vec<Attempt>,
 }
 
-/// A bank of one's own for a while, empty of trouble: every test leaves it settled. There are two, as the tests mostly
-/// wait; more would want memory.
+/// Exclusive use of an idle bank. Each test leaves it idle again. There are two, because the tests mostly wait.
 pub async fn bank() -> MutexGuard<'static, Option<Bank>> {
     static BANKS: [Mutex<Option<Bank>>; 2] = [Mutex::const_new(None), Mutex::const_new(None)];
     let mut guard = loop {
@@ -56,7 +55,7 @@ pub async fn bank() -> MutexGuard<'static, Option<Bank>> {
             None => tokio::time::sleep(wait::POLL_INTERVAL).await,
         }
     };
-    // A test that failed leaves servers in an unknown state: the next one gets new ones.
+    // A failed test leaves its servers in an unknown state, so the next test gets new ones.
     let fresh = match guard.take() {
         Some(bank) if bank.attempts.is_empty() => bank,
         _ => Bank::open().await.expect("the servers start"),
@@ -93,8 +92,8 @@ impl Bank {
         sql::connect(self.fixture.database(kind).port(), SERVICE, None).await
     }
 
-    /// Waits until nothing is under way any more, then checks all that must hold, and forgets the attempts.
-    pub async fn settle(&mut self, place: &str) {
+    /// Waits until no work is pending, checks the invariants, and clears the attempts.
+    pub async fn check_invariants(&mut self, place: &str) {
         let api = self.fixture.api();
         wait::until(&format!("{place}: no lock is left"), async || {
             let locks = api.locks("limit=1000").map_err(|error| error.to_string())?;
@@ -119,7 +118,7 @@ impl Bank {
         self.attempts.clear();
     }
 
-    /// Whether a transfer committed by the coordinator's word; an error while that is open. A transaction that never
+    /// Whether the coordinator committed a transfer, or an error while it is undecided. A transaction that never
     /// registered a branch may be unknown.
     fn outcome(&self, attempt: &Attempt) -> std::result::Result<bool, String> {
         let (code, body) = self.fixture.api().transaction(&attempt.xid).map_err(|error| error.to_string())?;
@@ -146,11 +145,11 @@ impl Bank {
             let present = [journals[0].contains(&attempt.xid), journals[1].contains(&attempt.xid)];
             assert_eq!(
                 present, [committed; 2],
-                "{place}: {attempt:?} in MySQL, MariaDB against the coordinator's word"
+                "{place}: {attempt:?} in MySQL, MariaDB differs from the coordinator's decision"
             );
             if let Some(reported) = &attempt.reported {
                 let truth = if committed { "committed" } else { "rolled_back" };
-                assert_eq!(reported, truth, "{place}: {attempt:?} was told otherwise");
+                assert_eq!(reported, truth, "{place}: {attempt:?} differs from the reply to the client");
             }
         }
         assert_eq!(journals[0], journals[1], "{place}: both journals name the same transfers");
@@ -158,7 +157,7 @@ impl Bank {
     }
 }
 
-/// One transfer of a client that gives up at the first error. `None`: it did not even begin.
+/// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: u64, end: End) -> Option<Attempt> {
     let mut orders = connect(ports.orders).await.ok()?;
     let xid = sql::one(&mut orders, "SELECT atone_begin('transfer', 3000)").await.ok()??;
@@ -190,7 +189,7 @@ async fn go_on(orders: &mut Conn, ports: Ports, xid: &str, account: u64, end: En
         match end {
             End::Commit => sql::commit(orders).await.map(Some),
             End::Rollback => sql::rollback(&mut accounts).await.map(Some),
-            End::Vanish => Ok(None),
+            End::Disconnect => Ok(None),
         }
     };
     match tokio::time::timeout(wait::TIMEOUT, steps).await {

@@ -1,10 +1,10 @@
-//! kill -9 of a database server under clients that go on: its commits are on disk, everything else is Atone's to mend.
+//! kill -9 of a database under load. Its commits are on disk, and Atone must recover everything else.
 
 use crate::crash_mysql::bank::{End, bank, transfer};
 use atone_tests::servers::Kind;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_dies() {
+async fn database_crashes() {
     let mut guard = bank().await;
     let bank = guard.as_mut().expect("a bank is open");
     for kind in [Kind::MySql, Kind::Maria, Kind::MySql, Kind::Maria] {
@@ -29,10 +29,10 @@ async fn a_database_dies() {
         for client in clients {
             bank.attempts.extend(client.await.expect("the client does not panic"));
         }
-        bank.settle(&format!("{kind:?} was killed")).await;
+        bank.check_invariants(&format!("{kind:?} was killed")).await;
     }
     let after = transfer(bank.ports(), 0, End::Commit).await.expect("transfers begin again");
     assert_eq!(after.reported.as_deref(), Some("committed"), "{after:?}");
     bank.attempts.push(after);
-    bank.settle("after the deaths").await;
+    bank.check_invariants("after the crashes").await;
 }

@@ -1,16 +1,16 @@
-//! A death at each named place.
+//! A crash at each failpoint.
 
 use crate::crash_mysql::bank::{Bank, End, bank, transfer};
 use atone_tests::{Result, wait};
 
-/// Who dies.
+/// The process that crashes.
 #[derive(Clone, Copy)]
-enum Who {
+enum Victim {
     Proxy,
     Coordinator,
 }
 
-impl Who {
+impl Victim {
     fn restart(self, bank: &mut Bank, failpoints: &str) -> Result<()> {
         match self {
             Self::Proxy => bank.fixture.proxy.restart_with(failpoints),
@@ -34,9 +34,9 @@ impl Who {
     }
 }
 
-/// Dies at the first and at the second time a place is reached (which is the other branch, or the other decision),
-/// under clients that commit and under clients that roll back; then all must settle.
-async fn dies_at(who: Who, place: &str, ends: &'static [End]) {
+/// Crashes at the first and at the second hit of a failpoint (the other branch, or the other decision), with clients
+/// that commit and clients that roll back. The invariants must hold afterwards.
+async fn crash_at(who: Victim, place: &str, ends: &'static [End]) {
     let mut guard = bank().await;
     let bank = guard.as_mut().expect("a bank is open");
     for end in ends {
@@ -44,16 +44,16 @@ async fn dies_at(who: Who, place: &str, ends: &'static [End]) {
             let failpoint = format!("{place}=abort@{time}");
             let reported = format!("{failpoint}, {end:?}");
             if let Err(early) = who.restart(bank, &failpoint) {
-                // Something was left to be done, so that it reached the place before it had said that it is ready.
+                // Pending work reached the failpoint before the process was ready.
                 println!("{reported}: {early}");
                 who.restart(bank, "").unwrap();
-                bank.settle(&reported).await;
+                bank.check_invariants(&reported).await;
                 who.restart(bank, &failpoint).unwrap();
             }
             for round in 0..6 {
                 let ports = bank.ports();
                 let client = tokio::spawn(async move { transfer(ports, round % 4, *end).await });
-                // The dead one is brought back at once, with the client still in the middle of its transfer.
+                // Restart the process at once, while the client is still in its transfer.
                 let mut died = false;
                 while !client.is_finished() {
                     tokio::time::sleep(wait::POLL_INTERVAL).await;
@@ -64,20 +64,20 @@ async fn dies_at(who: Who, place: &str, ends: &'static [End]) {
                 }
                 bank.attempts.extend(client.await.expect("the client does not panic"));
                 if died {
-                    bank.settle(&reported).await;
+                    bank.check_invariants(&reported).await;
                     continue 'next;
                 }
             }
-            // Places of phase two are reached some time after the client's answer.
+            // Phase-two failpoints are reached after the client has its reply.
             who.wait_for_end(bank).unwrap_or_else(|error| panic!("{reported} was never reached: {error}"));
             who.restart(bank, "").unwrap();
-            bank.settle(&reported).await;
+            bank.check_invariants(&reported).await;
         }
     }
     let after = transfer(bank.ports(), 0, End::Commit).await.expect("transfers begin again");
     assert_eq!(after.reported.as_deref(), Some("committed"), "after {place}: {after:?}");
     bank.attempts.push(after);
-    bank.settle(place).await;
+    bank.check_invariants(place).await;
 }
 
 macro_rules! deaths {
@@ -85,7 +85,7 @@ macro_rules! deaths {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $test() {
-                dies_at(Who::$who, $place, &[$(End::$end),+]).await;
+                crash_at(Victim::$who, $place, &[$(End::$end),+]).await;
             }
         )+
     };
@@ -96,8 +96,8 @@ deaths! {
     proxy_after_register: Proxy at "proxy.after_register" while Commit;
     proxy_before_local_commit: Proxy at "proxy.before_local_commit" while Commit;
     proxy_after_local_commit: Proxy at "proxy.after_local_commit" while Commit, Rollback;
-    proxy_in_phase_two_before_its_commit: Proxy at "proxy.phase_two_before_commit" while Rollback, Vanish;
-    proxy_in_phase_two_after_its_commit: Proxy at "proxy.phase_two_after_commit" while Rollback, Vanish;
+    proxy_in_phase_two_before_its_commit: Proxy at "proxy.phase_two_before_commit" while Rollback, Disconnect;
+    proxy_in_phase_two_after_its_commit: Proxy at "proxy.phase_two_after_commit" while Rollback, Disconnect;
     coordinator_before_register: Coordinator at "tc.before_register" while Commit;
     coordinator_after_register: Coordinator at "tc.after_register" while Commit;
     coordinator_before_decide: Coordinator at "tc.before_decide" while Commit, Rollback;

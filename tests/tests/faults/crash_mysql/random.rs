@@ -1,4 +1,4 @@
-//! Deaths at any instant, under several clients at once. `ATONE_SEED` repeats a run's choices (not its timing).
+//! Crashes at random times under several clients. `ATONE_SEED` repeats the random choices, but not their timing.
 
 use crate::crash_mysql::bank::{ACCOUNTS, Attempt, End, Ports, bank, transfer};
 use rand::rngs::SmallRng;
@@ -11,7 +11,7 @@ const CLIENTS: u64 = 4;
 const DEATHS: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_deaths() {
+async fn random_crashes() {
     let seed = std::env::var("ATONE_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
@@ -28,7 +28,7 @@ async fn random_deaths() {
         .collect();
     for _ in 0..DEATHS {
         tokio::time::sleep(Duration::from_millis(random.random_range(100..700))).await;
-        // A proxy that dies takes the sessions with it, a coordinator only its memory; both at once is the power cut.
+        // A proxy crash loses the sessions, and a coordinator crash loses the leader's memory. A power cut loses both.
         let (proxy, coordinator) = [(true, false), (false, true), (true, true)][random.random_range(0..3)];
         if proxy {
             bank.fixture.proxy.kill9();
@@ -46,17 +46,17 @@ async fn random_deaths() {
         bank.attempts.extend(client.await.expect("the client does not panic"));
     }
     let committed = bank.attempts.iter().filter(|one| one.reported.as_deref() == Some("committed")).count();
-    println!("{} transfers began, {committed} were told committed", bank.attempts.len());
-    bank.settle(&format!("random deaths of seed {seed}")).await;
-    assert!(committed > 0, "no transfer ever committed between the deaths");
+    println!("{} transfers began, {committed} were acknowledged as committed", bank.attempts.len());
+    bank.check_invariants(&format!("random crashes of seed {seed}")).await;
+    assert!(committed > 0, "no transfer ever committed between the crashes");
 }
 
-/// A client that never stops trying until told to.
+/// A client that runs transfers until it is stopped.
 async fn work(ports: Ports, mut random: SmallRng, over: Arc<AtomicBool>) -> Vec<Attempt> {
     let mut attempts = Vec::new();
     while !over.load(Relaxed) {
-        let end =
-            [End::Commit, End::Commit, End::Commit, End::Rollback, End::Vanish][random.random_range(0..5)];
+        let end = [End::Commit, End::Commit, End::Commit, End::Rollback, End::Disconnect]
+            [random.random_range(0..5)];
         match transfer(ports, random.random_range(0..ACCOUNTS), end).await {
             Some(attempt) => attempts.push(attempt),
             None => tokio::time::sleep(Duration::from_millis(20)).await,

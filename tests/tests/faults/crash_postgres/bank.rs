@@ -1,4 +1,4 @@
-//! A bank over PostgreSQL 15 and 18: each transfer takes money in one and gives it in the other, and both keep a journal.
+//! A bank across PostgreSQL 15 and 18. Each transfer debits one and credits the other, and both keep a journal.
 
 use atone_tests::postgres::message::{self, Message};
 use atone_tests::postgres::{PgFixture, Raw, sql};
@@ -11,41 +11,41 @@ use std::collections::BTreeSet;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_postgres::Client;
 
-/// Accounts per database, and what each holds at first.
+/// The number of accounts per database, and their initial balance.
 pub const ACCOUNTS: usize = 4;
 const BALANCE: usize = 1000;
 
-/// How the client means to end a transfer.
+/// How the client intends to end a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     Commit,
     Rollback,
-    /// The client goes away without a word.
-    Vanish,
+    /// The client disconnects without a decision.
+    Disconnect,
 }
 
-/// What became of a transfer as far as its client knows.
+/// The outcome of a transfer as its client saw it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attempt {
     pub xid: String,
-    /// `committed`, `rolled_back`, or nothing certain.
+    /// `committed`, `rolled_back`, or unknown.
     pub reported: Option<String>,
 }
 
-/// Where the proxy listens: before PostgreSQL 15 and 18.
+/// The proxy's ports for PostgreSQL 15 and 18.
 pub type Ports = [u16; 2];
 
-/// The servers and what was tried on them.
+/// The servers, and the transfers attempted on them.
 pub struct Bank {
     pub fixture: PgFixture,
     pub attempts: Vec<Attempt>,
 }
 
-/// The bank, empty of trouble: every test leaves it settled, and they take turns.
+/// Exclusive use of the idle bank. Each test leaves it idle again.
 pub async fn bank() -> MutexGuard<'static, Option<Bank>> {
     static BANK: Mutex<Option<Bank>> = Mutex::const_new(None);
     let mut guard = BANK.lock().await;
-    // A test that failed leaves servers in an unknown state: the next one gets new ones.
+    // A failed test leaves its servers in an unknown state, so the next test gets new ones.
     let fresh = match guard.take() {
         Some(bank) if bank.attempts.is_empty() => bank,
         _ => Bank::open().await.expect("the servers start"),
@@ -80,8 +80,8 @@ impl Bank {
         sql::connect(self.fixture.database(kind).port(), SERVICE, None).await
     }
 
-    /// Waits until nothing is under way any more, then checks all that must hold, and forgets the attempts.
-    pub async fn settle(&mut self, place: &str) {
+    /// Waits until no work is pending, checks the invariants, and clears the attempts.
+    pub async fn check_invariants(&mut self, place: &str) {
         let api = self.fixture.api();
         wait::until(&format!("{place}: no lock is left"), async || {
             let locks = api.locks("limit=1000").map_err(|error| error.to_string())?;
@@ -105,7 +105,7 @@ impl Bank {
         self.attempts.clear();
     }
 
-    /// Whether a transfer committed by the coordinator's word; an error while that is open. A transaction that never
+    /// Whether the coordinator committed a transfer, or an error while it is undecided. A transaction that never
     /// registered a branch may be unknown.
     fn outcome(&self, attempt: &Attempt) -> std::result::Result<bool, String> {
         let (code, body) = self.fixture.api().transaction(&attempt.xid).map_err(|error| error.to_string())?;
@@ -131,11 +131,11 @@ impl Bank {
             let present = [journals[0].contains(&attempt.xid), journals[1].contains(&attempt.xid)];
             assert_eq!(
                 present, [committed; 2],
-                "{place}: {attempt:?} in 15, 18 against the coordinator's word"
+                "{place}: {attempt:?} in 15, 18 differs from the coordinator's decision"
             );
             if let Some(reported) = &attempt.reported {
                 let truth = if committed { "committed" } else { "rolled_back" };
-                assert_eq!(reported, truth, "{place}: {attempt:?} was told otherwise");
+                assert_eq!(reported, truth, "{place}: {attempt:?} differs from the reply to the client");
             }
         }
         assert_eq!(journals[0], journals[1], "{place}: both journals name the same transfers");
@@ -143,7 +143,7 @@ impl Bank {
     }
 }
 
-/// One transfer of a client that gives up at the first error. `None`: it did not even begin.
+/// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: usize, end: End) -> Option<Attempt> {
     let mut ledger = connect(ports[0]).await.ok()?;
     let xid = ledger.one("SELECT atone_begin('transfer', 3000)").await.ok()?;
@@ -156,8 +156,8 @@ async fn connect(port: u16) -> Result<Raw> {
     Raw::connect(port, APP, SHOP, &[("options", "-c search_path=bank")]).await
 }
 
-/// An answer without an error.
-fn well(answer: Result<Vec<Message>>) -> Result<()> {
+/// Succeeds if the response has no error.
+fn without_error(answer: Result<Vec<Message>>) -> Result<()> {
     let answer = answer?;
     match answer.iter().find(|message| message.kind == b'E') {
         Some(error) => Err(Failure::new(error.to_string())),
@@ -180,9 +180,9 @@ async fn go_on(
         &format!("INSERT INTO journal (xid, note) VALUES ('{xid}', 'out') RETURNING id"),
         "COMMIT",
     ] {
-        well(ledger.query(statement).await)?;
+        without_error(ledger.query(statement).await)?;
     }
-    // The other side in one pipeline of prepared statements, committed by its Sync.
+    // The other branch is one pipeline of prepared statements, which its Sync commits.
     let mut pipeline = Vec::new();
     for (text, parameters) in [
         ("INSERT INTO journal (xid, note) VALUES ($1, 'in')", vec![(0, Some(xid.as_bytes().to_vec()))]),
@@ -197,10 +197,10 @@ async fn go_on(
     }
     pipeline.extend(message::message(b'S', b""));
     archive.send(&pipeline).await?;
-    well(archive.until(b'Z').await)?;
+    without_error(archive.until(b'Z').await)?;
     match end {
         End::Commit => ledger.one("SELECT atone_commit()").await.map(Some),
         End::Rollback => archive.one("SELECT atone_rollback()").await.map(Some),
-        End::Vanish => Ok(None),
+        End::Disconnect => Ok(None),
     }
 }

@@ -1,4 +1,4 @@
-//! A person has decided how a blocked branch ends; whoever dies then, it ends so.
+//! An operator's resolution of a blocked branch survives crashes.
 
 use crate::crash_postgres::bank::bank;
 use atone_tests::postgres::{PgFixture, PgSchema};
@@ -12,7 +12,7 @@ fn schema(fixture: &PgFixture, kind: Kind) -> PgSchema<'_> {
     PgSchema::new(fixture, kind, NAME)
 }
 
-/// A blocked transaction: its xid and its only branch.
+/// Creates a blocked transaction, and returns its xid and its only branch.
 async fn blocked(schema: &PgSchema<'_>) -> (String, String) {
     let mut app = schema.raw(true).await.unwrap();
     let xid = app.one("SELECT atone_begin()").await.unwrap();
@@ -23,10 +23,10 @@ async fn blocked(schema: &PgSchema<'_>) -> (String, String) {
     (xid, body["branches"][0]["branch"].as_str().unwrap().to_owned())
 }
 
-/// The proxy dies in the middle of what was decided, just before its local commit or just after it; and so does the
-/// coordinator, before the proxy is back.
+/// The proxy dies during the resolution, just before or just after its local commit. The coordinator then dies before
+/// the proxy is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_person_decided_is_done_whoever_dies_meanwhile() {
+async fn a_resolution_survives_proxy_and_coordinator_crashes() {
     let mut guard = bank().await;
     let bank = guard.as_mut().expect("a bank is open");
     for (kind, how, place) in [
@@ -50,8 +50,8 @@ async fn what_a_person_decided_is_done_whoever_dies_meanwhile() {
         let left = if place.ends_with("before_commit") { &strange } else { right };
         assert_eq!(&schema(&bank.fixture, kind).dump().await, left, "{reported}: nothing is half done");
         bank.fixture.coordinator.restart().unwrap();
-        // Whoever asked may have lost the answer with the coordinator.
-        let _ = asked.await.expect("the asker does not panic");
+        // The reply may be lost with the coordinator.
+        let _ = asked.await.expect("the request does not panic");
         let (_, body) = bank.fixture.api().transaction(&xid).unwrap();
         let word = if how == "restore" { "restoring" } else { "keeping" };
         assert_eq!(body["branches"][0]["status"], word, "{reported}: {body}");

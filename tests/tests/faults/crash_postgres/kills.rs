@@ -1,12 +1,12 @@
-//! Deaths of the proxy at each named place, and of the databases under clients that go on.
+//! Proxy crashes at each failpoint, and database crashes under load.
 
 use crate::crash_postgres::bank::{ACCOUNTS, End, bank, transfer};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 
-/// Dies at the first and at the second time a place is reached (which is the other branch, or the other decision),
-/// under clients that commit and under clients that roll back; then all must settle.
-async fn proxy_dies_at(place: &str, ends: &'static [End]) {
+/// Crashes at the first and at the second hit of a failpoint (the other branch, or the other decision), with clients
+/// that commit and clients that roll back. The invariants must hold afterwards.
+async fn crash_proxy_at(place: &str, ends: &'static [End]) {
     let mut guard = bank().await;
     let bank = guard.as_mut().expect("a bank is open");
     for end in ends {
@@ -17,7 +17,7 @@ async fn proxy_dies_at(place: &str, ends: &'static [End]) {
             for round in 0..6 {
                 let ports = bank.ports();
                 let client = tokio::spawn(async move { transfer(ports, round % ACCOUNTS, *end).await });
-                // The dead one is brought back at once, with the client still in the middle of its transfer.
+                // Restart the process at once, while the client is still in its transfer.
                 let mut died = false;
                 while !client.is_finished() {
                     tokio::time::sleep(wait::POLL_INTERVAL).await;
@@ -28,21 +28,21 @@ async fn proxy_dies_at(place: &str, ends: &'static [End]) {
                 }
                 bank.attempts.extend(client.await.expect("the client does not panic"));
                 if died {
-                    bank.settle(&reported).await;
+                    bank.check_invariants(&reported).await;
                     continue 'next;
                 }
             }
-            // Places of phase two are reached some time after the client's answer.
+            // Phase-two failpoints are reached after the client has its reply.
             let ended = bank.fixture.proxy.wait_for_end();
             ended.unwrap_or_else(|error| panic!("{reported} was never reached: {error}"));
             bank.fixture.proxy.restart().unwrap();
-            bank.settle(&reported).await;
+            bank.check_invariants(&reported).await;
         }
     }
     let after = transfer(bank.ports(), 0, End::Commit).await.expect("transfers begin again");
     assert_eq!(after.reported.as_deref(), Some("committed"), "after {place}: {after:?}");
     bank.attempts.push(after);
-    bank.settle(place).await;
+    bank.check_invariants(place).await;
 }
 
 macro_rules! deaths {
@@ -50,7 +50,7 @@ macro_rules! deaths {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $test() {
-                proxy_dies_at($place, &[$(End::$end),+]).await;
+                crash_proxy_at($place, &[$(End::$end),+]).await;
             }
         )+
     };
@@ -61,12 +61,12 @@ deaths! {
     after_register at "proxy.after_register" while Commit;
     before_local_commit at "proxy.before_local_commit" while Commit;
     after_local_commit at "proxy.after_local_commit" while Commit, Rollback;
-    in_phase_two_before_its_commit at "proxy.phase_two_before_commit" while Rollback, Vanish;
-    in_phase_two_after_its_commit at "proxy.phase_two_after_commit" while Rollback, Vanish;
+    in_phase_two_before_its_commit at "proxy.phase_two_before_commit" while Rollback, Disconnect;
+    in_phase_two_after_its_commit at "proxy.phase_two_after_commit" while Rollback, Disconnect;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_dies() {
+async fn database_crashes() {
     let mut guard = bank().await;
     let bank = guard.as_mut().expect("a bank is open");
     for kind in [Kind::Pg15, Kind::Pg18, Kind::Pg15, Kind::Pg18] {
@@ -88,9 +88,9 @@ async fn a_database_dies() {
         for client in clients {
             bank.attempts.extend(client.await.expect("the client does not panic"));
         }
-        bank.settle(&format!("{kind:?} was killed")).await;
+        bank.check_invariants(&format!("{kind:?} was killed")).await;
     }
-    // The first try after a death may find a connection that broke.
+    // The first attempt after a crash may use a broken connection.
     let after =
         wait::until("transfers work again", async || match transfer(bank.ports(), 0, End::Commit).await {
             Some(attempt) if attempt.reported.as_deref() == Some("committed") => Ok(attempt),
@@ -98,5 +98,5 @@ async fn a_database_dies() {
         })
         .await;
     bank.attempts.push(after);
-    bank.settle("after the deaths").await;
+    bank.check_invariants("after the crashes").await;
 }

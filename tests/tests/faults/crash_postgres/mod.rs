@@ -1,7 +1,7 @@
-//! kill -9 of the proxy at every step of a global transaction over PostgreSQL, and of the databases at any.
+//! kill -9 of the proxy at each step of a global transaction on PostgreSQL, and of the databases at any time.
 //!
-//! Afterwards, whatever the clients were told: each transaction is in both databases or in neither, as the coordinator
-//! says; what was answered holds; no lock and no undo row is left; the money is all there.
+//! Afterwards each transaction is in both databases or in neither, as the coordinator decided. Every reply to a client
+//! is still true, no lock or undo row remains, and the money is conserved.
 
 mod bank;
 mod blocked_rollbacks;

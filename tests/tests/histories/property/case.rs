@@ -1,4 +1,4 @@
-//! A case: tables, rows and a script, made from a seed; and what can be found out with it.
+//! A test case, generated from a seed: tables, rows and a script.
 
 use crate::property::dialect::dialect;
 use crate::property::generate::{Gen, rows, script, tables};
@@ -11,17 +11,17 @@ use std::fmt::{self, Write};
 /// A case.
 #[derive(Clone)]
 pub struct Case {
-    /// On which server.
+    /// The server.
     pub kind: Kind,
-    /// What it is made from.
+    /// The seed that generates it.
     pub seed: u64,
-    /// Makes the tables.
+    /// The statements that create the tables.
     pub tables: Vec<String>,
-    /// Makes the rows that they begin with.
+    /// The statements that insert the initial rows.
     pub rows: Vec<Statement>,
     /// The session's settings.
     pub settings: Vec<String>,
-    /// What is done.
+    /// The statements under test.
     pub script: Vec<Statement>,
 }
 
@@ -40,13 +40,13 @@ impl Case {
         Self { kind, seed, tables, rows, settings, script }
     }
 
-    /// Without what does something else each time.
-    pub fn steady(&self) -> Vec<Statement> {
-        self.script.iter().filter(|statement| !statement.fleeting).cloned().collect()
+    /// The case without its nondeterministic statements.
+    pub fn deterministic(&self) -> Vec<Statement> {
+        self.script.iter().filter(|statement| !statement.nondeterministic).cloned().collect()
     }
 }
 
-/// As a person would type it.
+/// The case as SQL.
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
@@ -63,17 +63,17 @@ impl fmt::Display for Case {
     }
 }
 
-/// What is wrong.
+/// A failure of a case.
 #[derive(Debug)]
 pub struct Finding {
-    /// What sort of thing: a smaller case must show the same.
+    /// Its category. A shrunk case must fail with the same one.
     pub sort: &'static str,
-    /// All of it.
+    /// The details.
     pub text: String,
 }
 
 impl Finding {
-    /// One.
+    /// A finding.
     pub fn new(sort: &'static str, text: impl Into<String>) -> Self {
         Self { sort, text: text.into() }
     }

@@ -1,22 +1,22 @@
 //! Runs one case.
 //!
-//! Five schemas have the same rows. In the first the script is run in a global transaction that is rolled back: it must
-//! be as it was before. In the second it is run in one that commits, in the third without the proxy: both must answer the same and be
-//! the same. A statement that the proxy refused is left out without it, and what the refusal did to the local
-//! transaction is done there by hand. In the last two it is run outside any global transaction, through the proxy and without: nobody
-//! may be able to tell which was which.
+//! Five schemas start with the same rows. In the first, the script runs in a global transaction that rolls back, and
+//! the rows must be restored. In the second it runs in one that commits, and in the third without the proxy; responses
+//! and rows must be equal. The direct run omits statements that the proxy refused, and reproduces the refusal's effect
+//! on the local transaction. In the last two, the script runs outside a global transaction, through the proxy and
+//! directly, and the results must be equal.
 
 use crate::property::case::{Case, Finding};
 use crate::property::fixture::Fixture;
-use crate::property::session::{Response, ServerError, Session};
+use crate::property::session::{Reply, Response, Session};
 use crate::property::statement::Statement;
-use crate::property::tally::Tally;
+use crate::property::stats::Stats;
 use atone_tests::servers::Kind;
 
-/// What a case was good for.
+/// The coverage of a case that passed.
 pub struct Checked {
-    /// What its statements came to.
-    pub tally: Tally,
+    /// The outcomes of its statements.
+    pub stats: Stats,
     /// Its global transactions.
     pub xids: Vec<String>,
 }
@@ -28,7 +28,7 @@ pub async fn check(case: &Case) -> Result<Checked, Finding> {
     for _ in 0..5 {
         schemas.push(fixture.schema(case).await?);
     }
-    let mut checked = Checked { tally: Tally::default(), xids: Vec::new() };
+    let mut checked = Checked { stats: Stats::default(), xids: Vec::new() };
     let found = match undone(case, &schemas[0], &mut checked).await {
         Ok(()) => committed(case, &schemas[1], &schemas[2], &mut checked).await,
         Err(finding) => Err(finding),
@@ -51,22 +51,22 @@ async fn undone(case: &Case, schema: &str, checked: &mut Checked) -> Result<(), 
     for statement in &case.script {
         let reported = app.run(statement).await?;
         log += &format!("  {}\n    {reported:?}\n", statement.text());
-        checked.tally.add(statement, &reported.answer);
+        checked.stats.add(statement, &reported.answer);
     }
-    // After a script that was cut short a local transaction may be open; it must not outlive the global one.
+    // A script that stopped early may leave a local transaction open. It must end before the global one.
     app.run(&Statement::plain("control", "ROLLBACK")).await?;
     let answer = app.one("SELECT atone_rollback()").await?;
     let status = fixture.finished(&xid).await;
     let status =
-        status.map_err(|why| Finding::new("a rollback that does not end", format!("{why}\n{log}")))?;
+        status.map_err(|why| Finding::new("the rollback does not finish", format!("{why}\n{log}")))?;
     if (answer.as_str(), status.as_str()) != ("rolled_back", "rolled_back") {
         return Err(Finding::new(
-            "a rollback that is none",
+            "the rollback has the wrong status",
             format!("answered {answer}, is {status}\n{log}"),
         ));
     }
     let after = fixture.dump(case.kind, schema).await?;
-    same("a rollback that leaves something", "before", &before, "rolled back", &after, &log)
+    same("the rollback does not restore the rows", "before", &before, "rolled back", &after, &log)
 }
 
 async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked) -> Result<(), Finding> {
@@ -74,7 +74,7 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
     let before = fixture.dump(case.kind, schema).await?;
     let twins = fixture.dump(case.kind, twin).await?;
     same("the harness: two schemas begin differently", "one", &before, "the other", &twins, "")?;
-    let script = case.steady();
+    let script = case.deterministic();
     let mut app = Session::open(case.kind, schema, &case.settings, true).await?;
     let xid = app.one("SELECT atone_begin()").await?;
     checked.xids.push(xid.clone());
@@ -84,34 +84,34 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
         if matches!(reported[place].answer, Response::Refused(_)) {
             fixture.count_from(case.kind, schema, 1000 * (place + 1)).await?;
         }
-        checked.tally.add(statement, &reported[place].answer);
+        checked.stats.add(statement, &reported[place].answer);
     }
     app.run(&Statement::plain("control", "ROLLBACK")).await?;
     let answer = app.one("SELECT atone_commit()").await;
     let status =
-        fixture.finished(&xid).await.map_err(|why| Finding::new("a commit that does not end", why))?;
+        fixture.finished(&xid).await.map_err(|why| Finding::new("the commit does not finish", why))?;
     let after = fixture.dump(case.kind, schema).await?;
     if status != "committed" {
-        // A local COMMIT that is refused makes a global transaction that can only be rolled back.
+        // After a refused local COMMIT, the global transaction can only roll back.
         let refused = reported.iter().any(|reported| matches!(reported.answer, Response::Refused(_)));
         if !refused || answer.is_ok() {
             let text = format!("answered {answer:?}, is {status}, though nothing was refused: {reported:?}");
-            return Err(Finding::new("a commit that is none", text));
+            return Err(Finding::new("the commit has the wrong status", text));
         }
-        checked.tally.not_committed += 1;
-        return same("a failed commit that leaves something", "before", &before, "after", &after, "");
+        checked.stats.not_committed += 1;
+        return same("a failed commit leaves changes", "before", &before, "after", &after, "");
     }
     let log = direct(case, twin, &script, &reported).await?;
     let twins = fixture.dump(case.kind, twin).await?;
-    same("a commit that leaves something else", "without the proxy", &twins, "committed", &after, &log)
+    same("the committed rows differ", "without the proxy", &twins, "committed", &after, &log)
 }
 
-/// The same without the proxy; gives what was done.
+/// Runs the script without the proxy, and returns what it ran.
 async fn direct(
     case: &Case,
     twin: &str,
     script: &[Statement],
-    reported: &[ServerError],
+    reported: &[Reply],
 ) -> Result<String, Finding> {
     let mut direct = Session::open(case.kind, twin, &case.settings, false).await?;
     let (mut log, mut state, mut local) = (String::new(), 'I', false);
@@ -142,19 +142,19 @@ async fn direct(
     Ok(log)
 }
 
-/// Outside any global transaction, through the proxy and without.
+/// Runs the script outside a global transaction, through the proxy and directly.
 async fn outside(case: &Case, schema: &str, twin: &str) -> Result<(), Finding> {
     let fixture = Fixture::shared();
     let mut app = Session::open(case.kind, schema, &case.settings, true).await?;
     let mut direct = Session::open(case.kind, twin, &case.settings, false).await?;
     let mut log = String::new();
-    for statement in &case.steady() {
+    for statement in &case.deterministic() {
         let reported = app.run(statement).await?.without(schema);
         let right = direct.run(statement).await?.without(twin);
         log += &format!("  {}\n    {reported:?}\n", statement.text());
         if reported != right {
             let text = format!("{log}    without the proxy:\n    {right:?}");
-            return Err(Finding::new("another answer outside a global transaction", text));
+            return Err(Finding::new("the response differs outside a global transaction", text));
         }
     }
     for session in [&mut app, &mut direct] {
@@ -162,7 +162,7 @@ async fn outside(case: &Case, schema: &str, twin: &str) -> Result<(), Finding> {
     }
     let (left, right) = (fixture.dump(case.kind, schema).await?, fixture.dump(case.kind, twin).await?);
     same(
-        "something else is left outside a global transaction",
+        "the rows differ outside a global transaction",
         "without the proxy",
         &right,
         "through it",
@@ -171,14 +171,8 @@ async fn outside(case: &Case, schema: &str, twin: &str) -> Result<(), Finding> {
     )
 }
 
-/// What has the effect of a refusal.
-fn instead(
-    kind: Kind,
-    statement: &Statement,
-    reported: &ServerError,
-    state: char,
-    local: bool,
-) -> Vec<Statement> {
+/// Statements with the same effect as a refusal.
+fn instead(kind: Kind, statement: &Statement, reported: &Reply, state: char, local: bool) -> Vec<Statement> {
     let control = |text: &str| Statement::plain("control", text);
     if let Kind::Pg15 | Kind::Pg18 = kind {
         return match (state, reported.state) {
@@ -187,7 +181,7 @@ fn instead(
             _ => vec![],
         };
     }
-    // What was refused after it had run has counted, and still counts after the rollback.
+    // A statement that was refused after it ran has advanced its sequences, and a rollback does not undo that.
     let ran = reported.answer.ended() && statement.writes();
     match (reported.answer.ended() || statement.text() == "COMMIT", ran) {
         (true, true) if local => vec![statement.clone(), control("ROLLBACK")],

@@ -1,4 +1,4 @@
-//! All that tells one dialect from another, for a generator that is written once.
+//! The differences between the dialects, so that one generator serves both.
 
 use crate::property::generate::{Gen, Table};
 use crate::property::mysql::MySql;
@@ -8,58 +8,58 @@ use crate::property::types::{Family, Type};
 use atone_tests::servers::Kind;
 use rand::rngs::SmallRng;
 
-/// How a key column that numbers its rows is defined.
+/// The definition of an auto-generated key column.
 pub struct Numbered {
     /// The definition, without the name.
     pub definition: &'static str,
-    /// The type whose values it takes.
+    /// The type of its values.
     pub like: &'static str,
-    /// Whether an INSERT may give the number.
+    /// Whether an INSERT may supply the value.
     pub may_be_given: bool,
 }
 
-/// A dialect, as one server speaks it.
+/// The dialect of one server.
 pub trait Dialect: Send + Sync {
-    /// A name in quotes.
+    /// A quoted identifier.
     fn quoted(&self, name: &str) -> String;
 
     /// The types that the server has.
     fn types(&self) -> Vec<&'static Type>;
 
-    /// A value of a type, NULL if there is no text. `assigned` says that the server knows the type from the place.
+    /// A value of a type, or NULL without a text. `assigned` means that the server infers the type from the context.
     fn value(&self, of: &Type, text: Option<&str>, assigned: bool) -> Value;
 
-    /// Definitions of a column that numbers the rows.
+    /// Definitions of an auto-generated key column.
     fn numbered(&self) -> &'static [Numbered];
 
-    /// Definitions of a generated column from another one, `@`.
+    /// Definitions of a column that is generated from another column, `@`.
     fn generated(&self, of: &Type) -> &'static [&'static str];
 
-    /// What a column of a family, `@`, may be set to.
+    /// Expressions that a column `@` of this family may be set to.
     fn expressions(&self, family: Family) -> &'static [&'static str];
 
-    /// Conditions on a column of a family, `@`.
+    /// Conditions on a column `@` of this family.
     fn conditions(&self, family: Family) -> &'static [&'static str];
 
-    /// A condition that holds or not as the server pleases.
-    fn fleeting(&self) -> &'static str;
+    /// A nondeterministic condition.
+    fn nondeterministic(&self) -> &'static str;
 
-    /// The end of a CREATE TABLE that cuts the table by this whole number, and the statements that follow it.
+    /// The clause that partitions a table by this integer column, and the statements that must follow the CREATE TABLE.
     fn partitioned(&self, table: &str, column: &str) -> (String, Vec<String>);
 
-    /// What a foreign key from a table to itself needs besides.
+    /// The extra clause for a self-referencing foreign key.
     fn to_itself(&self) -> &'static str;
 
-    /// An INSERT's tail where it gives no column.
+    /// The end of an INSERT without columns.
     fn no_columns(&self) -> &'static str;
 
-    /// What may follow a write so that it answers with rows.
+    /// Clauses that make a write return rows.
     fn returning(&self, verb: &str) -> Option<&'static str>;
 
     /// Statements that only this dialect has.
     fn special(&self, r#gen: &mut Gen, table: &Table) -> Vec<Statement>;
 
-    /// Settings of a session, some of them by chance.
+    /// Session settings, some of them random.
     fn settings(&self, rng: &mut SmallRng) -> Vec<String>;
 }
 

@@ -1,4 +1,4 @@
-//! One server of each kind, a coordinator and a proxy before all; schemas on them, and what is in a schema.
+//! One server of each kind, a coordinator and a proxy, with operations on their schemas.
 
 use crate::property::case::Case;
 use crate::property::mysql::schema as mysql;
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 const KINDS: [Kind; 4] = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
 
-/// All the servers.
+/// The servers.
 pub struct Fixture {
     databases: BTreeMap<Kind, Database>,
     coordinator: Coordinator,
@@ -21,7 +21,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// The ones that all tests of this process share.
+    /// The fixture that all property tests share.
     pub fn shared() -> &'static Self {
         static SHARED: OnceLock<Fixture> = OnceLock::new();
         SHARED.get_or_init(|| Self::start().expect("the servers start"))
@@ -40,7 +40,7 @@ impl Fixture {
         Ok(Self { databases, coordinator, proxy })
     }
 
-    /// Where a server is reached.
+    /// The port of a server.
     pub fn port(&self, kind: Kind, through_the_proxy: bool) -> u16 {
         if through_the_proxy { self.proxy.port(kind) } else { self.databases[&kind].port() }
     }
@@ -50,7 +50,7 @@ impl Fixture {
         self.coordinator.api()
     }
 
-    /// Makes what all cases share on this server.
+    /// Creates the objects that all cases share on this server.
     pub async fn prepare(&self, kind: Kind) -> Result<()> {
         match kind {
             Kind::MySql | Kind::Maria => Ok(()),
@@ -58,7 +58,7 @@ impl Fixture {
         }
     }
 
-    /// Makes a schema with the tables and rows of a case, and gives its name.
+    /// Creates a schema with the tables and rows of a case, and returns its name.
     pub async fn schema(&self, case: &Case) -> Result<String> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let schema = format!("shop_p{}", NEXT.fetch_add(1, Relaxed));
@@ -70,7 +70,7 @@ impl Fixture {
         Ok(schema)
     }
 
-    /// Every byte of a schema's rows.
+    /// An exact dump of a schema.
     pub async fn dump(&self, kind: Kind, schema: &str) -> Result<String> {
         let port = self.port(kind, false);
         match kind {
@@ -79,7 +79,7 @@ impl Fixture {
         }
     }
 
-    /// Sets all counters of a schema to this number: what a refused statement may have counted does not show then.
+    /// Sets all sequences of a schema to this value, which hides the values that refused statements consumed.
     pub async fn count_from(&self, kind: Kind, schema: &str, number: usize) -> Result<()> {
         match kind {
             Kind::MySql | Kind::Maria => Ok(()),
@@ -87,7 +87,7 @@ impl Fixture {
         }
     }
 
-    /// Removes schemas.
+    /// Drops schemas.
     pub async fn remove(&self, kind: Kind, schemas: &[String]) -> Result<()> {
         let port = self.port(kind, false);
         match kind {
@@ -96,7 +96,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until a transaction is finished and holds no lock; says what else it is if that does not come.
+    /// Waits until a transaction is finished and holds no lock. The error describes its state otherwise.
     pub async fn finished(&self, xid: &str) -> std::result::Result<String, String> {
         let (api, deadline) = (self.api(), wait::Deadline::new());
         loop {
@@ -113,7 +113,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until no undo record is left of these transactions, and says which are.
+    /// Waits until these transactions have no undo record, and returns those that still do after the timeout.
     pub async fn undo_left(&self, kind: Kind, xids: &[String]) -> Result<Vec<String>> {
         let deadline = wait::Deadline::new();
         loop {

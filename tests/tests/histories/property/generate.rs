@@ -1,5 +1,5 @@
-//! What is made at random: `tables` of `columns`, their rows, `statements` of `parts`, and the `script` that puts statements into local
-//! transactions. All of it follows from the seed.
+//! The generator: `tables` of `columns` with their rows, `statements` of `parts`, and the `script` that groups
+//! statements into local transactions. The seed determines everything.
 
 mod columns;
 mod parts;
@@ -16,26 +16,26 @@ use crate::property::types::{Family, Type};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// A source of random things for one statement after another.
+/// The generator's state.
 pub struct Gen<'a> {
-    /// Chance.
+    /// The random generator.
     pub rng: SmallRng,
     /// The dialect.
     pub dialect: &'a dyn Dialect,
-    /// The tables there are.
+    /// The existing tables.
     pub tables: &'a [Table],
     values: Vec<Value>,
     names: u32,
 }
 
 impl<'a> Gen<'a> {
-    /// One that knows no tables yet.
+    /// A generator without tables.
     pub fn new(rng: SmallRng, dialect: &'a dyn Dialect, tables: &'a [Table]) -> Self {
         Self { rng, dialect, tables, values: Vec::new(), names: 0 }
     }
 
-    /// True this often of a hundred times.
-    pub fn chance(&mut self, percent: u32) -> bool {
+    /// True with this probability in percent.
+    pub fn percent(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
@@ -44,7 +44,7 @@ impl<'a> Gen<'a> {
         of[self.rng.random_range(0..of.len())].clone()
     }
 
-    /// One of these, each as often as its weight says.
+    /// One of these, chosen by weight.
     pub fn weighted<T: Clone>(&mut self, of: &[(u32, T)]) -> T {
         let mut at = self.rng.random_range(0..of.iter().map(|(weight, _)| weight).sum());
         for (weight, thing) in of {
@@ -56,36 +56,36 @@ impl<'a> Gen<'a> {
         unreachable!("the weights are the range")
     }
 
-    /// A number that no other call gets.
+    /// A unique number.
     pub fn number(&mut self) -> u32 {
         self.names += 1;
         self.names
     }
 
-    /// The text of a value: whole numbers are mostly small, so that keys meet.
+    /// The text of a value. Integers are mostly small, so that keys collide.
     pub fn text_of(&mut self, of: &Type) -> String {
-        if of.family == Family::Int && self.chance(60) {
+        if of.family == Family::Int && self.percent(60) {
             return self.rng.random_range(1..12).to_string();
         }
-        // The ordinary one a little more often: the others are not seldom errors.
-        if self.chance(25) { of.values[0].to_owned() } else { self.pick(of.values).to_owned() }
+        // Prefer the ordinary value, because edge values often cause errors.
+        if self.percent(25) { of.values[0].to_owned() } else { self.pick(of.values).to_owned() }
     }
 
-    /// A value as a place in a template.
+    /// A template placeholder for this value.
     pub fn place(&mut self, of: &Type, text: Option<&str>, assigned: bool) -> String {
         self.values.push(self.dialect.value(of, text, assigned));
         format!("\u{1}{}\u{2}", self.values.len() - 1)
     }
 
-    /// A random value as a place in a template.
+    /// A template placeholder for a random value.
     pub fn any(&mut self, of: &Type, assigned: bool) -> String {
         let text = self.text_of(of);
         self.place(of, Some(&text), assigned)
     }
 
-    /// A statement of this template, with the values that were placed since the last one.
+    /// A statement from this template, with the values that were placed since the last statement.
     pub fn finish(&mut self, kind: &'static str, template: String) -> Statement {
-        let prepared = self.chance(40);
+        let prepared = self.percent(40);
         let mut statement = Statement::plain(kind, template);
         statement.values = std::mem::take(&mut self.values);
         statement.prepared = prepared;

@@ -95,7 +95,7 @@ impl Dialect for MySql {
         }
     }
 
-    fn fleeting(&self) -> &'static str {
+    fn nondeterministic(&self) -> &'static str {
         "RAND() < 0.5"
     }
 
@@ -120,18 +120,18 @@ impl Dialect for MySql {
     }
 
     fn settings(&self, rng: &mut SmallRng) -> Vec<String> {
-        // The clock stands still, so that two runs agree.
+        // Freeze the clock, so that two runs agree.
         let mut settings = vec!["SET timestamp = 1700000000".to_owned()];
-        let mut now_and_then = |setting: &str| {
+        let mut sometimes = |setting: &str| {
             if rng.random_range(0..6) == 0 {
                 settings.push(setting.to_owned());
             }
         };
-        now_and_then("SET sql_mode = ''");
-        now_and_then("SET time_zone = '+08:00'");
-        now_and_then("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED");
-        now_and_then("SET auto_increment_increment = 3");
-        now_and_then("SET sql_safe_updates = 0");
+        sometimes("SET sql_mode = ''");
+        sometimes("SET time_zone = '+08:00'");
+        sometimes("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED");
+        sometimes("SET auto_increment_increment = 3");
+        sometimes("SET sql_safe_updates = 0");
         settings
     }
 }

@@ -14,7 +14,7 @@ use crate::property::types::{Family, Type};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// The schema with what all cases share.
+/// The schema for the objects that all cases share.
 pub const SHARED: &str = "shop_types";
 
 /// The dialect.
@@ -54,7 +54,7 @@ impl Dialect for Postgres {
 
     fn generated(&self, of: &Type) -> &'static [&'static str] {
         match of.family {
-            // A virtual column takes no types of one's own.
+            // A virtual column cannot have a user-defined type.
             Family::Int if self.newest && of.sql != "posint" => {
                 &["bigint GENERATED ALWAYS AS (@ % 7) STORED", "bigint GENERATED ALWAYS AS (@ % 5) VIRTUAL"]
             }
@@ -93,7 +93,7 @@ impl Dialect for Postgres {
         }
     }
 
-    fn fleeting(&self) -> &'static str {
+    fn nondeterministic(&self) -> &'static str {
         "random() < 0.5"
     }
 
@@ -124,17 +124,17 @@ impl Dialect for Postgres {
 
     fn settings(&self, rng: &mut SmallRng) -> Vec<String> {
         let mut settings = vec!["SET client_min_messages = warning".to_owned()];
-        let mut now_and_then = |setting: &str| {
+        let mut sometimes = |setting: &str| {
             if rng.random_range(0..6) == 0 {
                 settings.push(setting.to_owned());
             }
         };
-        now_and_then("SET TimeZone = 'Asia/Tokyo'");
-        now_and_then("SET bytea_output = 'escape'");
-        now_and_then("SET extra_float_digits = -15");
-        now_and_then("SET IntervalStyle = 'sql_standard'");
-        now_and_then("SET default_transaction_isolation = 'repeatable read'");
-        now_and_then("SET default_transaction_isolation = 'serializable'");
+        sometimes("SET TimeZone = 'Asia/Tokyo'");
+        sometimes("SET bytea_output = 'escape'");
+        sometimes("SET extra_float_digits = -15");
+        sometimes("SET IntervalStyle = 'sql_standard'");
+        sometimes("SET default_transaction_isolation = 'repeatable read'");
+        sometimes("SET default_transaction_isolation = 'serializable'");
         settings
     }
 }

@@ -1,4 +1,4 @@
-//! A connection of the application, and what it is told.
+//! An application's connection, and the responses that it gets.
 
 use crate::property::fixture::Fixture;
 use crate::property::mysql::session as mysql;
@@ -8,15 +8,15 @@ use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
 use atone_tests::{Context, Result, wait};
 
-/// What a statement was answered.
+/// The response to a statement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Response {
-    /// It worked: how many rows it changed, and all that was said, the rows in order of their text. An order that
-    /// nobody asked for may differ.
+    /// Success: the number of changed rows and the whole response. Rows are sorted, because an unspecified order may
+    /// differ.
     Done(u64, String),
-    /// The database's error: its code and its sentence.
+    /// The database's error code and message.
     Failed(String, String),
-    /// Ours.
+    /// An error from Atone.
     Refused(String),
 }
 
@@ -26,23 +26,23 @@ impl Response {
         if sentence.starts_with("atone: ") { Self::Refused(sentence) } else { Self::Failed(code, sentence) }
     }
 
-    /// Whether the local transaction was ended by our error.
+    /// Whether Atone's error ended the local transaction.
     pub fn ended(&self) -> bool {
         matches!(self, Self::Refused(why) if why.contains("rolled back"))
     }
 }
 
-/// An answer, and whether a local transaction is open (`T`), failed (`E`) or not there (`I`), where the server says so.
+/// A response with the transaction status, if the server reports it: open (`T`), failed (`E`) or idle (`I`).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ServerError {
-    /// The answer.
+pub struct Reply {
+    /// The response.
     pub answer: Response,
     /// The state.
     pub state: char,
 }
 
-impl ServerError {
-    /// The same without the name of a schema, which errors tell.
+impl Reply {
+    /// The same with the schema name removed from errors.
     pub fn without(self, schema: &str) -> Self {
         let answer = match self.answer {
             Response::Failed(code, sentence) => Response::Failed(code, sentence.replace(schema, "…")),
@@ -61,7 +61,7 @@ pub enum Session {
 }
 
 impl Session {
-    /// One of the application's, with these settings, to this schema.
+    /// An application connection to this schema, with these settings.
     pub async fn open(
         kind: Kind,
         schema: &str,
@@ -82,7 +82,7 @@ impl Session {
     }
 
     /// Runs a statement.
-    pub async fn run(&mut self, statement: &Statement) -> Result<ServerError> {
+    pub async fn run(&mut self, statement: &Statement) -> Result<Reply> {
         let reported = async {
             match self {
                 Self::MySql(conn) => mysql::run(conn, statement).await,
@@ -94,7 +94,7 @@ impl Session {
             .or_fail(format!("no answer to {}", statement.text()))?
     }
 
-    /// The single value that a statement of ours answers.
+    /// The single value that one of Atone's functions returns.
     pub async fn one(&mut self, sql: &str) -> Result<String> {
         match self {
             Self::MySql(conn) => atone_tests::sql::one(conn, sql).await?.or_fail("NULL"),

@@ -1,4 +1,4 @@
-//! Makes a failing case smaller: whatever it fails without is left out.
+//! Shrinks a failing case by removing everything that the failure does not need.
 
 use crate::property::case::{Case, Finding};
 use crate::property::check::check;
@@ -6,12 +6,12 @@ use crate::property::check::check;
 /// How many smaller cases are tried.
 const TRIES: usize = 150;
 
-/// A smaller case that shows the same, and how.
+/// A smaller case with the same kind of failure.
 pub async fn shrink(mut case: Case, mut finding: Finding) -> (Case, Finding) {
     let mut tries = 0;
     loop {
         let mut smaller = false;
-        // From the end: what is at the beginning is more likely needed.
+        // Start at the end, because earlier items are more likely needed.
         for part in [script, rows, tables, settings] {
             let mut place = part(&mut case.clone(), usize::MAX);
             while place > 0 && tries < TRIES {

@@ -1,9 +1,9 @@
-//! A statement that can be said in two ways: as one text, or prepared with its values bound.
+//! A statement that can be sent as text, or prepared with bound values.
 
 /// A value as a driver binds it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Param {
-    /// None.
+    /// NULL.
     Null,
     /// Characters.
     Text(String),
@@ -11,27 +11,27 @@ pub enum Param {
     Bytes(Vec<u8>),
     /// A number.
     Int(i64),
-    /// A number without a sign.
+    /// An unsigned integer.
     UInt(u64),
-    /// A number that is not exact.
+    /// A floating-point number.
     Double(f64),
 }
 
 /// A value in both forms.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// Within the text.
+    /// As a literal.
     pub sql: String,
-    /// What stands for it in the text of a prepared statement; `?` is the place.
+    /// Its expression in a prepared statement, with `?` as the placeholder.
     pub place: String,
-    /// What is bound there.
+    /// The bound value.
     pub param: Param,
 }
 
 /// A statement.
 #[derive(Clone, Debug)]
 pub struct Statement {
-    /// What sort of statement it is; those of one sort are counted together.
+    /// Its category, for the statistics.
     pub kind: &'static str,
     /// Its text, with `\u{1}number\u{2}` for each value.
     pub template: String,
@@ -39,9 +39,9 @@ pub struct Statement {
     pub values: Vec<Value>,
     /// Whether it is prepared.
     pub prepared: bool,
-    /// Whether it does something else each time it is run, so that only its undoing can be looked at.
-    pub fleeting: bool,
-    /// What is sent after the server asked for the data of a COPY.
+    /// Whether it is nondeterministic, so that only its rollback can be checked.
+    pub nondeterministic: bool,
+    /// The data for COPY FROM STDIN.
     pub data: Option<String>,
 }
 
@@ -49,10 +49,10 @@ impl Statement {
     /// A statement without values.
     pub fn plain(kind: &'static str, text: impl Into<String>) -> Self {
         let template = text.into();
-        Self { kind, template, values: Vec::new(), prepared: false, fleeting: false, data: None }
+        Self { kind, template, values: Vec::new(), prepared: false, nondeterministic: false, data: None }
     }
 
-    /// Whether it changes rows, as opposed to beginning, ending or reading.
+    /// Whether it changes rows.
     pub fn writes(&self) -> bool {
         !["control", "select"].contains(&self.kind)
     }
@@ -62,7 +62,7 @@ impl Statement {
         self.fill(|value| value.sql.clone())
     }
 
-    /// With places for the values, and the values in the order of their places.
+    /// With placeholders, and the values in placeholder order.
     pub fn bound(&self, place: impl Fn(usize) -> String) -> (String, Vec<Param>) {
         let mut params = Vec::new();
         let text = self.fill(|value| {

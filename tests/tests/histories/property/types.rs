@@ -1,13 +1,13 @@
-//! What columns can hold: a type in the dialect's words, and values that are at its edges.
+//! Column types with their edge values.
 
-/// What can be done with the values of a type.
+/// The operations that a type supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Family {
-    /// Whole numbers.
+    /// Integers.
     Int,
     /// Other exact numbers.
     Number,
-    /// Numbers that are not exact.
+    /// Floating-point numbers.
     Float,
     /// Bits, given as a number.
     Bits,
@@ -15,30 +15,30 @@ pub enum Family {
     Text,
     /// Bytes, given in hexadecimal.
     Binary,
-    /// Documents.
+    /// JSON.
     Json,
-    /// Lists.
+    /// Arrays.
     Array,
-    /// Shapes, given as text that a function reads.
+    /// Geometries, given as WKT.
     Shape,
-    /// Nothing but to be stored.
+    /// No operations.
     Other,
 }
 
-/// A type of columns.
+/// A column type.
 #[derive(Debug)]
 pub struct Type {
-    /// As a CREATE TABLE says it.
+    /// Its name in CREATE TABLE.
     pub sql: &'static str,
-    /// What can be done with it.
+    /// Its family.
     pub family: Family,
-    /// How often it is taken for a key, compared with others; 0 is never.
+    /// Its relative weight as a key type. 0 is never.
     pub key: u32,
-    /// Values in the server's own words. The first is an ordinary one.
+    /// Values in the server's syntax. The first is an ordinary one.
     pub values: &'static [&'static str],
 }
 
-/// Makes one.
+/// Defines a type.
 pub const fn of(sql: &'static str, family: Family, key: u32, values: &'static [&'static str]) -> Type {
     Type { sql, family, key, values }
 }

@@ -1,4 +1,4 @@
-//! Tables of all sorts, reads, and what is no DML, in MySQL's language.
+//! MySQL rows for kinds of tables, reads, and statements other than DML.
 
 use super::mysql_writes::KV;
 use super::{Section, row, rows, section};
@@ -72,7 +72,7 @@ pub fn sections() -> Vec<Section> {
                 row("TABLE", "TABLE kv"),
                 row("VALUES", "VALUES ROW(1, 2)"),
                 row("through a view", "SELECT * FROM seen").on("CREATE SQL SECURITY INVOKER VIEW seen AS SELECT id, v FROM other"),
-                row("several reads in one text", "SELECT 1; SELECT 2"),
+                row("several reads in one query string", "SELECT 1; SELECT 2"),
                 row("SHOW", "SHOW TABLES"),
                 row("EXPLAIN of a write", "EXPLAIN UPDATE kv SET v = 9"),
                 row("EXPLAIN ANALYZE of a write", "EXPLAIN ANALYZE DELETE FROM kv WHERE id = 3002").unchecked(),
@@ -86,7 +86,7 @@ pub fn sections() -> Vec<Section> {
             ],
         ),
         section(
-            "Settings of the session",
+            "Session settings",
             KV,
             vec![
                 rows("sql_mode ANSI_QUOTES, NO_BACKSLASH_ESCAPES", &["SET sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'", r#"UPDATE "kv" SET name = 'back\' WHERE id = 3002"#]),
@@ -107,7 +107,7 @@ pub fn sections() -> Vec<Section> {
             ],
         ),
         section(
-            "Definitions and administration",
+            "DDL and administration",
             KV,
             vec![
                 row("CREATE TABLE", "CREATE TABLE fresh (id INT PRIMARY KEY)"),
@@ -143,7 +143,7 @@ pub fn sections() -> Vec<Section> {
     ]
 }
 
-/// A parent and a child whose foreign key does this.
+/// A parent and a child table whose foreign key has this action.
 fn family(action: &str) -> String {
     format!(
         "CREATE TABLE parent (id INT PRIMARY KEY, v INT);\nINSERT INTO parent VALUES (1, 1), (2, 2);\n\

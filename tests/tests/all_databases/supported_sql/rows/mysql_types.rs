@@ -3,7 +3,7 @@
 use super::Section;
 use super::types::{Type, section, ty};
 
-/// Zero dates, and an ENUM's empty error value, are let in.
+/// Allows zero dates and an ENUM's empty error value.
 const LAX: &str = "SET sql_mode = 'NO_AUTO_VALUE_ON_ZERO'";
 
 const TYPES: &[Type] = &[

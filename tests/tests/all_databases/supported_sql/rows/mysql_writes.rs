@@ -1,8 +1,8 @@
-//! Writes in MySQL's language.
+//! MySQL rows for writes.
 
 use super::{Section, row, rows, section};
 
-/// A key and a unique key, generated numbers, a column that changes by itself; and tables to join.
+/// A table with a primary key, a unique key, generated ids and an auto-updated column, and tables to join.
 pub const KV: &str =
     "CREATE TABLE kv (id BIGINT UNSIGNED AUTO_INCREMENT PRIMARY KEY, name VARCHAR(50) NOT NULL UNIQUE, v INT,
   upd TIMESTAMP(6) NULL ON UPDATE CURRENT_TIMESTAMP(6));
@@ -107,18 +107,18 @@ pub fn sections() -> Vec<Section> {
                 rows("a local ROLLBACK", &["BEGIN", "UPDATE kv SET v = 5", "ROLLBACK"]),
                 rows("SERIALIZABLE", &["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", "BEGIN", "UPDATE kv SET v = 5", "COMMIT"]),
                 rows("READ COMMITTED", &["SET TRANSACTION ISOLATION LEVEL READ COMMITTED", "BEGIN", "UPDATE kv SET v = 5", "COMMIT"]),
-                row("several writes in one text", "UPDATE kv SET v = 5; DELETE FROM other WHERE id = 1"),
+                row("several writes in one query string", "UPDATE kv SET v = 5; DELETE FROM other WHERE id = 1"),
                 rows("XA", &["XA START 'x'", "UPDATE kv SET v = 5", "XA END 'x'", "XA COMMIT 'x' ONE PHASE"]),
                 rows("LOCK TABLES", &["LOCK TABLES kv WRITE", "UPDATE kv SET v = 5", "UNLOCK TABLES"]),
             ],
         ),
         section(
-            "SQL in SQL",
+            "Dynamic SQL and procedures",
             KV,
             vec![
                 rows("PREPARE and EXECUTE of a write", &["PREPARE p FROM 'UPDATE kv SET v = 99'", "EXECUTE p"]),
                 rows("PREPARE and EXECUTE of a read", &["PREPARE p FROM 'SELECT v FROM kv'", "EXECUTE p"]),
-                row("EXECUTE of what was prepared before", "EXECUTE p").after(&["PREPARE p FROM 'UPDATE kv SET v = 99'"]),
+                row("EXECUTE of a statement prepared earlier", "EXECUTE p").after(&["PREPARE p FROM 'UPDATE kv SET v = 99'"]),
                 row("EXECUTE IMMEDIATE", "EXECUTE IMMEDIATE 'UPDATE kv SET v = 99'"),
                 row("compound statement", "BEGIN NOT ATOMIC UPDATE kv SET v = 99; END"),
                 row("SET STATEMENT … FOR", "SET STATEMENT max_statement_time = 9 FOR UPDATE kv SET v = 99"),
@@ -132,7 +132,7 @@ pub fn sections() -> Vec<Section> {
                 row("a function that writes, in SHOW", "SHOW TABLES WHERE bump() = 1").on(FUNCTION),
                 row("a function that writes, in EXPLAIN", "EXPLAIN SELECT * FROM (SELECT bump() LIMIT 1) z").on(FUNCTION),
                 row("a function that writes, in a view", "SELECT * FROM seen").on(&format!("{FUNCTION};\nCREATE VIEW seen AS SELECT bump()"))
-                    // A view made behind the proxy's back is noticed within a second.
+                    // The proxy notices a view that was created directly within a second.
                     .after(&["SELECT SLEEP(1.1)"]),
                 row("a function that only reads, in a read", "SELECT look()").on("CREATE FUNCTION look() RETURNS INT READS SQL DATA RETURN (SELECT MAX(v) FROM other)"),
             ],

@@ -1,4 +1,4 @@
-//! Tables of all sorts, reads, and what is no DML, in PostgreSQL's language.
+//! PostgreSQL rows for kinds of tables, reads, and statements other than DML.
 
 use super::postgres_writes::SHOP;
 use super::{Section, row, rows, section};
@@ -8,7 +8,7 @@ CREATE TABLE p1 PARTITION OF p FOR VALUES FROM ('2024-01-01') TO ('2024-07-01');
 CREATE TABLE p2 PARTITION OF p FOR VALUES FROM ('2024-07-01') TO ('2025-01-01');
 INSERT INTO p VALUES (1, '2024-02-01', 1), (2, '2024-08-01', 2)";
 
-/// Rows that move though their key stays.
+/// Rows that change partition while their key stays.
 const MOVING: &str = "CREATE TABLE p (a int PRIMARY KEY, v int) PARTITION BY RANGE (a);
 CREATE TABLE p1 PARTITION OF p FOR VALUES FROM (0) TO (10);
 CREATE TABLE p2 PARTITION OF p FOR VALUES FROM (10) TO (20);
@@ -66,7 +66,7 @@ pub fn sections() -> Vec<Section> {
                 row("disabled trigger", "UPDATE t SET v = 9").on(&format!("{NOTE};\nCREATE TRIGGER tr AFTER UPDATE ON t FOR EACH STATEMENT EXECUTE FUNCTION note();\nALTER TABLE t DISABLE TRIGGER tr")),
                 row("rule DO ALSO", "INSERT INTO t VALUES (50, 'x', 1)").on("CREATE RULE r AS ON INSERT TO t DO ALSO INSERT INTO archive VALUES (NEW.id, NEW.name, NEW.v)"),
                 row("rule DO INSTEAD", "DELETE FROM t WHERE id = 1").on("CREATE RULE r AS ON DELETE TO t DO INSTEAD UPDATE t SET v = 0 WHERE id = OLD.id"),
-                row("INSERT where others inherit", "INSERT INTO base VALUES (9, 9)").on(INHERITED),
+                row("INSERT into an inheritance parent", "INSERT INTO base VALUES (9, 9)").on(INHERITED),
                 row("updatable view", "UPDATE seen SET v = 9").on("CREATE VIEW seen AS SELECT id, v FROM t"),
                 row("view with an INSTEAD OF trigger", "UPDATE seen SET v = 9").on(&format!("{NOTE};\nCREATE VIEW seen AS SELECT id, v FROM t;\nCREATE TRIGGER tr INSTEAD OF UPDATE ON seen FOR EACH ROW EXECUTE FUNCTION note()")),
                 row("row-level security", "UPDATE t SET v = 9").on("ALTER TABLE t ENABLE ROW LEVEL SECURITY;\nCREATE POLICY p ON t USING (true)"),
@@ -74,7 +74,7 @@ pub fn sections() -> Vec<Section> {
                 row("temporary table", "INSERT INTO mine VALUES (1)").after(&["CREATE TEMPORARY TABLE mine (id int PRIMARY KEY)"]),
                 row("foreign table", "UPDATE far SET v = 9").on("CREATE FOREIGN TABLE far (id int, name text, v int) SERVER loopback OPTIONS (schema_name '{schema}', table_name 't')"),
                 row("foreign table through a function", "SELECT bump()").on("CREATE FOREIGN TABLE far (id int, name text, v int) SERVER loopback OPTIONS (schema_name '{schema}', table_name 't');\nCREATE FUNCTION bump() RETURNS int LANGUAGE sql AS 'UPDATE far SET v = 9 WHERE id = 1 RETURNING 1'"),
-                row("catalogue table", "UPDATE pg_description SET description = 'x' WHERE objoid = 't'::regclass").on("COMMENT ON TABLE t IS 'before'").by_admin(),
+                row("catalog table", "UPDATE pg_description SET description = 'x' WHERE objoid = 't'::regclass").on("COMMENT ON TABLE t IS 'before'").by_admin(),
             ],
         ),
         section(
@@ -103,15 +103,15 @@ pub fn sections() -> Vec<Section> {
                 row("advisory lock of the local transaction", "SELECT pg_advisory_xact_lock(1)"),
                 row("pg_notify()", "SELECT pg_notify('c', 'x')"),
                 row("set_config()", "SELECT set_config('work_mem', '1MB', false)"),
-                row("a large object made", "SELECT lo_create(0)").cleaned_by(CLEAN),
-                row("a large object made with its bytes", "SELECT lo_from_bytea(0, 'x')").cleaned_by(CLEAN),
+                row("a large object created", "SELECT lo_create(0)").cleaned_by(CLEAN),
+                row("a large object created from bytes", "SELECT lo_from_bytea(0, 'x')").cleaned_by(CLEAN),
                 row("a large object written", "SELECT lo_put(lo, 0, 'new') FROM files").on(FILE).cleaned_by(CLEAN),
                 row("a large object removed", "SELECT lo_unlink(lo) FROM files").on(FILE).cleaned_by(CLEAN),
                 rows("a large object by its descriptor", &["BEGIN", "SELECT lowrite(lo_open(lo, 131072), 'new') FROM files", "COMMIT"]).on(FILE).cleaned_by(CLEAN),
             ],
         ),
         section(
-            "Settings of the session",
+            "Session settings",
             SHOP,
             vec![
                 rows("TimeZone, DateStyle, IntervalStyle", &["SET TimeZone = 'Asia/Tokyo'", "SET DateStyle = 'German'", "SET IntervalStyle = 'sql_standard'", "UPDATE w SET at = '31.12.2024 10:00', i = '1-2'"]).on("CREATE TABLE w (id int PRIMARY KEY, at timestamptz, i interval);\nINSERT INTO w VALUES (1, '2024-01-01', '1 day')"),
@@ -128,7 +128,7 @@ pub fn sections() -> Vec<Section> {
             ],
         ),
         section(
-            "Definitions and administration",
+            "DDL and administration",
             SHOP,
             vec![
                 row("CREATE TABLE", "CREATE TABLE fresh (id int PRIMARY KEY)"),
@@ -175,7 +175,7 @@ const CLEAN: &[&str] = &["SELECT lo_unlink(oid) FROM pg_largeobject_metadata"];
 
 const FILE: &str = "CREATE TABLE files (id int PRIMARY KEY, lo oid);\nINSERT INTO files VALUES (1, lo_from_bytea(0, 'the old bytes'))";
 
-/// A parent and a child whose foreign key does this.
+/// A parent and a child table whose foreign key has this action.
 fn family(action: &str) -> String {
     format!(
         "CREATE TABLE parent (id int PRIMARY KEY, v int);\nINSERT INTO parent VALUES (1, 1), (2, 2);\n\

@@ -1,4 +1,4 @@
-//! Writes in PostgreSQL's language.
+//! PostgreSQL rows for writes.
 
 use super::{Section, row, rows, section};
 
@@ -96,7 +96,7 @@ pub fn sections() -> Vec<Section> {
                 row("MERGE … RETURNING", "MERGE INTO t USING acc ON t.id = acc.id WHEN MATCHED THEN UPDATE SET v = 9 RETURNING merge_action(), t.*"),
                 row("WITH a DELETE, INSERT what it returns", "WITH x AS (DELETE FROM t RETURNING *) INSERT INTO archive SELECT * FROM x"),
                 row("WITH an INSERT, SELECT what it returns", "WITH x AS (INSERT INTO acc (u) VALUES ('a') RETURNING id) SELECT * FROM x"),
-                row("WITH an UPDATE that nobody reads", "WITH x AS (UPDATE t SET v = 9) SELECT 1"),
+                row("WITH an UPDATE whose result is unused", "WITH x AS (UPDATE t SET v = 9) SELECT 1"),
                 row("WITH two writes of one table", "WITH x AS (UPDATE t SET v = 9 WHERE id = 1), y AS (DELETE FROM t WHERE id = 2) INSERT INTO t VALUES (50, 'c', 1)"),
                 row("WITH a MERGE", "WITH x AS (MERGE INTO t USING acc ON t.id = acc.id WHEN MATCHED THEN DELETE RETURNING t.id) SELECT * FROM x"),
             ],
@@ -109,24 +109,24 @@ pub fn sections() -> Vec<Section> {
                 rows("SAVEPOINT, ROLLBACK TO, RELEASE", &["BEGIN", "UPDATE t SET v = 5", "SAVEPOINT a", "DELETE FROM t", "SAVEPOINT b", "DELETE FROM acc", "ROLLBACK TO b", "RELEASE b", "ROLLBACK TO a", "UPDATE acc SET m = 0", "COMMIT"]),
                 rows("COMMIT AND CHAIN", &["BEGIN", "UPDATE t SET v = 5", "COMMIT AND CHAIN", "UPDATE t SET v = 6", "COMMIT"]),
                 rows("a local ROLLBACK", &["BEGIN", "UPDATE t SET v = 5", "ROLLBACK"]),
-                row("several writes in one text", "UPDATE t SET v = 5; DELETE FROM acc WHERE id = 1"),
+                row("several writes in one query string", "UPDATE t SET v = 5; DELETE FROM acc WHERE id = 1"),
                 rows("REPEATABLE READ", &["BEGIN ISOLATION LEVEL REPEATABLE READ", "UPDATE t SET v = 5", "COMMIT"]),
                 rows("SERIALIZABLE", &["BEGIN ISOLATION LEVEL SERIALIZABLE", "UPDATE t SET v = 5", "COMMIT"]),
                 rows("SET CONSTRAINTS … DEFERRED", &["BEGIN", "SET CONSTRAINTS ALL DEFERRED", "INSERT INTO child VALUES (5, 50)", "INSERT INTO t VALUES (50, 'late', 1)", "COMMIT"])
                     .on("CREATE TABLE child (id int PRIMARY KEY, t_id int REFERENCES t DEFERRABLE)"),
                 rows("PREPARE TRANSACTION", &["BEGIN", "UPDATE t SET v = 5", "PREPARE TRANSACTION 'x'"]).cleaned_by(&["ROLLBACK PREPARED 'x'"]),
                 row("COMMIT PREPARED", "COMMIT PREPARED 'x'").unchecked(),
-                rows("LOCK TABLE that readers pass", &["BEGIN", "LOCK TABLE t IN EXCLUSIVE MODE", "UPDATE t SET v = 5", "COMMIT"]),
+                rows("LOCK TABLE that allows readers", &["BEGIN", "LOCK TABLE t IN EXCLUSIVE MODE", "UPDATE t SET v = 5", "COMMIT"]),
                 rows("LOCK TABLE", &["BEGIN", "LOCK TABLE t", "UPDATE t SET v = 5", "COMMIT"]),
             ],
         ),
         section(
-            "SQL in SQL",
+            "Dynamic SQL and procedures",
             SHOP,
             vec![
                 rows("PREPARE and EXECUTE of a write", &["PREPARE p (int) AS UPDATE t SET v = $1", "EXECUTE p(9)"]),
                 rows("PREPARE and EXECUTE of a read", &["PREPARE p AS SELECT * FROM t", "EXECUTE p"]),
-                row("EXECUTE of what was prepared before", "EXECUTE p").after(&["PREPARE p AS UPDATE t SET v = 9"]),
+                row("EXECUTE of a statement prepared earlier", "EXECUTE p").after(&["PREPARE p AS UPDATE t SET v = 9"]),
                 rows("CREATE TABLE … AS EXECUTE", &["PREPARE p AS SELECT * FROM t", "CREATE TABLE fresh AS EXECUTE p"]),
                 row("DO", "DO $$ BEGIN UPDATE t SET v = 9; END $$"),
                 row("CALL of a procedure", "CALL bump()").on("CREATE PROCEDURE bump() LANGUAGE sql AS 'UPDATE t SET v = 9'"),
@@ -143,15 +143,15 @@ pub fn sections() -> Vec<Section> {
                 rows("a function that writes, in EXECUTE", &["PREPARE p AS SELECT bump()", "EXECUTE p"]).on(FUNCTION),
                 row("a function that truncates", "SELECT empty()").on("CREATE FUNCTION empty() RETURNS void LANGUAGE sql AS 'TRUNCATE acc'"),
                 row("a function that locks, and reads", "SELECT look()").on("CREATE FUNCTION look() RETURNS int LANGUAGE plpgsql AS $$ BEGIN LOCK TABLE acc; RETURN (SELECT max(v) FROM t); END $$"),
-                row("a function that makes a temporary table", "SELECT make()").on("CREATE FUNCTION make() RETURNS void LANGUAGE sql AS 'CREATE TEMPORARY TABLE mine (id int)'"),
+                row("a function that creates a temporary table", "SELECT make()").on("CREATE FUNCTION make() RETURNS void LANGUAGE sql AS 'CREATE TEMPORARY TABLE mine (id int)'"),
                 row("a function that writes, in a CHECK", "INSERT INTO w VALUES (1)").on(&format!("{FUNCTION};\nCREATE TABLE w (id int PRIMARY KEY CHECK (bump() > 0))")),
                 row("a function that writes a temporary table", "SELECT keep()").after(&["CREATE TEMPORARY TABLE mine (id int)"]).on("CREATE FUNCTION keep() RETURNS void LANGUAGE plpgsql AS $$ BEGIN INSERT INTO mine VALUES (1); END $$"),
                 rows("a function that writes, with track_counts off", &["SET track_counts = off", "SELECT bump()"]).by_admin().on(FUNCTION),
                 row("a function that writes, and turns track_counts off", "SELECT public.uncounted('UPDATE {schema}.t SET v = 9')").limit(),
-                row("a function that writes, and resets the counters", "SELECT bump(), pg_stat_reset(), pg_stat_clear_snapshot()").by_admin().on(FUNCTION),
-                row("a function that writes, and forces a flush of the counters", "SELECT bump(), pg_stat_force_next_flush()").on(FUNCTION),
+                row("a function that writes, and resets the statistics", "SELECT bump(), pg_stat_reset(), pg_stat_clear_snapshot()").by_admin().on(FUNCTION),
+                row("a function that writes, and flushes the statistics", "SELECT bump(), pg_stat_force_next_flush()").on(FUNCTION),
                 rows("the same in a local transaction", &["BEGIN", "SELECT pg_stat_force_next_flush()", "COMMIT", "SELECT bump()"]).on(FUNCTION),
-                row("a function that writes, and takes it back", "SELECT undone()").on("CREATE FUNCTION undone() RETURNS void LANGUAGE plpgsql AS $$ BEGIN BEGIN UPDATE t SET v = 9; RAISE EXCEPTION 'x'; EXCEPTION WHEN OTHERS THEN END; END $$"),
+                row("a function that writes and rolls back", "SELECT undone()").on("CREATE FUNCTION undone() RETURNS void LANGUAGE plpgsql AS $$ BEGIN BEGIN UPDATE t SET v = 9; RAISE EXCEPTION 'x'; EXCEPTION WHEN OTHERS THEN END; END $$"),
                 row("a function that only reads, in a write", "UPDATE t SET v = look()").on("CREATE FUNCTION look() RETURNS int LANGUAGE sql STABLE AS 'SELECT 77'"),
                 row("a function that creates a table", "SELECT make()").on("CREATE FUNCTION make() RETURNS void LANGUAGE sql AS 'CREATE TABLE fresh (id int)'"),
             ],

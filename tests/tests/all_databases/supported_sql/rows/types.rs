@@ -1,25 +1,25 @@
-//! A type as two rows: as a plain column whose values are changed, taken away and added, and as the primary key.
+//! Two rows per type: as an ordinary column that is updated, deleted and inserted, and as the primary key.
 
 use super::{Form, Row, Section};
 
-/// A type: its name, values that are hard to bring back, and another value to put in their place.
+/// A type with values that are hard to restore, and a replacement value.
 pub struct Type {
     /// As written in CREATE TABLE.
     pub name: &'static str,
-    /// What it needs to be there, before the table.
+    /// Statements that it needs before the table is created.
     pub needs: &'static str,
     /// Literals, all different.
     pub values: &'static [&'static str],
-    /// One more.
+    /// The replacement value.
     pub other: &'static str,
 }
 
-/// A type of the server's own.
+/// A built-in type.
 pub const fn ty(name: &'static str, values: &'static [&'static str], other: &'static str) -> Type {
     Type { name, needs: "", values, other }
 }
 
-/// A type that has to be made first.
+/// A type that must be created first.
 pub const fn made(
     name: &'static str,
     needs: &'static str,
@@ -29,7 +29,7 @@ pub const fn made(
     Type { name, needs, values, other }
 }
 
-/// Two rows for each. `outside` is what every session says first.
+/// Two rows for each type. Every session runs `outside` first.
 pub fn section(title: &'static str, types: &[Type], outside: &[&str]) -> Section {
     let rows = types.iter().flat_map(|kind| [plain(kind, outside), key(kind, outside)]);
     Section { title, form: Form::Types, rows: rows.collect() }
@@ -42,7 +42,7 @@ fn base(kind: &Type, outside: &[&str]) -> Row {
 }
 
 fn plain(kind: &Type, outside: &[&str]) -> Row {
-    // Each value twice, once to be changed, once to be deleted; and NULL.
+    // Each value twice, once to update and once to delete, and NULL.
     let values = kind.values.iter().chain(&["NULL"]).enumerate();
     let values = values.flat_map(|(id, value)| [id, 1000 + id].map(|id| format!("({id}, {value})")));
     let values = values.collect::<Vec<_>>().join(", ");

@@ -1,4 +1,4 @@
-//! Random columns: every type, what may be a key, what the server fills in.
+//! Random columns of every type, including keys and generated columns.
 
 use super::{Gen, Table};
 use crate::property::types::{Family, Type};
@@ -7,11 +7,11 @@ use rand::Rng;
 /// Where a column's values come from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Filled {
-    /// A statement gives them.
+    /// Statements supply them.
     Given,
-    /// The server counts, and a statement may give them too.
+    /// The server generates them, and statements may supply them too.
     CountedOrGiven,
-    /// The server counts.
+    /// The server generates them from a counter.
     Counted,
     /// The server computes them.
     Generated,
@@ -20,28 +20,28 @@ pub enum Filled {
 /// A column.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// Its name in quotes.
+    /// Its quoted name.
     pub name: String,
-    /// What it holds.
+    /// Its type.
     pub of: &'static Type,
     /// Whether NULL is an error.
     pub not_null: bool,
     /// Where its values come from.
     pub filled: Filled,
-    /// If it points at a key: that key's values.
+    /// For a foreign key: the referenced key's values.
     pub points_at: Vec<String>,
-    /// What a CREATE TABLE says after its name.
+    /// Its definition after the name.
     pub definition: String,
 }
 
 impl Column {
-    /// One that statements give.
+    /// A column whose values statements supply.
     pub fn given(name: String, of: &'static Type, not_null: bool, definition: String) -> Self {
         Self { name, of, not_null, filled: Filled::Given, points_at: Vec::new(), definition }
     }
 }
 
-/// A key that the server counts.
+/// An auto-generated key.
 pub fn counted(r#gen: &mut Gen, name: &str) -> Column {
     let numbered = &r#gen.dialect.numbered()[r#gen.rng.random_range(0..r#gen.dialect.numbered().len())];
     let of = r#gen
@@ -55,7 +55,7 @@ pub fn counted(r#gen: &mut Gen, name: &str) -> Column {
     Column { filled, ..Column::given(r#gen.dialect.quoted(name), of, true, definition) }
 }
 
-/// A key that is given; a whole number if the table is cut by it.
+/// A key that statements supply. It is an integer if it partitions the table.
 pub fn key(r#gen: &mut Gen, name: &str, whole: bool) -> Column {
     let types = r#gen.dialect.types().into_iter();
     let types: Vec<(u32, &'static Type)> = types
@@ -73,11 +73,11 @@ pub fn plain(r#gen: &mut Gen, name: &str, shapes: bool) -> Column {
     types.retain(|of| shapes || of.family != Family::Shape);
     let of = r#gen.pick(&types);
     let (mut definition, mut not_null) = (of.sql.to_owned(), false);
-    // A type that may be a key may have a default, too.
+    // A type that can be a key can also have a default.
     if of.key > 0 {
-        not_null = r#gen.chance(20);
+        not_null = r#gen.percent(20);
         definition += if not_null { " NOT NULL" } else { "" };
-        if r#gen.chance(35) {
+        if r#gen.percent(35) {
             definition += &format!(" DEFAULT {}", r#gen.dialect.value(of, Some(of.values[0]), true).sql);
         }
     }

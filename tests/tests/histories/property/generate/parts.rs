@@ -1,11 +1,11 @@
-//! The parts that statements are made of: what is set, and which rows are meant.
+//! Parts of statements: assignments and conditions.
 
 use super::columns::{Column, Filled};
 use super::{Gen, Table};
 use rand::Rng;
 
 impl Gen<'_> {
-    /// What comes after SET; columns on the right are written with this in front. `moves` sets a key's column, too.
+    /// The SET list. Columns on the right-hand side get this prefix. `moves` also assigns a key column.
     pub fn assignments(&mut self, table: &Table, before: &str, moves: bool) -> String {
         let mut places = table.settable();
         places.retain(|place| !table.key.contains(place));
@@ -28,7 +28,7 @@ impl Gen<'_> {
         set.collect::<Vec<_>>().join(", ")
     }
 
-    /// What a column may be set to.
+    /// An expression for a column.
     pub fn expression(&mut self, column: &Column, before: &str) -> String {
         let own = format!("{before}{}", column.name);
         let forms = self.dialect.expressions(column.of.family);
@@ -42,7 +42,7 @@ impl Gen<'_> {
         }
     }
 
-    /// Which rows: mostly one by its key, now and then all.
+    /// A WHERE condition: usually one row by key, sometimes all rows.
     pub fn condition(&mut self, table: &Table, before: &str) -> String {
         match self.rng.random_range(0..100) {
             0..45 => self.one_row(table, before),
@@ -55,7 +55,7 @@ impl Gen<'_> {
         }
     }
 
-    /// Likely one row, by the key.
+    /// A condition on the key that probably matches one row.
     pub fn one_row(&mut self, table: &Table, before: &str) -> String {
         let columns = table.key_columns();
         if columns.is_empty() {
@@ -86,7 +86,7 @@ impl Gen<'_> {
         let column = self.pick(&table.columns);
         let own = format!("{before}{}", column.name);
         let forms = self.dialect.conditions(column.of.family);
-        if forms.is_empty() || column.filled == Filled::Generated || self.chance(35) {
+        if forms.is_empty() || column.filled == Filled::Generated || self.percent(35) {
             return format!("{own} {}", self.pick(&["IS NULL", "IS NOT NULL"]));
         }
         self.pick(forms).replace('@', &own)

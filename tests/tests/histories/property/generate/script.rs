@@ -1,4 +1,4 @@
-//! Puts random statements into local transactions with nested savepoints, and between them.
+//! Places random statements inside and between local transactions with nested savepoints.
 
 use super::Gen;
 use crate::property::statement::Statement;
@@ -17,7 +17,7 @@ pub fn script(r#gen: &mut Gen) -> Vec<Statement> {
             (true, 18..34) => {
                 let (name, other) = (r#gen.pick(&["a", "b", "s1_x2"]), r#gen.pick(&["ä c", "Quoted"]));
                 let other = r#gen.dialect.quoted(other);
-                savepoints.push(if r#gen.chance(85) { name.to_owned() } else { other });
+                savepoints.push(if r#gen.percent(85) { name.to_owned() } else { other });
                 format!("SAVEPOINT {}", savepoints[savepoints.len() - 1])
             }
             (true, 34..46) if !savepoints.is_empty() => {

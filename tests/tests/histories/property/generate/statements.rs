@@ -42,7 +42,7 @@ impl Gen<'_> {
         let count = self.weighted(&[(6, 1), (2, 2), (1, 4)]);
         let (columns, values) = self.insert_parts(table, count, true);
         let tail = self.returning("INSERT", table);
-        let template = if columns == "()" && self.chance(70) {
+        let template = if columns == "()" && self.percent(70) {
             format!("INSERT INTO {} {}{tail}", table.name, self.dialect.no_columns())
         } else if columns == "()" {
             let all: Vec<&str> = table.columns.iter().map(|_| "DEFAULT").collect();
@@ -58,12 +58,12 @@ impl Gen<'_> {
         let mut columns = Vec::new();
         for (place, column) in table.columns.iter().enumerate() {
             let taken = match column.filled {
-                Filled::Given if table.key.contains(&place) => !loose || self.chance(98),
-                Filled::Given if column.not_null => self.chance(97),
-                Filled::Given => self.chance(75),
-                Filled::CountedOrGiven => loose && self.chance(18),
-                Filled::Counted => loose && self.chance(3),
-                Filled::Generated => loose && self.chance(1),
+                Filled::Given if table.key.contains(&place) => !loose || self.percent(98),
+                Filled::Given if column.not_null => self.percent(97),
+                Filled::Given => self.percent(75),
+                Filled::CountedOrGiven => loose && self.percent(18),
+                Filled::Counted => loose && self.percent(3),
+                Filled::Generated => loose && self.percent(1),
             };
             if taken {
                 columns.push((place, column.clone()));
@@ -74,12 +74,12 @@ impl Gen<'_> {
         let mut rows = Vec::new();
         for _ in 0..count {
             let key =
-                if self.chance(if loose { 35 } else { 95 }) { Some(self.pick(&table.pool)) } else { None };
+                if self.percent(if loose { 35 } else { 95 }) { Some(self.pick(&table.pool)) } else { None };
             let values: Vec<String> = columns
                 .iter()
                 .map(|(place, column)| match (&key, table.key.iter().position(|of| of == place)) {
                     (Some(key), Some(part)) => self.place(column.of, Some(&key[part]), true),
-                    (_, part) if (part.is_some() || table.unique == Some(*place)) && self.chance(75) => {
+                    (_, part) if (part.is_some() || table.unique == Some(*place)) && self.percent(75) => {
                         self.fresh(column)
                     }
                     _ => self.given(column, loose),
@@ -90,7 +90,7 @@ impl Gen<'_> {
         (list, rows.join(", "))
     }
 
-    /// A value that is likely not there yet.
+    /// A value that probably does not exist yet.
     fn fresh(&mut self, column: &Column) -> String {
         match column.of.family {
             Family::Int => {
@@ -101,12 +101,12 @@ impl Gen<'_> {
         }
     }
 
-    /// A value for a column, now and then one that it does not take.
+    /// A value for a column, sometimes an invalid one.
     pub fn given(&mut self, column: &Column, loose: bool) -> String {
-        if !column.points_at.is_empty() && self.chance(95) {
-            // Those that were given first are likely there.
+        if !column.points_at.is_empty() && self.percent(95) {
+            // The first keys of the pool probably exist.
             let place = self.rng.random_range(0..column.points_at.len().min(5));
-            let text = Some(column.points_at[place].as_str()).filter(|_| self.chance(60));
+            let text = Some(column.points_at[place].as_str()).filter(|_| self.percent(60));
             return self.place(column.of, text, true);
         }
         let null = if !column.not_null {
@@ -116,10 +116,10 @@ impl Gen<'_> {
         } else {
             0
         };
-        if self.chance(null) {
+        if self.percent(null) {
             return self.place(column.of, None, true);
         }
-        if loose && (column.filled == Filled::Generated || self.chance(5)) {
+        if loose && (column.filled == Filled::Generated || self.percent(5)) {
             return "DEFAULT".to_owned();
         }
         self.any(column.of, true)
@@ -130,7 +130,7 @@ impl Gen<'_> {
         for place in table.settable() {
             let column = &table.columns[place];
             names.push(column.name.clone());
-            let fresh = table.key.contains(&place) || table.unique == Some(place) || self.chance(30);
+            let fresh = table.key.contains(&place) || table.unique == Some(place) || self.percent(30);
             values.push(if fresh { self.any(column.of, false) } else { column.name.clone() });
         }
         if names.is_empty() {
@@ -148,14 +148,18 @@ impl Gen<'_> {
     }
 
     fn update(&mut self, table: &Table) -> Statement {
-        let moves = self.chance(10);
+        let moves = self.percent(10);
         let (set, whom) = (self.assignments(table, "", moves), self.condition(table, ""));
         let tail = self.returning("UPDATE", table);
-        let fleeting = self.chance(4);
-        let also = if fleeting { format!(" AND {}", self.dialect.fleeting()) } else { String::new() };
+        let nondeterministic = self.percent(4);
+        let also = if nondeterministic {
+            format!(" AND {}", self.dialect.nondeterministic())
+        } else {
+            String::new()
+        };
         let template = format!("UPDATE {} SET {set} WHERE ({whom}){also}{tail}", table.name);
         let mut statement = self.finish(if moves { "update key" } else { "update" }, template);
-        statement.fleeting = fleeting;
+        statement.nondeterministic = nondeterministic;
         statement
     }
 
@@ -172,7 +176,7 @@ impl Gen<'_> {
     }
 
     fn returning(&mut self, verb: &str, table: &Table) -> String {
-        let Some(word) = self.dialect.returning(verb).filter(|_| self.chance(35)) else {
+        let Some(word) = self.dialect.returning(verb).filter(|_| self.percent(35)) else {
             return String::new();
         };
         let column = self.pick(&table.columns).name;

@@ -1,4 +1,4 @@
-//! Random tables: every type, every shape of key, names that need quotes; and the rows they begin with.
+//! Random tables with every type, every shape of key and names that need quotes, and their initial rows.
 
 use super::Gen;
 use super::columns::{Column, Filled, counted, generated, key, plain};
@@ -8,22 +8,22 @@ use rand::Rng;
 /// A table.
 #[derive(Clone, Debug)]
 pub struct Table {
-    /// Its name in quotes.
+    /// Its quoted name.
     pub name: String,
     /// Its columns.
     pub columns: Vec<Column>,
-    /// The places of its key's columns; empty if it has none.
+    /// The indexes of the primary key's columns. Empty if there is no primary key.
     pub key: Vec<usize>,
-    /// The place of a column that is unique besides.
+    /// The index of an additional unique column.
     pub unique: Option<usize>,
-    /// Keys that its rows may have: those that statements look for are mostly among them.
+    /// Likely keys of its rows. Statements mostly search for these.
     pub pool: Vec<Vec<String>>,
-    /// The statements that make it.
+    /// The statements that create it.
     pub create: Vec<String>,
 }
 
 impl Table {
-    /// The columns of the key; all columns that have an order if there is no key.
+    /// The key columns, or all sortable columns if there is no key.
     pub fn key_columns(&self) -> Vec<Column> {
         if self.key.is_empty() {
             return self.columns.iter().filter(|column| column.of.key > 0).cloned().collect();
@@ -38,7 +38,7 @@ impl Table {
     }
 }
 
-/// How many keys a table's rows mostly have.
+/// The size of a table's key pool.
 const POOL: usize = 9;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -78,7 +78,7 @@ const NAMES: &[&str] = &[
     "long_name_of_a_column",
 ];
 
-/// Up to three tables; a later one may point at an earlier one.
+/// Up to three tables. A later one may reference an earlier one.
 pub fn tables(r#gen: &mut Gen) -> Vec<Table> {
     let mut tables: Vec<Table> = Vec::new();
     for number in 0..r#gen.rng.random_range(1..=3) {
@@ -126,11 +126,11 @@ fn table(r#gen: &mut Gen, number: usize, before: &[Table]) -> Table {
     }
     for _ in 0..r#gen.rng.random_range(1..=7) {
         let name = next(r#gen);
-        // MariaDB cannot cut tables with shapes.
+        // MariaDB cannot partition tables with geometry columns.
         let column = plain(r#gen, name, shape != Shape::Cut);
         table.columns.push(column);
     }
-    if r#gen.chance(35) {
+    if r#gen.percent(35) {
         let name = next(r#gen);
         table.columns.extend(generated(r#gen, name, &table));
     }
@@ -144,7 +144,7 @@ fn table(r#gen: &mut Gen, number: usize, before: &[Table]) -> Table {
         table.pool.push(texts);
     }
     let mut constraints = constraints(r#gen, &mut table, shape);
-    if shape != Shape::Cut && r#gen.chance(35) {
+    if shape != Shape::Cut && r#gen.percent(35) {
         let name = next(r#gen);
         constraints.extend(reference(r#gen, name, &mut table, before));
     }
@@ -164,7 +164,7 @@ fn constraints(r#gen: &mut Gen, table: &mut Table, shape: Shape) -> Vec<String> 
         column.of.key > 0 && column.filled == Filled::Given
     });
     let others: Vec<usize> = others.collect();
-    if shape != Shape::Cut && !others.is_empty() && r#gen.chance(35) {
+    if shape != Shape::Cut && !others.is_empty() && r#gen.percent(35) {
         let place = r#gen.pick(&others);
         table.unique = Some(place);
         all.push(format!("UNIQUE ({})", table.columns[place].name));
@@ -172,7 +172,7 @@ fn constraints(r#gen: &mut Gen, table: &mut Table, shape: Shape) -> Vec<String> 
     all
 }
 
-/// A column that points at the table itself or at another one.
+/// A foreign key column that references this table or another.
 fn reference(r#gen: &mut Gen, name: &str, table: &mut Table, before: &[Table]) -> Option<String> {
     let targets = before.iter().chain([&*table]).filter(|target| target.key.len() == 1);
     let targets: Vec<Table> = targets.cloned().collect();
@@ -202,7 +202,7 @@ fn create(r#gen: &mut Gen, table: &Table, shape: Shape, constraints: Vec<String>
     [vec![statement], more].concat()
 }
 
-/// The rows that a table begins with; some may be refused by the table's constraints, everywhere alike.
+/// A table's initial rows. Constraints may reject some, in every schema alike.
 pub fn rows(r#gen: &mut Gen, table: &Table) -> Vec<Statement> {
     let count = r#gen.rng.random_range(0..10);
     let insert = |_| {

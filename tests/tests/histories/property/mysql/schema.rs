@@ -1,4 +1,4 @@
-//! Schemas of MySQL.
+//! Schema operations on MySQL and MariaDB.
 
 use crate::property::case::Case;
 use atone_tests::servers::database::SERVICE;
@@ -10,7 +10,7 @@ async fn service(port: u16) -> Result<Conn> {
     sql::connect(port, SERVICE, None).await
 }
 
-/// Makes a schema with a case's tables and rows.
+/// Creates a schema with a case's tables and rows.
 pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     let mut conn = service(port).await?;
     conn.query_drop(format!("CREATE DATABASE {schema}")).await?;
@@ -29,7 +29,7 @@ pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     Ok(conn.disconnect().await?)
 }
 
-/// Every byte of its rows.
+/// An exact dump of a schema.
 pub async fn dump(port: u16, schema: &str) -> Result<String> {
     let mut conn = service(port).await?;
     let dump = sql::dump(&mut conn, schema).await?;
@@ -37,7 +37,7 @@ pub async fn dump(port: u16, schema: &str) -> Result<String> {
     Ok(dump)
 }
 
-/// Removes them.
+/// Drops schemas.
 pub async fn remove(port: u16, schemas: &[String]) -> Result<()> {
     let mut conn = service(port).await?;
     for schema in schemas {

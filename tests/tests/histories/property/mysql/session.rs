@@ -1,13 +1,13 @@
-//! Says statements to MySQL.
+//! Runs statements on MySQL and MariaDB.
 
-use crate::property::session::{Response, ServerError};
+use crate::property::session::{Reply, Response};
 use crate::property::statement::{Param, Statement};
 use atone_tests::Failure;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Params, Row, Value};
 
-/// Runs a statement, and writes down all that a client learns.
-pub async fn run(conn: &mut Conn, statement: &Statement) -> Result<ServerError, Failure> {
+/// Runs a statement and records the whole response.
+pub async fn run(conn: &mut Conn, statement: &Statement) -> Result<Reply, Failure> {
     let rows: Result<Vec<Row>, mysql_async::Error> = if statement.prepared {
         let (text, params) = statement.bound(|_| "?".to_owned());
         let params: Vec<Value> = params.into_iter().map(value).collect();
@@ -19,9 +19,9 @@ pub async fn run(conn: &mut Conn, statement: &Statement) -> Result<ServerError, 
         Ok(rows) => {
             let mut rows: Vec<String> = rows.iter().map(|row| format!("{row:?}")).collect();
             rows.sort();
-            // Where no row can match, the servers answer an UPDATE without counts, and where none does, with them: that is up to
-            // the plan (MariaDB leaves them out on a partitioned table although a row matches, as it is). A statement that is
-            // run on the keys of the captured rows has another plan. So counts are not compared where nothing was changed.
+            // Whether an UPDATE that changes nothing reports its counts depends on the plan, and the proxy's rewritten
+            // statement has another plan. MariaDB also omits them on a partitioned table when a matching row is
+            // unchanged. So counts are compared only if something changed.
             let info = conn.info().into_owned();
             let info = if info.contains("Changed: 0  Warnings: 0") { String::new() } else { info };
             Response::Done(
@@ -39,10 +39,10 @@ pub async fn run(conn: &mut Conn, statement: &Statement) -> Result<ServerError, 
         }
         Err(other) => return Err(Failure::new(format!("{}: {other}", statement.text()))),
     };
-    Ok(ServerError { answer, state: ' ' })
+    Ok(Reply { answer, state: ' ' })
 }
 
-/// Which row comes first is up to the server's plan, which is another one for a statement that is run on keys.
+/// The row order depends on the plan, which differs for the proxy's rewritten statement.
 fn without_row(sentence: String) -> String {
     match sentence.rsplit_once(" at row ") {
         Some((before, _)) => format!("{before} at row …"),

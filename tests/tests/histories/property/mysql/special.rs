@@ -3,7 +3,7 @@
 use crate::property::generate::{Gen, Table};
 use crate::property::statement::Statement;
 
-/// One of them.
+/// A random one.
 pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
     let name = &table.name;
     let limit = r#gen.pick(&[0, 1, 2, 5]);
@@ -26,7 +26,7 @@ pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
             let mut set = Vec::new();
             for place in table.settable() {
                 let column = &table.columns[place];
-                if table.key.contains(&place) || column.not_null || r#gen.chance(60) {
+                if table.key.contains(&place) || column.not_null || r#gen.percent(60) {
                     set.push(format!("{} = {}", column.name, r#gen.any(column.of, true)));
                 }
             }
@@ -46,8 +46,8 @@ pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
         "update subquery" => {
             let (set, whom) = (r#gen.assignments(table, "", false), r#gen.condition(table, ""));
             let Some(key) = table.key_columns().into_iter().next() else { return Vec::new() };
-            // In strict mode MySQL fails to put a date of zeros, though it is stored, into the table of a subquery. Run on the
-            // keys of the captured rows the statement has no subquery, and does not fail.
+            // In strict mode, MySQL cannot copy a stored zero date into a subquery's temporary table. The proxy's
+            // rewritten statement has no subquery, and so does not fail.
             if table.columns.iter().any(|column| column.of.values.iter().any(|text| text.contains("-00"))) {
                 return Vec::new();
             }
@@ -88,7 +88,7 @@ pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
     vec![r#gen.finish(form, template)]
 }
 
-/// An order that leaves nothing to the server: which rows a LIMIT takes must be the same twice.
+/// A total order, so that LIMIT takes the same rows in every run.
 fn order(r#gen: &mut Gen, table: &Table) -> String {
     let columns = table.key_columns();
     let way = r#gen.pick(&["", " DESC"]);

@@ -3,7 +3,7 @@
 use crate::property::types::Family::{Binary, Bits, Float, Int, Json, Number, Other, Shape, Text};
 use crate::property::types::{Type, of};
 
-/// Those that both have.
+/// The types that both have.
 pub static BOTH: &[Type] = &[
     of("TINYINT", Int, 2, &["1", "0", "-128", "127", "5"]),
     of("TINYINT(1)", Int, 0, &["1", "4", "-128", "0"]),
@@ -37,8 +37,8 @@ pub static BOTH: &[Type] = &[
     of("BIT(64)", Bits, 0, &["1", "18446744073709551615", "9223372036854775808", "10"]),
     of("YEAR", Other, 1, &["2024", "1901", "2155", "0"]),
     of("DATE", Other, 3, &["2024-02-29", "1000-01-01", "9999-12-31", "2001-01-01"]),
-    // Dates of zeros are no keys here, a limit that is known: in strict mode MySQL refuses to look for them by literals, so
-    // that such a row cannot be found again by its key, and its statement fails.
+    // Zero dates are not used as keys. This is a known limit: in strict mode MySQL rejects them as literals, so the
+    // proxy cannot find such a row by its key, and the statement fails.
     of("DATE", Other, 0, &["2001-01-01", "0000-00-00", "2024-00-10"]),
     of("DATETIME", Other, 0, &["2001-01-01 00:00:00", "0000-00-00 00:00:00"]),
     of(
@@ -120,7 +120,7 @@ pub static BOTH: &[Type] = &[
     ),
 ];
 
-/// Those that only MySQL has.
+/// The types that only MySQL has.
 pub static MYSQL: &[Type] = &[of(
     "VARCHAR(20) CHARACTER SET utf8mb4 COLLATE utf8mb4_0900_as_cs",
     Text,
@@ -128,7 +128,7 @@ pub static MYSQL: &[Type] = &[of(
     &["a", "á", "A", "a ", ""],
 )];
 
-/// Those that only MariaDB has.
+/// The types that only MariaDB has.
 pub static MARIADB: &[Type] = &[
     of("UUID", Other, 1, &["00112233-4455-6677-8899-aabbccddeeff", "00000000-0000-0000-0000-000000000000"]),
     of("INET6", Other, 1, &["::1", "2001:db8::ff00:42:8329", "::", "::ffff:192.0.2.1"]),

@@ -1,4 +1,4 @@
-//! Schemas of PostgreSQL.
+//! Schema operations on PostgreSQL.
 
 use super::{EXTENSIONS, OWN, SHARED};
 use crate::property::case::Case;
@@ -12,7 +12,7 @@ async fn service(port: u16) -> Result<Client> {
     sql::connect(port, SERVICE, None).await
 }
 
-/// Makes the types that all cases share.
+/// Creates the types that all cases share.
 pub async fn prepare(port: u16) -> Result<()> {
     let service = service(port).await?;
     let mut text = format!(
@@ -25,7 +25,7 @@ pub async fn prepare(port: u16) -> Result<()> {
     Ok(service.batch_execute(&format!("{text} {OWN}")).await?)
 }
 
-/// Makes a schema with a case's tables and rows.
+/// Creates a schema with a case's tables and rows.
 pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     let service = service(port).await?;
     service.batch_execute(&format!("CREATE SCHEMA {schema} AUTHORIZATION {}", APP.0)).await?;
@@ -38,7 +38,7 @@ pub async fn make(port: u16, schema: &str, case: &Case) -> Result<()> {
     Ok(())
 }
 
-/// Every byte of its rows, as text and in the form in which the server sends them in binary.
+/// An exact dump of a schema, in both text and binary format.
 pub async fn dump(port: u16, schema: &str) -> Result<String> {
     let service = service(port).await?;
     let mut text = sql::dump(&service, schema).await?;
@@ -55,7 +55,7 @@ pub async fn dump(port: u16, schema: &str) -> Result<String> {
     Ok(text)
 }
 
-/// Sets all its counters to this number.
+/// Sets all its sequences to this value.
 pub async fn count_from(port: u16, schema: &str, number: usize) -> Result<()> {
     let sql = format!(
         "SELECT setval(c.oid, {number}) FROM pg_class c WHERE relnamespace = '{schema}'::regnamespace AND relkind = 'S'"
@@ -63,7 +63,7 @@ pub async fn count_from(port: u16, schema: &str, number: usize) -> Result<()> {
     rows(&service(port).await?, &sql).await.map(drop)
 }
 
-/// Removes them.
+/// Drops schemas.
 pub async fn remove(port: u16, schemas: &[String]) -> Result<()> {
     let drops: Vec<String> = schemas.iter().map(|schema| format!("DROP SCHEMA {schema} CASCADE")).collect();
     let quiet = "SET client_min_messages = warning; ";

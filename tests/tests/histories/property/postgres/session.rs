@@ -1,7 +1,7 @@
-//! Says statements to PostgreSQL.
+//! Runs statements on PostgreSQL.
 
 use super::SHARED;
-use crate::property::session::{Response, ServerError};
+use crate::property::session::{Reply, Response};
 use crate::property::statement::{Param, Statement};
 use atone_tests::postgres::Raw;
 use atone_tests::postgres::message::{self, Message, Parameter, texts};
@@ -15,8 +15,8 @@ pub async fn open(port: u16, schema: &str) -> Result<Raw> {
     Raw::connect(port, APP, SHOP, &[("options", &options)]).await
 }
 
-/// Runs a statement, and writes down all that a client learns.
-pub async fn run(raw: &mut Raw, statement: &Statement) -> Result<ServerError> {
+/// Runs a statement and records the whole response.
+pub async fn run(raw: &mut Raw, statement: &Statement) -> Result<Reply> {
     let messages = match &statement.data {
         Some(data) => copy(raw, &statement.text(), data).await?,
         None if statement.prepared => prepared(raw, statement).await?,
@@ -70,7 +70,7 @@ async fn copy(raw: &mut Raw, text: &str, data: &str) -> Result<Vec<Message>> {
     }
 }
 
-fn reported(messages: &[Message]) -> ServerError {
+fn reported(messages: &[Message]) -> Reply {
     let state = messages
         .iter()
         .rev()
@@ -78,7 +78,7 @@ fn reported(messages: &[Message]) -> ServerError {
         .map_or(' ', |last| char::from(last.body[0]));
     let error = messages.iter().find(|message| message.kind == b'E');
     if let Some(error) = error {
-        return ServerError { answer: Response::error(error.field('C'), error.field('M')), state };
+        return Reply { answer: Response::error(error.field('C'), error.field('M')), state };
     }
     let (mut rows, mut rest) = (Vec::new(), Vec::new());
     for message in messages {
@@ -94,5 +94,5 @@ fn reported(messages: &[Message]) -> ServerError {
         .map(|tag| String::from_utf8_lossy(&tag.body).trim_end_matches('\0').to_owned())
         .unwrap_or_default();
     let changed = tag.rsplit(' ').next().and_then(|count| count.parse().ok()).unwrap_or(0);
-    ServerError { answer: Response::Done(changed, format!("{} rows {rows:?}", rest.join("; "))), state }
+    Reply { answer: Response::Done(changed, format!("{} rows {rows:?}", rest.join("; "))), state }
 }

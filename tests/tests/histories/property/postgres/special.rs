@@ -3,7 +3,7 @@
 use crate::property::generate::{Gen, Table};
 use crate::property::statement::Statement;
 
-/// One of them.
+/// A random one.
 pub fn special(r#gen: &mut Gen, table: &Table, newest: bool) -> Vec<Statement> {
     let name = &table.name;
     let keys: Vec<String> = table.key_columns().into_iter().map(|column| column.name).collect();
@@ -40,12 +40,12 @@ pub fn special(r#gen: &mut Gen, table: &Table, newest: bool) -> Vec<Statement> {
         }
         "on conflict update" => {
             let (columns, values) = r#gen.insert_parts(table, 2, true);
-            let moves = r#gen.chance(5);
+            let moves = r#gen.percent(5);
             let set = r#gen.assignments(table, "old.", moves);
             if columns == "()" {
                 return Vec::new();
             }
-            let also = if r#gen.chance(30) {
+            let also = if r#gen.percent(30) {
                 format!(" WHERE {}", r#gen.condition(table, "old."))
             } else {
                 String::new()
@@ -135,7 +135,7 @@ fn merge(r#gen: &mut Gen, table: &Table, newest: bool) -> String {
         _ => "DO NOTHING".to_owned(),
     };
     let also =
-        if r#gen.chance(30) { format!(" AND {}", r#gen.condition(table, "x.")) } else { String::new() };
+        if r#gen.percent(30) { format!(" AND {}", r#gen.condition(table, "x.")) } else { String::new() };
     let (list, from) = (names.join(", "), from.join(", "));
     let answer = if newest { r#gen.pick(&["", " RETURNING merge_action(), x.*"]) } else { "" };
     format!(

@@ -1,17 +1,17 @@
-//! The types of PostgreSQL; those that are not its own are made by `OWN`, in a schema that all cases share, so that they
-//! have the same numbers in every one.
+//! The types of PostgreSQL. `OWN` creates the user-defined ones in a shared schema, so that their OIDs are the same in
+//! all cases.
 
 use crate::property::types::Family::{Array, Binary, Float, Int, Json, Number, Other, Text};
 use crate::property::types::{Type, of};
 
-/// Makes the types.
+/// Creates the user-defined types.
 pub const OWN: &str = "CREATE TYPE mood AS ENUM ('ok', 'Sad', '');
     CREATE DOMAIN posint AS int CHECK (VALUE > 0);
     CREATE DOMAIN tags AS text[];
     CREATE TYPE pair AS (a int, \"B b\" text[]);
     CREATE TYPE span AS RANGE (subtype = float8);";
 
-/// Those that every server has.
+/// The types that every server has.
 pub static ALL: &[Type] = &[
     of("smallint", Int, 2, &["1", "-32768", "32767", "0"]),
     of("int", Int, 6, &["1", "2", "3", "-2147483648", "2147483647", "0", "42"]),
@@ -125,7 +125,7 @@ pub static ALL: &[Type] = &[
     of("span", Other, 1, &["[0.1,0.3)", "(,)", "empty"]),
 ];
 
-/// Those of extensions, with the extension's name.
+/// The types of extensions, each with the extension's name.
 pub static EXTENSIONS: &[(&str, Type)] = &[
     ("citext", of("citext", Text, 1, &["a", "A", "", "Ünï"])),
     ("hstore", of("hstore", Other, 1, &["a=>1, \"b c\"=>NULL", "", "k=>\"\\\"\""])),

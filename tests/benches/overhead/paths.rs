@@ -1,6 +1,6 @@
-//! The ways to a database: direct, relayed, proxied.
+//! The paths to a database: direct, relayed and proxied.
 
-use crate::Extent;
+use crate::Size;
 use crate::cpu::Cpu;
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
@@ -13,10 +13,10 @@ use std::process::Command;
 /// Rows of the table that is written.
 pub const ROWS: u32 = 1000;
 
-/// Rows that a bulk read gives.
+/// Rows that a bulk read returns.
 pub const BULK: u32 = 20_000;
 
-/// The relay, as a process of its own.
+/// The relay process.
 pub struct Relay {
     process: Process,
     pub port: u16,
@@ -24,7 +24,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts one before this port.
+    /// Starts a relay to this port.
     pub fn start(target: u16) -> Result<Self> {
         let dir = TempDir::new("relay")?;
         let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).or_fail("a port")?.port();
@@ -36,16 +36,16 @@ impl Relay {
     }
 }
 
-/// The ways to one database in the order direct, relay, proxy, and what watches over the last two.
-pub struct Links<C> {
+/// The direct, relayed and proxied paths to one database, with CPU clocks for the last two.
+pub struct Paths<C> {
     pub database: &'static str,
     pub connections: [C; 3],
     pub relay: Cpu,
     pub proxy: Cpu,
 }
 
-impl<C> Links<C> {
-    /// Opens a connection on each way; `ports` are the database's and the proxy's.
+impl<C> Paths<C> {
+    /// Opens a connection on each path. `ports` are the database's and the proxy's.
     pub async fn open(
         database: &'static str,
         [direct, proxied]: [u16; 2],
@@ -61,21 +61,21 @@ impl<C> Links<C> {
         })
     }
 
-    /// Measures one kind of work on all three, and tells the ratios.
+    /// Measures one kind of work on all three paths, and reports the ratios.
     pub async fn compare(
         &mut self,
         work: &str,
         operations: u32,
-        extent: Extent,
+        size: Size,
         report: &mut Report,
         run: impl AsyncFn(&mut C, u32) -> Result<()>,
     ) -> Result<()> {
         let name = format!("{}: {work}", self.database);
         let clocks = [(1, "relay", self.relay), (2, "proxy", self.proxy)];
-        let clocks = clocks.map(|(way, what, cpu)| Clock { way, name: format!("{name}: {what}"), cpu });
+        let clocks = clocks.map(|(path, what, cpu)| Clock { path, name: format!("{name}: {what}"), cpu });
         let connections = &mut self.connections;
-        let times = rounds::<3>(extent, operations, clocks, report, async |way, id| {
-            run(&mut connections[way], id).await.or_fail(&name)
+        let times = rounds::<3>(size, operations, clocks, report, async |path, id| {
+            run(&mut connections[path], id).await.or_fail(&name)
         });
         for [direct, relay, proxy] in times.await? {
             report.ratio(&format!("{name}: relay / direct"), relay / direct);

@@ -1,4 +1,4 @@
-//! The least that any proxy must do: accept, connect, copy bytes both ways.
+//! The minimum that any proxy does: accept, connect, and copy bytes in both directions.
 
 use atone_tests::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
@@ -11,7 +11,7 @@ pub async fn run(port: &str, target: &str) -> Result<()> {
         let (client, _) = listener.accept().await.or_fail("relay: accepting")?;
         let target = target.clone();
         tokio::spawn(async move {
-            // An error ends this connection, as its end does.
+            // An error only ends this connection.
             let _ = copy(client, &target).await;
         });
     }

@@ -5,7 +5,7 @@ use atone_tests::{Context, Result};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
-/// What was measured, in order of first mention.
+/// The measurements, in order of first use.
 #[derive(Default)]
 pub struct Report {
     ratios: Vec<(String, Vec<f64>)>,
@@ -35,7 +35,7 @@ impl Report {
         }
     }
 
-    /// For a person.
+    /// Prints a table.
     pub fn print(&self) {
         table("ratio of times (above 1 is slower), median of rounds (low to high)", &self.ratios);
         table("ratio of transactions per second (below 1 is slower), the same", &self.throughputs);
@@ -45,7 +45,7 @@ impl Report {
         }
     }
 
-    /// For a program: `target/atone-bench.json`.
+    /// Writes `target/atone-bench.json`.
     pub fn write(&self) -> Result<()> {
         let cpu = self
             .cpu
@@ -66,7 +66,7 @@ impl Report {
     }
 }
 
-/// Adds a value to those of its name.
+/// Adds a value to the series with this name.
 fn add(all: &mut Vec<(String, Vec<f64>)>, name: &str, value: f64) {
     match all.iter_mut().find(|(known, _)| known == name) {
         Some((_, values)) => values.push(value),

@@ -1,6 +1,6 @@
-//! PostgreSQL's own load generator with its builtin scripts: directly, through the relay, and through the proxy.
+//! pgbench with its built-in scripts: direct, through the relay, and through the proxy.
 
-use crate::Extent;
+use crate::Size;
 use crate::paths::Relay;
 use crate::report::Report;
 use atone_tests::servers::database::APP;
@@ -8,10 +8,10 @@ use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Database, Proxy};
 use atone_tests::{Context, Result, install};
 
-/// A hundred thousand accounts each; more branches than clients, or these would queue for them.
+/// 100,000 accounts per unit. There must be more bank branches than clients, or clients would queue for them.
 const SCALE: &str = "8";
 
-/// Clients at the same time.
+/// Concurrent clients.
 const CLIENTS: &str = "4";
 
 /// How long each runs.
@@ -21,20 +21,20 @@ const SCRIPTS: [&str; 3] = ["select-only", "simple-update", "tpcb-like"];
 const PROTOCOLS: [&str; 3] = ["simple", "extended", "prepared"];
 
 /// Measures each script in each protocol.
-pub fn measure(database: &Database, proxy: &Proxy, extent: Extent, report: &mut Report) -> Result<()> {
-    let rounds = if extent.rounds > 1 { 4 } else { 1 };
+pub fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Report) -> Result<()> {
+    let rounds = if size.rounds > 1 { 4 } else { 1 };
     let relay = Relay::start(database.port())?;
-    let ways = [database.port(), relay.port, proxy.port(database.kind())];
+    let paths = [database.port(), relay.port, proxy.port(database.kind())];
     run(database, database.port(), &["--initialize", "--quiet", "--scale", SCALE])?;
     for script in SCRIPTS {
         for protocol in PROTOCOLS {
             let arguments = ["-n", "-b", script, "-M", protocol, "-c", CLIENTS, "-j", "1", "-T", SECONDS];
             for round in 0..rounds {
                 let mut all = [0.0; 3];
-                for step in 0..ways.len() {
-                    // Another way begins each round.
-                    let way = (round + step) % ways.len();
-                    all[way] = tps(database, ways[way], &arguments)?;
+                for step in 0..paths.len() {
+                    // Each round starts with another path.
+                    let path = (round + step) % paths.len();
+                    all[path] = tps(database, paths[path], &arguments)?;
                 }
                 let [direct, relay, proxy] = all;
                 report.throughput(&format!("pgbench {script}, {protocol}: relay / direct"), relay / direct);
@@ -49,7 +49,7 @@ fn tps(database: &Database, port: u16, arguments: &[&str]) -> Result<f64> {
     let out = run(database, port, arguments)?;
     let line = out.lines().find_map(|line| line.strip_prefix("tps = "));
     let tps = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    tps.or_fail(format!("pgbench told no tps: {out}"))
+    tps.or_fail(format!("pgbench printed no tps: {out}"))
 }
 
 fn run(database: &Database, port: u16, arguments: &[&str]) -> Result<String> {

@@ -1,4 +1,4 @@
-//! CPU time of a process: its own and the kernel's for it.
+//! The user and system CPU time of a process.
 
 use atone_tests::{Context, Result, install};
 use std::process::Command;
@@ -21,7 +21,7 @@ impl Cpu {
     pub fn seconds(&self) -> Result<f64> {
         let path = format!("/proc/{}/stat", self.pid);
         let text = std::fs::read_to_string(&path).or_fail(&path)?;
-        // The name in parentheses may hold spaces; utime and stime are the 12th and 13th fields behind it.
+        // The name in parentheses may contain spaces. utime and stime are the 12th and 13th fields after it.
         let fields: Vec<&str> = text.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
         let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<f64>().ok());
         let ticks = ticks(11).zip(ticks(12)).or_fail(format!("{path} has not the form of proc(5)"))?;

@@ -1,11 +1,11 @@
-//! Counts what statements came to, so that a test that tests nothing is found out.
+//! Counts statement outcomes, to detect a run that checks too little.
 
 use crate::property::session::Response;
 use crate::property::statement::Statement;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// How often statements of one sort changed rows, changed none, were refused and failed.
+/// How often statements of one category changed rows, changed none, were refused, and failed.
 #[derive(Clone, Copy, Default)]
 struct Count {
     captured: usize,
@@ -16,14 +16,14 @@ struct Count {
 
 /// All counts.
 #[derive(Clone, Default)]
-pub struct Tally {
+pub struct Stats {
     counts: BTreeMap<&'static str, Count>,
     why: BTreeMap<String, usize>,
-    /// Cases that could not be committed, because something was refused at a local COMMIT.
+    /// Cases that could not commit, because a local COMMIT was refused.
     pub not_committed: usize,
 }
 
-impl Tally {
+impl Stats {
     /// Counts a statement that was run through the proxy.
     pub fn add(&mut self, statement: &Statement, answer: &Response) {
         let count = self.counts.entry(statement.kind).or_default();
@@ -56,7 +56,7 @@ impl Tally {
         }
     }
 
-    /// Of the writes: how many changed rows, changed none, were refused, and failed.
+    /// The numbers of writes that changed rows, changed none, were refused, and failed.
     pub fn writes(&self) -> [usize; 4] {
         let writes = self.counts.iter().filter(|(kind, _)| !["control", "select"].contains(*kind));
         writes.fold([0; 4], |[captured, idle, refused, failed], (_, count)| {
@@ -65,14 +65,14 @@ impl Tally {
     }
 }
 
-/// A sentence without the names of tables, so that those of one sort are counted together.
+/// A message without table names, so that equal refusals are counted together.
 fn without_names(why: &str) -> String {
     let words = why.split(' ').map(|word| if word.contains("shop_p") { "…" } else { word });
     let text: Vec<&str> = words.collect();
     text.join(" ").chars().take(150).collect()
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{:20} {:>8} {:>8} {:>8} {:>8}", "", "captured", "no row", "refused", "failed")?;
         for (kind, Count { captured, idle, refused, failed }) in &self.counts {

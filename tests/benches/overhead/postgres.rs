@@ -1,10 +1,10 @@
 //! PostgreSQL 15 for local work, with PostgreSQL 18 for global work.
 
 use crate::cpu::Cpu;
-use crate::paths::{BULK, Links, ROWS, Relay};
+use crate::paths::{BULK, Paths, ROWS, Relay};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
-use crate::{Extent, pgbench};
+use crate::{Size, pgbench};
 use atone_tests::postgres::sql;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
@@ -13,10 +13,10 @@ use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::{Context, Result};
 use tokio_postgres::{Client, Statement};
 
-/// As in life, and two-phase commit, which is off by default.
+/// Production durability, and two-phase commit, which is off by default.
 const SETTINGS: [&str; 3] = ["fsync=on", "full_page_writes=on", "max_prepared_transactions=10"];
 
-/// Both databases, the coordinator, and the proxy before both.
+/// Both databases, the coordinator and the proxy.
 pub struct Servers {
     pub ledger: Database,
     archive: Database,
@@ -39,16 +39,16 @@ impl Servers {
     }
 }
 
-/// Measures local work, the load generator, and global work.
-pub async fn measure(mut servers: Servers, extent: Extent, report: &mut Report) -> Result<()> {
+/// Measures local work, pgbench and global work.
+pub async fn measure(mut servers: Servers, size: Size, report: &mut Report) -> Result<()> {
     for database in [&servers.ledger, &servers.archive] {
         fill(database.port()).await?;
     }
     flush_commits(&servers, false).await?;
-    local(&mut servers, extent, report).await?;
-    pgbench::measure(&servers.ledger, &servers.proxy, extent, report)?;
+    local(&mut servers, size, report).await?;
+    pgbench::measure(&servers.ledger, &servers.proxy, size, report)?;
     flush_commits(&servers, true).await?;
-    global(&mut servers, extent, report).await
+    global(&mut servers, size, report).await
 }
 
 async fn fill(port: u16) -> Result<()> {
@@ -63,7 +63,7 @@ async fn fill(port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Whether sessions that begin from now on wait for the disk at each commit. Where they do not, the disk hides no cost of a path.
+/// Sets whether new sessions wait for the disk at each commit. Without that, disk time hides no overhead.
 async fn flush_commits(servers: &Servers, each: bool) -> Result<()> {
     for database in [&servers.ledger, &servers.archive] {
         let service = sql::connect(database.port(), SERVICE, None).await?;
@@ -88,8 +88,8 @@ impl Session {
         Ok(Self { client, select, update })
     }
 
-    /// Sends text, and reads the answer to its end.
-    async fn say(&self, text: &str) -> Result<()> {
+    /// Sends a simple query and reads the whole response.
+    async fn run(&self, text: &str) -> Result<()> {
         Ok(self.client.batch_execute(text).await?)
     }
 
@@ -103,13 +103,13 @@ impl Session {
 
     /// One local transaction, as text or by prepared statements.
     async fn branch(&self, id: u32, prepared: bool) -> Result<()> {
-        self.say("BEGIN").await?;
+        self.run("BEGIN").await?;
         if prepared {
             self.update(id).await?
         } else {
-            self.say(&update(id)).await?
+            self.run(&update(id)).await?
         }
-        self.say("COMMIT").await
+        self.run("COMMIT").await
     }
 
     /// The same as a global transaction.
@@ -133,45 +133,49 @@ fn update(id: u32) -> String {
 }
 
 /// Local work on every path.
-async fn local(servers: &mut Servers, extent: Extent, report: &mut Report) -> Result<()> {
+async fn local(servers: &mut Servers, size: Size, report: &mut Report) -> Result<()> {
     let relay = Relay::start(servers.ledger.port())?;
     let ports = [servers.ledger.port(), servers.proxy.port(Kind::Pg15)];
-    let mut ways = Links::open("PostgreSQL", ports, &relay, servers.proxy.pid()?, async |port| {
+    let mut paths = Paths::open("PostgreSQL", ports, &relay, servers.proxy.pid()?, async |port| {
         Session::open(port).await
     })
     .await?;
-    let times = extent.operations;
-    ways.compare("point select", times * 6, extent, report, async |session, id| {
-        session.say(&select(id)).await
-    })
-    .await?;
-    ways.compare("point select, prepared", times * 6, extent, report, async |session, id| {
-        session.select(id).await
-    })
-    .await?;
-    ways.compare("bulk read", times.div_ceil(20), extent, report, async |session, _| {
-        session.say("SELECT * FROM bulk").await
-    })
-    .await?;
-    ways.compare("update by key, autocommit", times * 2, extent, report, async |session, id| {
-        session.say(&update(id)).await
-    })
-    .await?;
-    ways.compare("update by key, prepared", times * 2, extent, report, async |session, id| {
-        session.update(id).await
-    })
-    .await?;
-    ways.compare("local transaction of 4 statements", times, extent, report, async |session, id| {
-        for statement in ["BEGIN", &select(id), &update(id), &select(id + 1), &update(id + 1), "COMMIT"] {
-            session.say(statement).await?;
-        }
-        Ok(())
-    })
-    .await
+    let times = size.operations;
+    paths
+        .compare("point select", times * 6, size, report, async |session, id| session.run(&select(id)).await)
+        .await?;
+    paths
+        .compare("point select, prepared", times * 6, size, report, async |session, id| {
+            session.select(id).await
+        })
+        .await?;
+    paths
+        .compare("bulk read", times.div_ceil(20), size, report, async |session, _| {
+            session.run("SELECT * FROM bulk").await
+        })
+        .await?;
+    paths
+        .compare("update by key, autocommit", times * 2, size, report, async |session, id| {
+            session.run(&update(id)).await
+        })
+        .await?;
+    paths
+        .compare("update by key, prepared", times * 2, size, report, async |session, id| {
+            session.update(id).await
+        })
+        .await?;
+    paths
+        .compare("local transaction of 4 statements", times, size, report, async |session, id| {
+            for statement in ["BEGIN", &select(id), &update(id), &select(id + 1), &update(id + 1), "COMMIT"] {
+                session.run(statement).await?;
+            }
+            Ok(())
+        })
+        .await
 }
 
-/// Global work. What each way flushes to disk, and when, is what tells them apart, so each commit is.
-async fn global(servers: &mut Servers, extent: Extent, report: &mut Report) -> Result<()> {
+/// Global work. Commits are flushed, because the paths differ mainly in what they flush and when.
+async fn global(servers: &mut Servers, size: Size, report: &mut Report) -> Result<()> {
     let plain = [Session::open(servers.ledger.port()).await?, Session::open(servers.archive.port()).await?];
     let [ledger, archive] = Kind::POSTGRES.map(|kind| servers.proxy.port(kind));
     let atone = [Session::open(ledger).await?, Session::open(archive).await?];
@@ -182,8 +186,8 @@ async fn global(servers: &mut Servers, extent: Extent, report: &mut Report) -> R
         ("PostgreSQL, global transaction, one branch, prepared", true),
     ] {
         let times =
-            rounds::<2>(extent, extent.operations, Clock::both(what, 1, cpus), report, async |way, id| {
-                match way {
+            rounds::<2>(size, size.operations, Clock::both(what, 1, cpus), report, async |path, id| {
+                match path {
                     0 => plain[0].branch(id, prepared).await,
                     _ => atone[0].one_branch(id, prepared).await,
                 }
@@ -195,15 +199,14 @@ async fn global(servers: &mut Servers, extent: Extent, report: &mut Report) -> R
     }
 
     let what = "PostgreSQL 15 and 18, two branches";
-    let times =
-        rounds::<3>(extent, extent.operations, Clock::both(what, 2, cpus), report, async |way, id| {
-            match way {
-                0 => two_plain(&plain, id).await,
-                1 => two_phases(&plain, id).await,
-                _ => two_branches(&atone, id).await,
-            }
-            .or_fail(what)
-        });
+    let times = rounds::<3>(size, size.operations, Clock::both(what, 2, cpus), report, async |path, id| {
+        match path {
+            0 => two_plain(&plain, id).await,
+            1 => two_phases(&plain, id).await,
+            _ => two_branches(&atone, id).await,
+        }
+        .or_fail(what)
+    });
     for [plain, prepared, atone] in times.await? {
         report.ratio(&format!("{what}: PREPARE TRANSACTION / two local transactions"), prepared / plain);
         report.ratio(&format!("{what}: Atone / two local transactions"), atone / plain);
@@ -212,7 +215,7 @@ async fn global(servers: &mut Servers, extent: Extent, report: &mut Report) -> R
     Ok(())
 }
 
-/// Two local transactions, one after the other; nothing ties them together.
+/// Two independent local transactions in sequence.
 async fn two_plain(sessions: &[Session; 2], id: u32) -> Result<()> {
     for session in sessions {
         session.branch(id, false).await?;
@@ -220,17 +223,17 @@ async fn two_plain(sessions: &[Session; 2], id: u32) -> Result<()> {
     Ok(())
 }
 
-/// Two phases by hand.
+/// Two-phase commit with PREPARE TRANSACTION.
 async fn two_phases(sessions: &[Session; 2], id: u32) -> Result<()> {
     for session in sessions {
-        session.say("BEGIN").await?;
-        session.say(&update(id)).await?;
+        session.run("BEGIN").await?;
+        session.run(&update(id)).await?;
     }
     for session in sessions {
-        session.say(&format!("PREPARE TRANSACTION 'x{id}'")).await?;
+        session.run(&format!("PREPARE TRANSACTION 'x{id}'")).await?;
     }
     for session in sessions {
-        session.say(&format!("COMMIT PREPARED 'x{id}'")).await?;
+        session.run(&format!("COMMIT PREPARED 'x{id}'")).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! One row that everybody wants: how many transactions per second commit, a tenth of them rolled back, against the same load
-//! of plain local ones; and whether many clients get as much through as a few, which they would not if anybody polled.
+//! Contention on one row: committed global transactions per second, with a tenth rolled back, against the same load of
+//! local transactions. It also compares many clients with a few. Polling for locks would lower the throughput of many.
 
-use crate::Extent;
+use crate::Size;
 use crate::postgres::Servers;
 use crate::report::Report;
 use atone_tests::postgres::sql;
@@ -12,14 +12,14 @@ use futures_util::future::try_join_all;
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
-/// Clients at the same time.
+/// Concurrent clients.
 const MANY: usize = 200;
 const FEW: usize = 8;
 
 const WRITE: &str = "UPDATE hot SET v = v + 1";
 
-/// What a driver tries again for.
-const AGAIN: [&str; 4] = ["55P03", "40001", "40P01", "25006"];
+/// Errors that a driver retries.
+const RETRYABLE: [&str; 4] = ["55P03", "40001", "40P01", "25006"];
 
 /// A kind of transaction.
 #[derive(Clone, Copy)]
@@ -29,8 +29,8 @@ enum Work {
 }
 
 /// Measures.
-pub async fn measure(servers: &Servers, extent: Extent, report: &mut Report) -> Result<()> {
-    let (rounds, length) = match extent.rounds {
+pub async fn measure(servers: &Servers, size: Size, report: &mut Report) -> Result<()> {
+    let (rounds, length) = match size.rounds {
         1 => (1, Duration::from_millis(300)),
         _ => (3, Duration::from_secs(3)),
     };
@@ -57,8 +57,8 @@ pub async fn measure(servers: &Servers, extent: Extent, report: &mut Report) -> 
     Ok(())
 }
 
-/// Committed transactions per second. The row must have been raised once by each, and by nobody else; those that were still
-/// under way when the time was over, a whole lock wait perhaps, are counted for that alone.
+/// Committed transactions per second. It also checks that each commit incremented the row exactly once. Transactions
+/// that finish after the time limit count only for that check.
 async fn load(port: u16, clients: usize, work: Work, length: Duration) -> Result<f64> {
     let sessions = try_join_all((0..clients).map(|_| sql::connect(port, APP, None))).await?;
     let before = value(&sessions[0]).await?;
@@ -81,7 +81,7 @@ async fn load(port: u16, clients: usize, work: Work, length: Duration) -> Result
     let more = value(&sessions[0]).await? - before - i64::from(committed);
     if more != 0 {
         return Err(Failure::new(format!(
-            "{committed} transactions committed, the row was raised {more} times more"
+            "{committed} transactions committed, the row was incremented {more} times more"
         )));
     }
     let in_time: u32 = counts.iter().map(|(in_time, _)| in_time).sum();
@@ -93,9 +93,9 @@ async fn value(session: &Client) -> Result<i64> {
     value.parse().or_fail("a number")
 }
 
-/// Did it work, or is it to be tried again?
+/// Returns true on success, and false if it is to be retried.
 fn done(result: std::result::Result<(), tokio_postgres::Error>) -> Result<bool> {
-    let again = AGAIN.contains(&sql::state(&result).0.as_str());
+    let again = RETRYABLE.contains(&sql::state(&result).0.as_str());
     if again { Ok(false) } else { result.map(|()| true).or_fail("the hot row") }
 }
 

@@ -4,7 +4,7 @@ use crate::property::case::{Case, Finding};
 use crate::property::check::check;
 use crate::property::fixture::Fixture;
 use crate::property::shrink::shrink;
-use crate::property::tally::Tally;
+use crate::property::stats::Stats;
 use atone_tests::servers::Kind;
 use atone_tests::tier;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The cases per server in the quick and in the full tier.
 const CASES: (u64, u64) = (25, 150);
 
-/// How many failing cases are looked at before the rest is let be.
+/// The run stops after this many failing cases.
 const ENOUGH: usize = 5;
 
 fn number(name: &str) -> Option<u64> {
@@ -21,7 +21,7 @@ fn number(name: &str) -> Option<u64> {
         .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text}")))
 }
 
-/// Tries a server.
+/// Runs the cases on one server.
 pub async fn run(kind: Kind) {
     let fixture = Fixture::shared();
     fixture.prepare(kind).await.expect("what all cases share can be made");
@@ -33,14 +33,14 @@ pub async fn run(kind: Kind) {
     let count = number("ATONE_PROPERTY_CASES").unwrap_or(tier::pick(CASES.0, CASES.1));
     let seeds = one.map_or(first..first + count, |seed| seed..seed + 1);
     println!("{kind:?}: seeds from {}", one.unwrap_or(first));
-    let (mut tally, mut cases, mut xids) = (Tally::default(), 0, BTreeMap::new());
+    let (mut stats, mut cases, mut xids) = (Stats::default(), 0, BTreeMap::new());
     let mut failed: Vec<String> = Vec::new();
     for seed in seeds {
         cases += 1;
         let case = Case::new(kind, seed);
         match check(&case).await {
             Ok(checked) => {
-                tally.join(checked.tally);
+                stats.join(checked.stats);
                 xids.extend(checked.xids.into_iter().map(|xid| (xid, seed)));
             }
             Err(finding) => {
@@ -53,16 +53,19 @@ pub async fn run(kind: Kind) {
             break;
         }
     }
-    println!("{kind:?}: {cases} cases\n{tally}");
+    println!("{kind:?}: {cases} cases\n{stats}");
     assert!(failed.is_empty(), "{} of {cases} cases fail on {kind:?}:\n{}", failed.len(), failed.join("\n"));
     let all: Vec<String> = xids.keys().cloned().collect();
     let left = fixture.undo_left(kind, &all).await.expect("the undo table can be read");
     let left: Vec<u64> = left.iter().map(|xid| xids[xid]).collect();
     assert!(left.is_empty(), "{kind:?}: undo records are left of the cases of seeds {left:?}");
     if one.is_none() {
-        let [captured, idle, refused, _] = tally.writes();
+        let [captured, idle, refused, _] = stats.writes();
         let enough = captured > refused && captured + idle > 2 * refused;
-        assert!(enough, "{kind:?}: {captured} writes captured, {refused} refused: too few to mean much");
+        assert!(
+            enough,
+            "{kind:?}: {captured} writes captured, {refused} refused: too few for a meaningful check"
+        );
     }
 }
 

@@ -1,19 +1,19 @@
-//! What became of global transactions, by the coordinator's word: waited for, and compared with what clients were told.
+//! Waits for the coordinator's outcome of global transactions, and compares it with what their clients saw.
 
 use crate::fixture::Fixture;
 use atone_tests::history::Outcome;
 use atone_tests::wait;
 
-/// A global transaction, as far as its client knows.
+/// A global transaction as its client saw it.
 #[derive(Clone, Debug)]
-pub struct ServerError {
+pub struct ClientView {
     pub xid: String,
     pub reported: Option<String>,
 }
 
-/// Waits until it is committed, rolled back, or needs a person.
-pub async fn outcome(fixture: &Fixture, transaction: &ServerError) -> Outcome {
-    let ServerError { xid, reported } = transaction;
+/// Waits until it is committed, rolled back or blocked.
+pub async fn outcome(fixture: &Fixture, transaction: &ClientView) -> Outcome {
+    let ClientView { xid, reported } = transaction;
     let api = fixture.api();
     let outcome = wait::until(&format!("{xid} has ended"), async || {
         let (code, body) = api.transaction(xid).map_err(|error| error.to_string())?;
@@ -36,9 +36,9 @@ pub async fn outcome(fixture: &Fixture, transaction: &ServerError) -> Outcome {
     let right = match reported.as_deref() {
         Some("committed") => outcome == Outcome::Committed,
         Some("rolled_back") => outcome == Outcome::RolledBack,
-        // Not decided when it was told, or an error.
+        // The client saw an undecided status or an error.
         Some(_) | None => true,
     };
-    assert!(right, "{xid}: its client was told {reported:?}, and it is {outcome}");
+    assert!(right, "{xid}: its client saw {reported:?}, and it is {outcome}");
     outcome
 }

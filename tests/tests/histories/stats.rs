@@ -1,16 +1,16 @@
-//! What a history is about, in numbers.
+//! Statistics of a history.
 
 use crate::lists::Shape;
 use atone_tests::history::{History, Key, Op, Outcome, Reading, Transaction};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// What a history is about; without enough of each it would say nothing.
-pub struct Tally {
+/// A history with too few of any of these checks too little.
+pub struct Stats {
     committed: usize,
     /// Of these, those that wrote or read in both databases.
     spanning: usize,
-    /// Of those that had appended.
+    /// Rolled back after an append.
     rolled_back: usize,
     local: usize,
     unknown: usize,
@@ -18,7 +18,7 @@ pub struct Tally {
     locking_reads: usize,
 }
 
-impl Tally {
+impl Stats {
     pub fn of(history: &History) -> Self {
         let ended = |global: bool, outcome| {
             let all = history.transactions.iter().filter(move |t| t.outcome == outcome && !t.ops.is_empty());
@@ -38,11 +38,11 @@ impl Tally {
         }
     }
 
-    /// At least these parts of all transactions.
-    pub fn must_mean_something(&self, shape: Shape) {
+    /// Requires minimum shares of all transactions.
+    pub fn assert_coverage(&self, shape: Shape) {
         let all = shape.clients as usize * shape.each as usize;
         for (what, count, least) in [
-            // Chance decides: on a hot row a tenth of what is usual comes once in thousands of runs.
+            // The minimums are low: on a hot row, a tenth of the usual count occurs once in thousands of runs.
             ("global transactions committed", self.committed, all / 40),
             ("of them in both databases", self.spanning, all / 160),
             ("global transactions were rolled back", self.rolled_back, all / 40),
@@ -50,7 +50,10 @@ impl Tally {
             ("values were appended", self.appends, all / 16),
             ("locking reads saw values", self.locking_reads, all / 40),
         ] {
-            assert!(count >= least, "only {count} {what}, of {all} transactions: this says too little");
+            assert!(
+                count >= least,
+                "only {count} {what}, of {all} transactions: too few for a meaningful check"
+            );
         }
     }
 }
@@ -68,7 +71,7 @@ fn spans(transaction: &Transaction) -> bool {
     transaction.ops.iter().map(database).collect::<BTreeSet<_>>().len() > 1
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { committed, spanning, rolled_back, local, unknown, appends, locking_reads } = self;
         write!(

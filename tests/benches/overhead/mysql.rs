@@ -1,8 +1,8 @@
 //! MariaDB for local work, MySQL with MariaDB for global work.
 
-use crate::Extent;
+use crate::Size;
 use crate::cpu::Cpu;
-use crate::paths::{BULK, Links, ROWS, Relay};
+use crate::paths::{BULK, Paths, ROWS, Relay};
 use crate::report::Report;
 use crate::rounds::{Clock, rounds};
 use atone_tests::fixture::Fixture;
@@ -13,19 +13,19 @@ use atone_tests::{Context, Result, sql};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-/// The schema that is worked on.
+/// The schema in use.
 const SCHEMA: &str = "shop";
 
 /// Starts the servers and measures both.
-pub async fn measure(extent: Extent, report: &mut Report) -> Result<()> {
+pub async fn measure(size: Size, report: &mut Report) -> Result<()> {
     let mut fixture = Fixture::start(Profile::Release, Durability::Full)?;
     for kind in Kind::MYSQL_FAMILY {
         fill(fixture.database(kind).port()).await?;
     }
     flush_commits(&fixture, false).await?;
-    local(&mut fixture, extent, report).await?;
+    local(&mut fixture, size, report).await?;
     flush_commits(&fixture, true).await?;
-    global(&mut fixture, extent, report).await
+    global(&mut fixture, size, report).await
 }
 
 async fn fill(port: u16) -> Result<()> {
@@ -40,7 +40,7 @@ async fn fill(port: u16) -> Result<()> {
     Ok(())
 }
 
-/// Whether the databases flush each commit to disk, as in life. Where they do not, the disk hides no cost of a path.
+/// Sets whether the databases flush each commit, as in production. Without flushes, disk time hides no overhead.
 async fn flush_commits(fixture: &Fixture, each: bool) -> Result<()> {
     for kind in Kind::MYSQL_FAMILY {
         let mut conn = sql::connect(fixture.database(kind).port(), SERVICE, None).await?;
@@ -58,70 +58,73 @@ fn update(id: u32) -> String {
 }
 
 /// Local work on every path.
-async fn local(fixture: &mut Fixture, extent: Extent, report: &mut Report) -> Result<()> {
+async fn local(fixture: &mut Fixture, size: Size, report: &mut Report) -> Result<()> {
     let relay = Relay::start(fixture.accounts.port())?;
     let ports = [fixture.accounts.port(), fixture.proxy.port(Kind::Maria)];
-    let open = Links::open("MariaDB", ports, &relay, fixture.proxy.pid()?, async |port| {
+    let open = Paths::open("MariaDB", ports, &relay, fixture.proxy.pid()?, async |port| {
         sql::connect_app(port, SCHEMA).await
     });
-    let mut ways = open.await?;
-    let times = extent.operations;
-    ways.compare("point select", times * 6, extent, report, async |conn, id| {
-        Ok(conn.query_drop(select(id)).await?)
-    })
-    .await?;
-    ways.compare("point select, prepared", times * 6, extent, report, async |conn, id| {
-        Ok(conn.exec_drop("SELECT v, s FROM t WHERE id = ?", (id % ROWS,)).await?)
-    })
-    .await?;
-    ways.compare("bulk read", times.div_ceil(20), extent, report, async |conn, _| {
-        Ok(conn.query_drop("SELECT * FROM bulk").await?)
-    })
-    .await?;
-    ways.compare("update by key, autocommit", times * 2, extent, report, async |conn, id| {
-        Ok(conn.query_drop(update(id)).await?)
-    })
-    .await?;
-    ways.compare("local transaction of 4 statements", times, extent, report, async |conn, id| {
-        conn.query_drop("BEGIN").await?;
-        for statement in [select(id), update(id), select(id + 1), update(id + 1)] {
-            conn.query_drop(statement).await?;
-        }
-        Ok(conn.query_drop("COMMIT").await?)
-    })
-    .await
+    let mut paths = open.await?;
+    let times = size.operations;
+    paths
+        .compare("point select", times * 6, size, report, async |conn, id| {
+            Ok(conn.query_drop(select(id)).await?)
+        })
+        .await?;
+    paths
+        .compare("point select, prepared", times * 6, size, report, async |conn, id| {
+            Ok(conn.exec_drop("SELECT v, s FROM t WHERE id = ?", (id % ROWS,)).await?)
+        })
+        .await?;
+    paths
+        .compare("bulk read", times.div_ceil(20), size, report, async |conn, _| {
+            Ok(conn.query_drop("SELECT * FROM bulk").await?)
+        })
+        .await?;
+    paths
+        .compare("update by key, autocommit", times * 2, size, report, async |conn, id| {
+            Ok(conn.query_drop(update(id)).await?)
+        })
+        .await?;
+    paths
+        .compare("local transaction of 4 statements", times, size, report, async |conn, id| {
+            conn.query_drop("BEGIN").await?;
+            for statement in [select(id), update(id), select(id + 1), update(id + 1)] {
+                conn.query_drop(statement).await?;
+            }
+            Ok(conn.query_drop("COMMIT").await?)
+        })
+        .await
 }
 
-/// Global work. What each way flushes to disk, and when, is what tells them apart, so each commit is.
-async fn global(fixture: &mut Fixture, extent: Extent, report: &mut Report) -> Result<()> {
+/// Global work. Commits are flushed, because the paths differ mainly in what they flush and when.
+async fn global(fixture: &mut Fixture, size: Size, report: &mut Report) -> Result<()> {
     let direct = Kind::MYSQL_FAMILY.map(|kind| fixture.database(kind).port());
     let proxied = Kind::MYSQL_FAMILY.map(|kind| fixture.proxy.port(kind));
     let (mut plain, mut atone) = (both(direct).await?, both(proxied).await?);
     let cpus = [Cpu::of(fixture.proxy.pid()?)?, Cpu::of(fixture.coordinator.pid()?)?];
 
     let what = "MariaDB, global transaction, one branch";
-    let times =
-        rounds::<2>(extent, extent.operations, Clock::both(what, 1, cpus), report, async |way, id| {
-            match way {
-                0 => branch(&mut plain[1], id).await,
-                _ => one_branch(&mut atone[1], id).await,
-            }
-            .or_fail(what)
-        });
+    let times = rounds::<2>(size, size.operations, Clock::both(what, 1, cpus), report, async |path, id| {
+        match path {
+            0 => branch(&mut plain[1], id).await,
+            _ => one_branch(&mut atone[1], id).await,
+        }
+        .or_fail(what)
+    });
     for [plain, atone] in times.await? {
         report.ratio(&format!("{what}: Atone / local transaction"), atone / plain);
     }
 
     let what = "MySQL and MariaDB, two branches";
-    let times =
-        rounds::<3>(extent, extent.operations, Clock::both(what, 2, cpus), report, async |way, id| {
-            match way {
-                0 => two_plain(&mut plain, id).await,
-                1 => two_phases(&mut plain, id).await,
-                _ => two_branches(&mut atone, id).await,
-            }
-            .or_fail(what)
-        });
+    let times = rounds::<3>(size, size.operations, Clock::both(what, 2, cpus), report, async |path, id| {
+        match path {
+            0 => two_plain(&mut plain, id).await,
+            1 => two_phases(&mut plain, id).await,
+            _ => two_branches(&mut atone, id).await,
+        }
+        .or_fail(what)
+    });
     for [plain, xa, atone] in times.await? {
         report.ratio(&format!("{what}: XA / two local transactions"), xa / plain);
         report.ratio(&format!("{what}: Atone / two local transactions"), atone / plain);
@@ -148,7 +151,7 @@ async fn one_branch(conn: &mut Conn, id: u32) -> Result<()> {
     sql::commit(conn).await.map(drop)
 }
 
-/// Two local transactions, one after the other; nothing ties them together.
+/// Two independent local transactions in sequence.
 async fn two_plain(conns: &mut [Conn; 2], id: u32) -> Result<()> {
     for conn in conns {
         branch(conn, id).await?;
@@ -156,7 +159,7 @@ async fn two_plain(conns: &mut [Conn; 2], id: u32) -> Result<()> {
     Ok(())
 }
 
-/// An XA transaction, in two phases by hand.
+/// An XA transaction with two-phase commit.
 async fn two_phases(conns: &mut [Conn; 2], id: u32) -> Result<()> {
     for conn in conns.iter_mut() {
         conn.query_drop(format!("XA START 'x{id}'")).await?;
