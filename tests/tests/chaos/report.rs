@@ -17,8 +17,8 @@ pub struct Report {
 impl Report {
     /// Records the commit gap and recovery time of a fault or upgrade step.
     pub fn note(&mut self, what: String, gap: Duration, recovered: Duration) {
-        let (gap, after) = (gap.as_secs_f64(), recovered.as_secs_f64());
-        println!("{what}: {gap:.1} s without a commit, the next one {after:.1} s after recovery");
+        let (seconds, after) = (gap.as_secs_f64(), recovered.as_secs_f64());
+        println!("{what}: {seconds:.1} s without a commit, the next one {after:.1} s after recovery");
         self.gaps.entry(what).or_default().push((gap, recovered));
     }
 }
