@@ -1,9 +1,9 @@
-//! A coordinator with its log on this disk. Do many clients get more done than one, since their transactions share a sync? And ten
-//! million transactions, one after another: does memory or disk grow without end? It fails if not, or if so.
-//! `cargo bench -p atone-tc-server --bench endurance`; `-- --transactions N` for another number.
+//! Two checks on a coordinator with its log on disk: concurrent clients must share fsyncs, and memory and
+//! disk use must stay bounded over ten million transactions. Run
+//! `cargo bench -p atone-tc-server --bench endurance`, optionally with `-- --transactions N`.
 //!
-//! Each is begun, registers a branch with one lock, commits and has its undo record forgotten. Rates are printed for a
-//! feeling only: they are of this machine and this hour.
+//! Each transaction begins, registers a branch with one lock, commits and has its undo record deleted. The
+//! printed rates depend on the machine and its load.
 
 use atone_protocol::{
     BranchId, Client, ClientOptions, Lineage, LockKey, Register, Resource, TaskOutcome, Xid,
@@ -14,16 +14,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Clients at once, first one alone.
+/// The numbers of concurrent clients.
 const CROWDS: [u64; 4] = [1, 8, 64, CLIENTS];
-/// How long each crowd works.
+/// The duration of each round.
 const WORK: Duration = Duration::from_secs(3);
-/// Sixty-four get so much more done than one, at least.
+/// The minimum throughput of 64 clients, relative to one.
 const TOGETHER: f64 = 4.0;
 const CLIENTS: u64 = 512;
 const STEPS: u64 = 10;
-/// What a coordinator may need at any time, of memory and of disk, in MiB: of transactions that are finished it keeps the latest in full,
-/// and the outcomes of a quarter of an hour.
+/// The limits for memory and disk, in MiB. The coordinator retains the latest finished transactions in full,
+/// and 15 minutes of outcomes.
 const MOST: (u64, u64) = (2_048, 1_024);
 
 fn memory() -> u64 {

@@ -1,8 +1,8 @@
-//! Ten million held locks: how much memory the coordinator needs for them, with a snapshot made and with the log that led to
-//! them behind it. `cargo bench -p atone-tc-server`; with `-- --test` a hundredth of them.
+//! Measures the coordinator's memory for ten million held locks, including their log and a snapshot. Run
+//! `cargo bench -p atone-tc-server --bench held_locks`; `-- --test` takes a hundredth of them.
 //!
-//! Keys are those of tables with one BIGINT key, twelve bytes and as many digits as the number has. The coordinator runs in
-//! this process: what the asking side needs meanwhile counts too.
+//! The keys model a BIGINT primary key: twelve bytes plus the decimal digits. The coordinator runs in this
+//! process, so the client's memory counts too.
 
 use atone_protocol::{BranchId, Client, ClientOptions, Lineage, LockKey, Register, Xid};
 use std::error::Error;
@@ -23,7 +23,7 @@ fn key(n: u64) -> LockKey {
     LockKey { table: "shop.orders".into(), index: "PRIMARY".into(), key: value, shown: n.to_string() }
 }
 
-/// The n-th of many, in no order.
+/// Maps `n` to a pseudo-random key.
 fn scattered(n: u64) -> u64 {
     n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 24
 }

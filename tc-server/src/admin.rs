@@ -1,4 +1,4 @@
-//! The HTTP API for people and monitoring: the command line can do nothing that this cannot.
+//! The HTTP API for operators and monitoring. The CLI can do only what this API can.
 
 mod access;
 mod audit;
@@ -30,17 +30,17 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// How long people wait for an election.
+/// How long a request waits for an election.
 const ELECTION: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What the pages work with.
+/// The state shared by all handlers.
 pub struct Desk {
-    /// This node, and who leads.
+    /// This node and its cluster.
     pub cluster: Arc<Cluster>,
-    /// What people did by force.
+    /// The audit log of operator actions.
     pub(crate) audit: Arc<Audit>,
-    /// What others did, with transactions of their own.
+    /// The log of applications' requests for their own transactions.
     pub(crate) requests: Arc<Audit>,
     pub(crate) begun: Begun,
     pub(crate) spawner: Spawner,
@@ -49,25 +49,25 @@ pub struct Desk {
 type Ready = Arc<Desk>;
 
 impl Desk {
-    /// The leader's memory; [`follow`] has sent everybody on who asks another node for it.
+    /// The leader. [`follow`] has already redirected requests that reached another node.
     fn leader(&self) -> Result<Caller, Problem> {
         self.cluster.leader().ok_or_else(Problem::starting)
     }
 
-    /// Does it to its end, also when the client that has asked is gone.
+    /// Runs `act` to completion even if the client disconnects.
     async fn whole<T: Send + 'static>(
         &self,
         act: impl Future<Output = Result<T, Problem>> + Send + 'static,
     ) -> Result<T, Problem> {
         let (done, end) = oneshot::channel();
-        self.spawner.spawn("change of members", async move {
+        self.spawner.spawn("membership change", async move {
             let _ = done.send(act.await);
         });
         end.await.unwrap_or_else(|_| Err(Problem::starting()))
     }
 }
 
-/// An error as people get it.
+/// An HTTP error response.
 struct Problem(StatusCode, Value);
 
 impl Problem {
@@ -82,15 +82,15 @@ impl Problem {
     fn unknown(xid: Xid) -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
-            format!("no global transaction {xid}: it never began here, or its outcome is forgotten"),
+            format!("no global transaction {xid}: it never began, or is no longer retained"),
         )
     }
 
     fn starting() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "no node leads at the moment; try again")
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no leader; try again")
     }
 
-    /// Nothing was begun here, so that another node may be asked the same.
+    /// Marks the request as not attempted, so that the client may send it to another node.
     fn untried(mut self) -> Response {
         self.1["untried"] = true.into();
         self.into_response()
@@ -103,7 +103,7 @@ impl IntoResponse for Problem {
     }
 }
 
-/// What an answer that is no success means to people.
+/// Maps an unsuccessful answer to an HTTP error.
 fn problem(xid: Xid, answer: Answer, status: Option<TxStatus>) -> Problem {
     match answer {
         Answer::Refused(Refusal::Unknown) => Problem::unknown(xid),
@@ -118,17 +118,17 @@ fn problem(xid: Xid, answer: Answer, status: Option<TxStatus>) -> Problem {
         Answer::Refused(refusal) => Problem::bad(refusal),
         Answer::Unavailable(why) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, why),
         Answer::NotLeader(leader) => {
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("this node does not lead; '{leader}' may"))
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("this node is not the leader; try '{leader}'"))
         }
         answer @ (Answer::Done | Answer::Registered(_) | Answer::ReadChecked { .. } | Answer::Status(..)) => {
-            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, format!("answered {answer:?}"))
+            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }
     }
 }
 
-/// The routes, for those who hold a token, if there are any.
+/// All routes, behind the access check.
 pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
-    // What is asked of the leader's log and memory; any node shows the way.
+    // Routes that only the leader serves. Other nodes redirect.
     let led = Router::new()
         .route("/v1/transactions", get(transactions::list).post(transactions::begin))
         .route("/v1/transactions/{xid}", get(transactions::show))
@@ -149,9 +149,9 @@ pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
         .route("/v1/cluster/init", post(cluster::init))
         .route("/v1/audit", get(audit::list))
         .route("/metrics", get(metrics::render))
-        .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "no such page; the API is under /v1") })
+        .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "not found; the API is under /v1") })
         .method_not_allowed_fallback(|| async {
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "this page does not know that method")
+            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")
         })
         .with_state(desk)
         .layer(from_fn_with_state(guards.tokens.clone(), access::guard))
@@ -159,7 +159,7 @@ pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
         .layer(map_response(access::challenge))
 }
 
-/// Sends people on to the node that leads; while none does, they wait a moment.
+/// Redirects to the leader. While there is none, waits briefly for an election.
 async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Response {
     let deadline = Instant::now() + ELECTION;
     loop {
@@ -170,16 +170,16 @@ async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Re
         let other = desk.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
         let error = match desk.cluster.leader_http().await {
             Ok(http) if http != desk.cluster.place().http => return to(&http, request.uri()),
-            // Each listens for people on its own machine only.
+            // Both nodes have the same HTTP address, so each listens on loopback only.
             Ok(http) if other.is_some() => {
                 let (node, address) = other.unwrap_or_default();
                 let why = format!(
-                    "node {node} ({address}) leads, and is asked on its own machine only, at {http}; set http in its configuration \
-                     to an address that others reach"
+                    "the leader, node {node} ({address}), serves HTTP only on its own machine, at {http}; \
+                     set http in its configuration to an address that other machines can reach"
                 );
                 return Problem::new(StatusCode::SERVICE_UNAVAILABLE, why).untried();
             }
-            // It is about to lead, or has just ceased to.
+            // This node is about to lead, or has just stopped leading.
             Ok(_) => Problem::starting(),
             Err(error) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error),
         };
@@ -190,22 +190,22 @@ async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Re
     }
 }
 
-/// The same question, asked of another node. One with a certificate says https:// before its address.
+/// Redirects to the same path on another node. With TLS, `http` already includes the scheme.
 fn to(http: &str, page: &Uri) -> Response {
     let scheme = if http.contains("://") { "" } else { "http://" };
     Redirect::temporary(&format!("{scheme}{http}{page}")).into_response()
 }
 
-/// This process runs and answers; whether it is of use to anybody says [`health`].
+/// Liveness: the process responds. [`health`] reports readiness.
 async fn alive() -> Json<Value> {
     Json(json!({ "status": "alive" }))
 }
 
-/// Ready: this node can answer, or knows who can.
+/// Readiness: this node is the leader or knows it.
 async fn health(Shared(desk): Shared<Ready>, visitor: Visitor) -> Response {
     let me = desk.cluster.identity().map(|me| me.node);
     let leads = desk.cluster.node().and_then(|node| node.leader());
-    // One that has lost the majority takes itself for the leader still.
+    // A node that has lost the majority may still consider itself the leader.
     let leads = leads.filter(|(node, _)| Some(*node) != me || desk.cluster.leader().is_some());
     let (code, status) = match (desk.cluster.identity(), &leads) {
         (None, _) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for a cluster"),
@@ -217,7 +217,7 @@ async fn health(Shared(desk): Shared<Ready>, visitor: Visitor) -> Response {
         "node_id": desk.cluster.identity().map(|me| me.node),
         "leader": leads.map(|(node, _)| node),
     });
-    // Names of databases are not for everybody who may ask whether we are well.
+    // The health check needs no token, but database names do.
     if visitor.may_view() {
         let proxies = desk.cluster.leader().map(|leader| leader.proxies()).unwrap_or_default();
         let proxy = |(name, resources)| json!({ "name": name, "resources": resources });
@@ -226,7 +226,7 @@ async fn health(Shared(desk): Shared<Ready>, visitor: Visitor) -> Response {
     (code, Json(body)).into_response()
 }
 
-/// The parameters of a query, each at most once, none but `known`.
+/// Parses a query string. Unknown and repeated parameters are errors.
 fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, String>, Problem> {
     let uri: Uri = format!("/?{}", query.unwrap_or_default()).parse().map_err(Problem::bad)?;
     let axum::extract::Query(pairs) =
@@ -234,10 +234,10 @@ fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, 
     let mut found = BTreeMap::new();
     for (key, value) in pairs {
         if !known.contains(&key.as_str()) {
-            return Err(Problem::bad(format!("unknown parameter '{key}'; known are {}", known.join(", "))));
+            return Err(Problem::bad(format!("unknown parameter '{key}'; expected one of {}", known.join(", "))));
         }
         if found.insert(key.clone(), value).is_some() {
-            return Err(Problem::bad(format!("parameter '{key}' is there twice")));
+            return Err(Problem::bad(format!("duplicate parameter '{key}'")));
         }
     }
     Ok(found)
@@ -258,6 +258,6 @@ fn status(text: &str) -> Result<TxStatus, Problem> {
     let all = [Active, Committed, RollingBack, Blocked, RolledBack];
     all.into_iter().find(|status| status.as_str() == text).ok_or_else(|| {
         let words = all.map(TxStatus::as_str).join(", ");
-        Problem::bad(format!("status '{text}' is none of {words}"))
+        Problem::bad(format!("status '{text}' is not one of {words}"))
     })
 }

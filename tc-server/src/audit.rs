@@ -1,6 +1,8 @@
-//! What people did by force: one line of JSON when it is asked, durable before anything is proposed, and one with its
-//! outcome. A file of this node, never replicated: it tells who came here, whatever the cluster made of it. What programs do all day
-//! with transactions of their own is noted in the same way in a file of its own, so that it pushes nothing out of this one.
+//! The audit log. Each action has one JSON line that is durable before anything is proposed, and one with its
+//! outcome.
+//!
+//! The log belongs to the node and is not replicated, so it also records attempts that the cluster never saw.
+//! Applications' routine requests go to a second file, so that they cannot rotate operator actions away.
 
 use crate::clock::wall_ms;
 use serde_json::{Value, json};
@@ -10,39 +12,39 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A file that would grow beyond this is put aside, and a new one begun.
+/// A file is rotated before it exceeds this size.
 const FILE_BYTES: u64 = 8 << 20;
-/// Files put aside that are kept; older ones are deleted.
+/// The number of rotated files that are kept.
 const FILES: u32 = 9;
 
-/// What somebody wants to be done.
+/// A requested action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Deed {
     pub action: String,
     pub xid: String,
-    /// Empty: the whole transaction.
+    /// Empty for the whole transaction.
     pub branch: String,
-    /// As they call themselves.
+    /// The token's name or the self-declared name.
     pub who: String,
     pub why: String,
-    /// From where.
+    /// The client's address.
     pub peer: String,
 }
 
-/// What was done by force.
+/// The file for operator actions.
 pub(crate) const FORCED: &str = "audit.log";
-/// What was not.
+/// The file for applications' requests.
 pub(crate) const REQUESTS: &str = "requests.log";
 
-/// A log of one node.
+/// One rotating log file.
 pub(crate) struct Audit {
     path: PathBuf,
     most: u64,
-    /// One writes at a time.
+    /// Serializes writers.
     turn: Mutex<()>,
 }
 
-/// A deed that is noted and under way. Dropped without an end, it says so.
+/// A recorded action in progress. Dropping it records that the client did not wait.
 pub(crate) struct UnderWay {
     audit: Arc<Audit>,
     line: Value,
@@ -50,7 +52,7 @@ pub(crate) struct UnderWay {
 }
 
 impl Audit {
-    /// A file of this name; nothing is created until something is done.
+    /// A log with this file name. The file is created by the first event.
     pub fn new(directory: &Path, name: &str) -> Arc<Self> {
         Self::with_limit(directory.join(name), FILE_BYTES)
     }
@@ -59,12 +61,12 @@ impl Audit {
         Arc::new(Self { path, most, turn: Mutex::default() })
     }
 
-    /// Where it is, for sentences.
+    /// The file's path, for messages.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Notes durably what is about to be done.
+    /// Durably records an action before it runs.
     pub fn asked(self: &Arc<Self>, deed: &Deed) -> io::Result<UnderWay> {
         let id = format!("{:016x}", rand::random::<u64>());
         let line = json!({
@@ -81,7 +83,7 @@ impl Audit {
         Ok(UnderWay { audit: Arc::clone(self), line, ended: false })
     }
 
-    /// Appends a line and waits until it is on the disk. What was not written whole is taken back.
+    /// Appends and syncs a line. A partial write is truncated away.
     fn append(&self, line: &Value) -> io::Result<()> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         let text = format!("{line}\n");
@@ -107,7 +109,7 @@ impl Audit {
         if length == 0 { sync_directory(&self.path) } else { Ok(()) }
     }
 
-    /// `audit.log` becomes `audit.log.1`, that `audit.log.2`, and so on; the last one goes.
+    /// Renames `audit.log` to `audit.log.1`, that to `audit.log.2`, and so on. The oldest is overwritten.
     fn rotate(&self) -> io::Result<()> {
         for number in (0..FILES).rev() {
             match fs::rename(self.file(number), self.file(number + 1)) {
@@ -118,7 +120,7 @@ impl Audit {
         sync_directory(&self.path)
     }
 
-    /// The newest is 0.
+    /// The path of a file by its rotation number. The current file is 0.
     fn file(&self, number: u32) -> PathBuf {
         let mut path = self.path.clone().into_os_string();
         if number > 0 {
@@ -127,7 +129,7 @@ impl Audit {
         path.into()
     }
 
-    /// The latest deeds first, each with its outcome; perhaps only those about one transaction.
+    /// The newest events with their outcomes, optionally for one transaction.
     pub fn latest(&self, xid: Option<&str>, limit: usize) -> io::Result<Vec<Value>> {
         let mut ends: BTreeMap<String, Value> = BTreeMap::new();
         let mut deeds = Vec::new();
@@ -158,7 +160,7 @@ impl Audit {
 }
 
 impl UnderWay {
-    /// Notes how it ended. The deed is done already: a line that cannot be written is only told to the log.
+    /// Records the outcome. The action has already run, so a write error is only logged.
     pub fn ended(mut self, outcome: &str) {
         self.note(outcome);
     }
@@ -168,7 +170,7 @@ impl UnderWay {
         self.line["outcome"] = json!(outcome);
         self.line["ended_at"] = json!(time(wall_ms()));
         if let Err(error) = self.audit.append(&self.line) {
-            tracing::error!(path = %self.audit.path.display(), %error, "not in the audit log: {}", self.line);
+            tracing::error!(path = %self.audit.path.display(), %error, "cannot write to the audit log: {}", self.line);
         }
     }
 }
@@ -176,7 +178,7 @@ impl UnderWay {
 impl Drop for UnderWay {
     fn drop(&mut self) {
         if !self.ended {
-            self.note("asked, but whoever asked did not wait for the outcome");
+            self.note("unknown: the client did not wait for the outcome");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `atone`: arguments, calls of the HTTP API, and what is printed. Decides nothing by itself.
+//! The `atone` command: parses arguments, calls the HTTP API and prints the result.
 
 mod certs;
 mod cluster;
@@ -13,7 +13,7 @@ mod trust;
 use clap::{Args, Parser, Subcommand};
 use serde_json::{Value, json};
 
-/// Looks at and decides Atone's global transactions.
+/// Inspect and manage Atone's global transactions, locks and coordinator cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = "atone",
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
     after_help = "Examples:\n  atone tx list --status active\n  atone tx show 01K…\n  atone locks list --table shop.item --key 42\n  atone tx rollback 01K… --reason 'stuck since noon'\n  atone tx resolve 01K… --branch 8f… --restore --reason 'the import was wrong'\n  atone audit --limit 20\n  atone cluster status\n\nWhere the coordinator asks for a token, it is the text of --token-file, or of the variable ATONE_TOKEN."
 )]
 pub struct Arguments {
-    /// The coordinator's HTTP address; of a cluster any node's, or several with commas between them.
+    /// The coordinator's HTTP address. For a cluster, any node, or several separated by commas.
     #[arg(
         long,
         global = true,
@@ -43,50 +43,50 @@ pub struct Arguments {
 enum Work {
     #[command(flatten)]
     Ask(Command),
-    /// Makes certificates for coordinators and proxies; needs no coordinator.
+    /// Create TLS certificates for coordinators and proxies (offline).
     #[command(subcommand)]
     Certs(certs::Certs),
-    /// Makes tokens for the HTTP API; needs no coordinator.
+    /// Create tokens for the HTTP API (offline).
     #[command(subcommand)]
     Token(token::Tokened),
-    /// Checks proxy.toml or tc.toml against what is there, and says what to mend.
+    /// Check proxy.toml or tc.toml against the environment and report what to fix.
     ///
-    /// Databases, coordinators, certificates, clocks and ports: a line for each, and exit code 1 if something must be mended.
-    /// Nothing is changed. It is the same as `atone-proxy --check` or `atone-tc --check`, which it runs.
+    /// Checks databases, coordinators, certificates, clocks and ports, prints one line per check, and exits
+    /// with 1 if any fails. Changes nothing. It runs `atone-proxy --check` or `atone-tc --check`.
     Doctor {
-        /// The file.
+        /// The configuration file.
         #[arg(long, value_name = "FILE")]
         config: std::path::PathBuf,
     },
 }
 
-/// What a coordinator is asked.
+/// The commands that call a coordinator.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Global transactions.
+    /// List, inspect and decide global transactions.
     #[command(subcommand)]
     Tx(Tx),
-    /// Global locks.
+    /// List global locks.
     #[command(subcommand)]
     Locks(Locks),
-    /// The nodes of the coordinator.
+    /// Manage the coordinator cluster.
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Whether the coordinator is ready, and which proxies are connected.
+    /// Show whether the coordinator is ready, and which proxies are connected.
     Health,
-    /// What people began, decided and resolved by hand at this coordinator, latest first.
+    /// Show this node's audit log, newest first.
     ///
-    /// Each line was on the coordinator's disk before the action was begun (`audit.log` in its data directory; `requests.log` for
-    /// what programs do with transactions that they have begun over HTTP). An action without an outcome was under way when the
-    /// coordinator ended.
+    /// Each event is on disk before its action starts: in `audit.log` in the data directory, or in
+    /// `requests.log` for applications that manage their own transactions over HTTP. An event without an
+    /// outcome was in progress when the coordinator stopped.
     Audit {
-        /// Only what concerns this transaction.
+        /// Only events for this transaction.
         #[arg(long)]
         xid: Option<String>,
-        /// Only what was done by force: `audit.log`.
+        /// Only operator actions (`audit.log`).
         #[arg(long)]
         forced: bool,
-        /// At most so many.
+        /// Maximum number of events.
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
@@ -94,68 +94,68 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Tx {
-    /// The newest transactions; finished ones stay for an hour.
+    /// List the newest transactions. Finished ones are retained for an hour.
     List {
-        /// Only these: active, committed, rolling_back, blocked or rolled_back.
+        /// Only this status: active, committed, rolling_back, blocked or rolled_back.
         #[arg(long)]
         status: Option<String>,
-        /// At most so many.
+        /// Maximum number of transactions.
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
-    /// One transaction with its branches, locks and timeline, and the rows that block it.
+    /// Show a transaction with its branches, locks, timeline and any dirty rows.
     ///
-    /// For each blocked branch a proxy reads the rows that stand in the way: every column as it was before the branch,
-    /// as the branch left it, and as it is now; `*` marks the columns that somebody else has changed. Nothing is
-    /// locked or changed by that. Texts and times are in quotes, times in UTC, bytes are x'…', - is no such row.
+    /// For each blocked branch, a proxy reads the dirty rows and shows each column's before image, after
+    /// image and current value. `*` marks columns changed by a dirty write. Nothing is locked or changed.
+    /// Text and times are quoted, times are in UTC, bytes are x'…', and - means no such row.
     Show {
         /// The transaction.
         xid: String,
-        /// At most so many rows of each branch (20), and of every branch that can still be undone.
+        /// Show up to N rows (default 20) of every unfinished branch, not only of blocked ones.
         #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "20")]
         rows: Option<u32>,
-        /// Rows too that stand in nobody's way, which are only counted otherwise.
+        /// Also show rows that are not dirty.
         #[arg(long)]
         all: bool,
     },
-    /// Begins a transaction and prints its xid.
+    /// Begin a global transaction and print its xid.
     Begin {
-        /// What people call it.
+        /// A label for the transaction.
         #[arg(long)]
         name: Option<String>,
-        /// How long it may stay undecided, in milliseconds.
+        /// Roll back if it is not decided within this many milliseconds.
         #[arg(long)]
         timeout_ms: Option<u64>,
-        /// Whose it is, where several share the coordinator.
+        /// The tenant that owns the transaction.
         #[arg(long)]
         tenant: Option<String>,
         #[command(flatten)]
         who: Who,
     },
-    /// Commits a transaction.
+    /// Commit a global transaction.
     Commit {
         /// The transaction.
         xid: String,
         #[command(flatten)]
         who: Who,
     },
-    /// Rolls a transaction back; tries again when it is blocked.
+    /// Roll back a global transaction, or retry a blocked rollback.
     Rollback {
         /// The transaction.
         xid: String,
-        /// Why, for the timeline.
+        /// The reason, recorded in the timeline.
         #[arg(long)]
         reason: Option<String>,
         #[command(flatten)]
         who: Who,
     },
-    /// Ends a blocked branch, or one whose database is gone, in the way you choose; its locks are freed when it is done.
+    /// Resolve a blocked branch, or one whose database is lost, and release its locks.
     ///
-    /// A branch is blocked when somebody changed its rows behind the proxy, so that its undo might destroy what they
-    /// did. Look first: `atone tx show XID` prints the rows before, after and now. Exactly one way must be named. The
-    /// choice is logged before anything happens, holds through crashes, and stands in the transaction's timeline and in
-    /// `atone audit`. Other branches of the transaction are not touched by it: older ones on the same database are
-    /// undone next, and may be blocked in turn.
+    /// A branch is blocked when its rows were changed without going through the proxy (a dirty write), so
+    /// that its undo would overwrite that change. Run `atone tx show XID` first to see the rows. Choose
+    /// exactly one resolution. It is logged before anything happens, survives crashes, and appears in the
+    /// timeline and in `atone audit`. Older branches on the same database are undone next, and may be blocked
+    /// too.
     Resolve {
         /// The transaction.
         xid: String,
@@ -164,7 +164,7 @@ enum Tx {
         branch: String,
         #[command(flatten)]
         how: How,
-        /// Why, for the timeline and the audit log.
+        /// The reason, recorded in the timeline and the audit log.
         #[arg(long)]
         reason: String,
         #[command(flatten)]
@@ -172,10 +172,10 @@ enum Tx {
     },
 }
 
-/// Who acts.
+/// The operator's name.
 #[derive(Debug, Args)]
 struct Who {
-    /// Who acts, for the audit log; your user name, if you do not say.
+    /// The name recorded in the audit log [default: your user name].
     #[arg(long, value_name = "WHO")]
     by: Option<String>,
 }
@@ -187,23 +187,23 @@ impl Who {
     }
 }
 
-/// How a branch ends that cannot end by itself.
+/// The resolution of a branch.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct How {
-    /// Try the undo again: after you have mended the rows. It is blocked again if they still differ.
+    /// Retry the undo after you have fixed the rows. The branch is blocked again if they still differ.
     #[arg(long)]
     retry: bool,
-    /// Make all rows of the branch what they were before it, WHATEVER STANDS THERE NOW: what somebody else wrote into them
-    /// is lost. All or nothing; when a constraint forbids it, nothing is changed and the branch stays blocked.
+    /// Write the before images to all rows of the branch, OVERWRITING any later changes. Atomic: if a
+    /// constraint fails, nothing is changed and the branch stays blocked.
     #[arg(long)]
     restore: bool,
-    /// Undo NOTHING of the branch: all its rows stay as they are now, also those that nobody else touched, and its undo
-    /// record is put out of use for ever. You mend by hand what should not stay.
+    /// Undo NOTHING: keep all rows of the branch as they are, including those that are not dirty, and discard
+    /// its undo record. Any repair is then manual.
     #[arg(long)]
     keep_current: bool,
-    /// Its database is GONE FOR GOOD (replaced, or restored from a backup of before the proxies knew it): nothing is done
-    /// there, and nobody waits for it any more. Refused while a proxy reaches it.
+    /// Abandon the branch because its database is PERMANENTLY LOST or replaced. Nothing is undone. Refused
+    /// while a proxy serves that database.
     #[arg(long)]
     gone: bool,
 }
@@ -221,7 +221,7 @@ impl How {
 
 #[derive(Debug, Subcommand)]
 enum Locks {
-    /// Who holds which rows.
+    /// List held global locks and their holders.
     List {
         /// Only in this database (the name in the proxy's configuration).
         #[arg(long)]
@@ -232,35 +232,35 @@ enum Locks {
         /// Only this key, as it is shown.
         #[arg(long)]
         key: Option<String>,
-        /// Only those of this transaction.
+        /// Only locks of this transaction.
         #[arg(long)]
         xid: Option<String>,
     },
 }
 
-/// An answer, and how people read it.
+/// An API response and the function that formats it.
 type Shown = (Value, fn(&Value) -> String);
 
-/// A page of a transaction.
+/// The path of an action on a transaction.
 fn path(xid: &str, page: &str) -> String {
     format!("/v1/transactions/{}/{page}", http::segment(xid))
 }
 
-/// Why a command brought nothing.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// One that asks a coordinator.
+    /// A call to a coordinator failed.
     #[error(transparent)]
     Call(#[from] http::CallError),
-    /// One that makes files.
+    /// A file could not be created.
     #[error(transparent)]
     Made(#[from] made::MadeError),
-    /// One that checks them.
+    /// A configuration check failed.
     #[error(transparent)]
     Doctor(#[from] doctor::DoctorError),
 }
 
-/// Runs a command and gives back what to print.
+/// Runs a command and returns its output.
 pub fn run(arguments: &Arguments) -> Result<String, CommandError> {
     match &arguments.command {
         Work::Ask(command) => Ok(ask(arguments, command)?),

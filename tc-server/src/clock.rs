@@ -1,18 +1,18 @@
-//! The leader's time: the wall clock, but never behind what the log has seen, and never standing still.
+//! The leader's clock: wall time, but never behind the log and never standing still.
 //!
-//! A log that was once stamped by a clock a day ahead would otherwise keep every deadline from falling for that day.
+//! Otherwise one entry stamped by a clock that was a day ahead would stop all timeouts for a day.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
-/// Milliseconds since 1970, by the wall clock.
+/// The wall clock in Unix milliseconds.
 pub(crate) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A clock that only goes forward, at least as fast as time does.
+/// A monotonic clock that advances at least as fast as real time.
 pub struct Clock {
     wall: Box<dyn Fn() -> u64 + Send + Sync>,
     last: Mutex<(u64, Instant)>,
@@ -25,17 +25,17 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// By a wall clock, which tells milliseconds since 1970 and may be set.
+    /// A clock based on `wall`, which returns Unix milliseconds and may jump.
     pub fn by(wall: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self { wall: Box::new(wall), last: Mutex::new((0, Instant::now())) }
     }
 
-    /// Milliseconds since 1970, or a little later than that.
+    /// The time in Unix milliseconds. It may be ahead of the wall clock.
     pub fn now(&self) -> u64 {
         self.at_least((self.wall)())
     }
 
-    /// From here on it is `ms` at the earliest.
+    /// Advances the clock to at least `ms`, and returns the time.
     pub fn at_least(&self, ms: u64) -> u64 {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let elapsed = last.1.elapsed().as_millis() as u64;

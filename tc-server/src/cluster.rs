@@ -1,7 +1,7 @@
-//! This node's part in its cluster: which node it is, if it is one yet, and whether it leads.
+//! This node's place in the cluster: its identity, its Raft node, and its periods of leadership.
 //!
-//! A leader's memory is made when this node is elected and given up when it is not any more; whoever worked with it
-//! looks for the next one. How members change is in `raft`, what a leader does in `dispatch`.
+//! A `Leader` is created when this node is elected and dropped when it loses leadership. Its callers then
+//! look for the next leader. Membership changes are in `raft`, and the leader's work is in `leader`.
 
 mod belonging;
 mod letters;
@@ -20,22 +20,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often nodes tell each other how far their logs reach.
+/// How often the leader sends the acknowledged log indexes.
 const TELL: Duration = Duration::from_secs(1);
-/// How often what was told is stored: after so many tellings.
+/// The indexes are stored once in this many intervals.
 const STORE: u32 = 10;
-/// How often it is looked whether the log is long enough for a snapshot.
+/// How often to check whether a snapshot is due.
 const COMPACT: Duration = Duration::from_millis(500);
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// Where others reach this node.
+/// The addresses at which others reach this node.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// Nodes and proxies.
+    /// The gRPC address, for nodes and proxies.
     pub grpc: String,
-    /// Its operator has said so; otherwise it is what it listens on.
+    /// `grpc` comes from `advertise`, not from the listen address.
     pub said: bool,
-    /// People; with `https://` before it, where TLS is spoken.
+    /// The HTTP address, prefixed with `https://` if TLS is on.
     pub http: String,
 }
 
@@ -47,18 +47,18 @@ pub struct Cluster {
     outside: Arc<Outside>,
     reached: Reached,
     inbox: Arc<Inbox>,
-    /// Whose the directory is; none while it waits for a cluster.
+    /// `None` while the node waits to join a cluster.
     identity: watch::Sender<Option<Identity>>,
     node: watch::Sender<Option<Arc<Node>>>,
     seat: watch::Sender<Option<Caller>>,
-    /// Why it can go on no more.
+    /// The fatal error, once there is one.
     ended: watch::Sender<Option<String>>,
-    /// Where people reach the leader, as it was last asked: its address, and that.
+    /// Cache of the leader's gRPC address and its HTTP address.
     leader_http: Mutex<Option<(String, String)>>,
 }
 
 impl Cluster {
-    /// Opens the directory; nothing runs yet.
+    /// Opens the data directory without starting the node.
     pub fn open(config: &Config, place: Place, outside: Outside) -> Result<Self, NodeError> {
         let directory = Directory::open(&config.data_dir)?;
         let identity = belonging::identity(config, &directory)?;
@@ -87,12 +87,12 @@ impl Cluster {
         self.seat.borrow().clone()
     }
 
-    /// Whose the directory is.
+    /// This node's identity, once it has one.
     pub fn identity(&self) -> Option<Identity> {
         *self.identity.borrow()
     }
 
-    /// What it stores.
+    /// The data directory.
     pub fn directory(&self) -> &Directory {
         &self.directory
     }
@@ -108,14 +108,14 @@ impl Cluster {
         seat.wait_for(Option::is_some).await.ok().and_then(|leader| leader.clone())
     }
 
-    /// Waits until this node must stop, and says why.
+    /// Waits for a fatal error and returns it.
     pub async fn failed(&self) -> String {
         let mut ended = self.ended.subscribe();
         let why = ended.wait_for(Option::is_some).await;
         why.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
-    /// Runs as the node that the directory belongs to, as soon as it belongs to one, for ever.
+    /// Waits until the directory has an identity, then runs the node.
     pub async fn run(self: Arc<Self>, spawner: Spawner) {
         let mut identity = self.identity.subscribe();
         let Ok(me) = identity.wait_for(Option::is_some).await.map(|me| *me) else { return };
@@ -126,7 +126,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the node when the others let it; what forbids it ends the process.
+    /// Like [`Cluster::take_part`], but treats an error as fatal to the process.
     pub async fn go_on(self: &Arc<Self>, me: Identity, prepared: Prepared, spawner: &Spawner) {
         if let Err(error) = self.take_part(me, prepared, spawner).await {
             self.end(error.to_string());
@@ -137,7 +137,7 @@ impl Cluster {
         self.ended.send_replace(Some(why));
     }
 
-    /// Starts the node, once the others know of nothing against it.
+    /// Starts the node, once its peers confirm that it has lost no acknowledged entry.
     pub async fn take_part(
         self: &Arc<Self>,
         me: Identity,
@@ -152,7 +152,7 @@ impl Cluster {
         let (node, batcher) = Node::start(prepared, &self.directory, options, absorb).await?;
         spawner.spawn("raft batcher", batcher);
         let node = Arc::new(node);
-        // From here on other nodes are answered.
+        // From here on, peer requests are answered.
         self.node.send_replace(Some(Arc::clone(&node)));
         if me.founder {
             node.found(&self.place.grpc).await?;
@@ -160,7 +160,7 @@ impl Cluster {
         let (standing, chance) = (Arc::clone(&node), Arc::clone(&self.outside.chance));
         spawner.spawn("elections", async move { standing.stand_for_election(&*chance).await });
         let (this, watched) = (Arc::clone(self), Arc::clone(&node));
-        spawner.spawn("end of raft", async move { this.end(watched.failed().await) });
+        spawner.spawn("raft failure", async move { this.end(watched.failed().await) });
         let (this, telling) = (Arc::clone(self), Arc::clone(&node));
         let compacted = Arc::clone(&node);
         spawner.spawn("snapshots", async move {
@@ -169,12 +169,12 @@ impl Cluster {
                 compacted.compact().await;
             }
         });
-        spawner.spawn("reach of logs", async move { this.tell_reached(telling).await });
+        spawner.spawn("acknowledged indexes", async move { this.tell_reached(telling).await });
         spawner.spawn("lead", Arc::clone(self).lead(node, spawner.clone()));
         Ok(())
     }
 
-    /// Leads whenever this node is elected.
+    /// Runs a `Leader` each time this node is elected.
     async fn lead(self: Arc<Self>, node: Arc<Node>, spawner: Spawner) {
         loop {
             let term = node.elected().await;
@@ -184,14 +184,14 @@ impl Cluster {
             let (path, alone) = (self.directory.path(), node.members().len() == 1);
             let former = if alone { runs::load(path) } else { Vec::new() };
             let leader = Leader::new(part, Arc::clone(&self.inbox), &self.outside, office, former);
-            // What it began with would be another's otherwise.
+            // If leadership was lost meanwhile, its starting index could include another leader's entries.
             if !node.leads(term) {
                 continue;
             }
             let noted = if alone { runs::store(path, leader.reached()) } else { runs::forget(path) };
             if let Err(error) = noted {
                 return self
-                    .end(format!("data_dir {}: {error}; mend its disk, and start again", path.display()));
+                    .end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
             }
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "drive", &leader, async move { driven.drive().await });
@@ -199,7 +199,7 @@ impl Cluster {
             while_leading(&spawner, "conclude", &leader, async move { driven.conclude().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
-            tracing::info!(node = node.identity().node, term, "this node leads");
+            tracing::info!(node = node.identity().node, term, "became leader");
             self.seat.send_replace(Some(leader));
             tokio::select! {
                 () = node.deposed(term) => {}
@@ -207,18 +207,18 @@ impl Cluster {
             }
             self.seat.send_replace(None);
             drop(in_office);
-            tracing::info!(node = node.identity().node, term, "this node leads no more");
+            tracing::info!(node = node.identity().node, term, "leadership lost");
         }
     }
 
     async fn preside(&self, node: &Node) {
         if let Err(error) = node.tidy_members(&self.place.grpc, self.place.said).await {
-            tracing::warn!("the list of members is not in order: {error}");
+            tracing::warn!("cannot update the cluster membership: {error}");
         }
         std::future::pending().await
     }
 
-    /// Remembers how far the logs of all nodes reach, and tells the others.
+    /// While this node leads, records the acknowledged log indexes and sends them to the other nodes.
     async fn tell_reached(&self, node: Arc<Node>) {
         for round in 1.. {
             tokio::time::sleep(TELL).await;
@@ -227,7 +227,7 @@ impl Cluster {
                 let known = self.reached.known();
                 let me = node.identity();
                 let others = node.members().into_iter().filter(|member| member.node != me.node);
-                // One that is not there has nothing to remember.
+                // Errors are ignored: an unreachable node gets the indexes next time.
                 let tell = |member: Member| {
                     let ask = Ask::Reached(known.clone());
                     let letter = Letter { cluster: me.cluster, from: me.node, to: member.node, ask };
@@ -241,17 +241,17 @@ impl Cluster {
         }
     }
 
-    /// Lets another node lead, if there is one that can, so that nobody waits for an election.
+    /// Transfers leadership if possible, so that a shutdown does not cost an election timeout.
     pub async fn hand_over(&self) {
         let Some(node) = self.node().filter(|_| self.leader().is_some()) else { return };
         if let Some(heir) = node.heir()
             && let Err(error) = node.hand_over(heir).await
         {
-            tracing::info!("the others will elect a leader: {error}");
+            tracing::info!("leadership transfer failed; the other nodes will elect a leader: {error}");
         }
     }
 
-    /// Ends the node, and lets others use the directory.
+    /// Stops the node and unlocks the data directory.
     pub async fn stop(&self) {
         self.reached.store();
         if let Some(node) = self.node() {
@@ -260,9 +260,9 @@ impl Cluster {
         self.directory.release();
     }
 
-    /// Where people reach the leader, if it is another node.
+    /// The leader's HTTP address.
     pub async fn leader_http(&self) -> Result<String, PeerError> {
-        let none = || PeerError::Refused("no node leads at the moment; try again".to_owned());
+        let none = || PeerError::Refused("the cluster has no leader; try again".to_owned());
         let node = self.node().ok_or_else(none)?;
         let (_, address) = node.leader().ok_or_else(none)?;
         let known = || self.leader_http.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,36 +1,38 @@
-//! The coordinator's configuration file. Unknown keys are errors: a misspelt key must not silently do nothing.
+//! The coordinator's configuration file. Unknown keys are errors, so that a misspelled key is not silently
+//! ignored.
 
 use atone_protocol::tls::Files;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
-/// What `tc.toml` says.
+/// The contents of `tc.toml`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The number of a node that begins a cluster of its own (1); fixed once the data directory exists. A node that joins
-    /// one is given its number.
+    /// The id of a node that creates its own cluster (default 1). It cannot change later. A joining node is
+    /// assigned its id.
     pub node_id: Option<u64>,
-    /// Where proxies connect (gRPC), `host:port`; port 0 takes any free one.
+    /// The gRPC address for proxies and nodes, as `host:port`. Port 0 picks a free port.
     pub listen: String,
-    /// Where other nodes and proxies reach `listen`, if that is not what it says (`0.0.0.0`, or behind a NAT).
+    /// The gRPC address as others reach it, if that differs from `listen` (`0.0.0.0`, or NAT).
     pub advertise: Option<String>,
-    /// A node without data waits until it is taken into a cluster, instead of beginning one of its own.
+    /// With an empty data directory, wait to be added to a cluster instead of creating one.
     pub join: bool,
-    /// Where people and monitoring connect (HTTP), `host:port`.
+    /// The HTTP address for operators and monitoring, as `host:port`.
     pub http: String,
-    /// Everything this node stores.
+    /// The directory for everything this node stores.
     pub data_dir: PathBuf,
-    /// This node's certificate: proxies, nodes and people must speak TLS then.
+    /// This node's certificate. With it, both ports require TLS.
     pub tls: Option<Files>,
-    /// Who may use the HTTP API, as `atone token create` writes it; without it, whoever reaches the port.
+    /// The tokens for the HTTP API (`atone token create`). Without it, the API has no authentication.
     pub tokens_file: Option<PathBuf>,
-    /// Other machines may come in without TLS, and without tokens.
+    /// Allows addresses other than loopback without TLS and tokens.
     pub insecure: bool,
-    /// It runs inside a proxy, which alone speaks gRPC with it, on this machine and without TLS. Not a setting.
+    /// The coordinator is embedded in a proxy, its only gRPC client, which connects over loopback without
+    /// TLS. Not a configuration key.
     #[serde(skip)]
     pub inside: bool,
-    /// A snapshot is made after this many bytes of log. Not a setting: tests make it small.
+    /// Bytes of log after which a snapshot is taken. Not a configuration key; tests lower it.
     #[serde(skip)]
     pub snapshot_after: u64,
 }
@@ -59,23 +61,24 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("{}: {source}; name an existing file with --config", path.display())]
     Read {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The file is not what it should be.
-    #[error("{}: {why}known keys are node_id, listen, advertise, join, http, data_dir, tokens_file, insecure and [tls]", path.display())]
+    /// The file is invalid.
+    #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure and \
+         [tls]", path.display())]
     Parse {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Where and what; ends with a line break.
+        /// The parser's message, which ends with a line break.
         why: String,
     },
 }
 
 impl Config {
-    /// What the names of the settings begin with in the file that has them: a coordinator inside a proxy has them in the proxy's.
+    /// The prefix of these keys in messages. An embedded coordinator's keys are in the proxy's file.
     pub(crate) fn prefix(&self) -> &'static str {
         if self.inside { "coordinator_" } else { "" }
     }

@@ -1,7 +1,7 @@
-//! The leader's memory and what it drives: waiters for locks, hints, and the tasks of phase two.
+//! The leader's memory: the lock queue, deadlock detection, branch reports and phase-two scheduling.
 //!
-//! Nothing here is replicated and nothing here is true by itself: all of it is rebuilt from the state after a start.
-//! Lock order, without exception: the state's, then `memory`'s; neither is ever held over an await.
+//! Nothing here is replicated or authoritative. Each new leader rebuilds it from the state. Lock order,
+//! without exception: the state's lock, then `memory`'s. Neither is held over an await.
 
 mod checks;
 mod commit;
@@ -35,7 +35,8 @@ use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 
-/// Where applied effects wait for the driver. They coalesce, and there are never more than applied proposals.
+/// Effects of applied entries that wait for the driver. They are merged, and bounded by the applied
+/// proposals.
 #[derive(Default)]
 pub struct Inbox {
     effects: Mutex<Effects>,
@@ -43,7 +44,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Takes note of effects; called as entries are applied, before anybody is answered.
+    /// Queues effects. Called as entries are applied, before any caller gets its reply.
     pub fn absorb(&self, effects: Effects) {
         self.effects.lock().unwrap_or_else(PoisonError::into_inner).merge(effects);
         self.wake.notify_one();
@@ -54,27 +55,28 @@ impl Inbox {
     }
 }
 
-/// The leader, for as long as this node is it; another time there is another one, which remembers nothing of this.
+/// One period of leadership (a "run"). If this node leads again, it gets a new `Leader` with empty memory.
 pub struct Leader {
     node: Arc<Node>,
     proposer: Proposer,
-    /// Closed when its time is over.
+    /// Closed when leadership is lost.
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
-    /// Reports wait to be proposed.
+    /// Signalled when task reports wait to be proposed.
     reported: Notify,
     clock: Arc<Clock>,
-    /// Names this run: counts of another cannot be compared with its own.
+    /// Random id of this run. Undo counts of different runs cannot be compared.
     run: u64,
-    /// What it had applied when it began.
+    /// The applied index at the start of this run.
     since: u64,
-    /// The runs before this one, as far as they are known.
+    /// The earlier runs, as far as they are known.
     former: Vec<(String, u64)>,
 }
 
 impl Leader {
-    /// A leader over a node that has applied its log; what was decided and not finished is taken up again.
+    /// Starts a run on a node that has applied its whole log, and resumes phase two of unfinished
+    /// transactions.
     pub fn new(
         (node, proposer): (Arc<Node>, Proposer),
         inbox: Arc<Inbox>,
@@ -100,33 +102,33 @@ impl Leader {
         &self.node
     }
 
-    /// How much it has applied in office. What it applies after that is the next one's.
+    /// The last index applied during this run. Later entries belong to the next leader.
     pub fn applied(&self) -> u64 {
         let applied = self.node.applied_in(self.proposer.term());
         // A node may lead twice in one term.
         let applied = applied.filter(|_| self.term.has_changed().is_ok()).unwrap_or(self.since);
-        // Raft tells of an entry a moment after it has answered.
+        // Raft's metrics lag slightly behind its replies.
         applied.max(self.proposer.answered())
     }
 
-    /// How far its log has come.
+    /// The log position to report to proxies.
     pub fn reached(&self) -> Reached {
         let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
         Reached { cluster, entry: self.applied(), run, since: self.since, former: self.former.clone() }
     }
 
-    /// To change the state as this leader.
+    /// The proposer for this term.
     pub fn proposer(&self) -> &Proposer {
         &self.proposer
     }
 
-    /// Waits until it leads no more.
+    /// Waits until leadership is lost.
     pub async fn over(&self) {
         // Nothing is ever sent.
         let _ = self.term.clone().changed().await;
     }
 
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub fn now(&self) -> u64 {
         self.clock.now()
     }
@@ -135,7 +137,7 @@ impl Leader {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// State and memory together, in the one order.
+    /// Locks the state and the memory, in that order.
     fn with<T>(&self, act: impl FnOnce(&State, &mut Memory) -> T) -> T {
         self.node.read(|state| {
             let mut memory = self.memory();

@@ -1,4 +1,5 @@
-//! The two ports: who comes in, over TLS if there is a certificate, and who he is. What he may do is decided inside.
+//! The gRPC and HTTP listeners: accepting connections, TLS handshakes and peer identity. The services
+//! authorize requests.
 
 mod guest;
 mod plain;
@@ -20,40 +21,40 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
-/// Handshakes under way at once; who comes later waits.
+/// Maximum concurrent TLS handshakes. Further connections wait in the backlog.
 const HANDSHAKES: usize = 1024;
-/// How long one may take.
+/// Timeout of a handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// The same trouble with the same machine is told again after this.
+/// The same error from the same host is logged once in this interval.
 const TELL_AGAIN: Duration = Duration::from_secs(600);
-/// Machines whose trouble is remembered.
+/// Maximum hosts whose last error is remembered.
 const TOLD: usize = 1_000;
-/// People and monitors inside at once: those who only hold a connection must not take the files that the log needs.
+/// Maximum HTTP connections, so that idle clients cannot use up the file descriptors that the Raft log needs.
 const PEOPLE: usize = 1000;
 /// The first byte of a TLS handshake.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// Who comes to a port.
+/// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum For {
-    /// Proxies and nodes, by gRPC; with certificates of their own.
+    /// Proxies and nodes, over gRPC with client certificates.
     Peers,
-    /// People and monitoring, by HTTP.
+    /// Operators and monitoring, over HTTP.
     People,
 }
 
-/// An open port.
+/// A listening port.
 pub(crate) struct Door {
     listener: TcpListener,
     guests: For,
     tls: Option<Arc<Tls>>,
     handshakes: FuturesUnordered<BoxFuture<'static, Handshake>>,
-    /// What was said of each machine last, and when.
+    /// The last error logged for each host, and when.
     told: BTreeMap<IpAddr, (String, Instant)>,
     places: Arc<Semaphore>,
 }
 
-/// How a handshake ended; without a reason, if nobody said a word, as those who only probe the port.
+/// The result of a handshake. The error is `None` if the client sent nothing, as port probes do.
 type Handshake = (SocketAddr, Result<Guest, Option<String>>);
 
 impl Door {
@@ -63,7 +64,7 @@ impl Door {
         Self { listener, guests, tls, handshakes, told: BTreeMap::new(), places }
     }
 
-    /// The next one to come in. May be dropped and called again.
+    /// Accepts the next connection. Cancel-safe.
     pub(crate) async fn next(&mut self) -> (Guest, SocketAddr) {
         loop {
             tokio::select! {
@@ -71,7 +72,7 @@ impl Door {
                     Ok((socket, from)) => {
                         socket::set(&socket);
                         let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
-                            self.tell(from, format!("{PEOPLE} connections are open here already"));
+                            self.tell(from, format!("too many connections (limit {PEOPLE})"));
                             continue;
                         };
                         let Some(tls) = &self.tls else { return (self.welcome(Guest::plain(socket, place)), from) };
@@ -79,7 +80,7 @@ impl Door {
                         self.handshakes.push(handshake((socket, place), from, config, self.guests).boxed());
                     }
                     Err(error) => {
-                        // Out of file descriptors, most likely: those inside go on, new ones wait.
+                        // Most likely out of file descriptors. Existing connections continue.
                         tracing::error!(%error, "cannot accept a connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
@@ -97,20 +98,20 @@ impl Door {
         if self.guests == For::People { guest.visiting() } else { guest }
     }
 
-    /// One line when a machine's trouble begins, or is another: proxies come again every two seconds.
+    /// Logs a refused connection. Repeats go to debug level, because proxies keep reconnecting.
     fn tell(&mut self, from: SocketAddr, why: String) {
         let now = Instant::now();
         self.told.retain(|_, (_, at)| now - *at < TELL_AGAIN);
         let known = self.told.get(&from.ip()).is_some_and(|(told, _)| *told == why);
         if known || self.told.len() >= TOLD {
-            tracing::debug!(%from, "refused: {why}");
+            tracing::debug!(%from, "connection refused: {why}");
         } else {
-            tracing::warn!(%from, "refused: {why}");
+            tracing::warn!(%from, "connection refused: {why}");
             self.told.insert(from.ip(), (why, now));
         }
     }
 
-    /// All who come, for tonic.
+    /// The accepted connections as a stream, for tonic.
     pub(crate) fn guests(self) -> impl Stream<Item = io::Result<Guest>> {
         futures_util::stream::unfold(self, |mut door| async { Some((Ok(door.next().await.0), door)) })
     }
@@ -127,7 +128,7 @@ async fn handshake(
         return (from, Err(None));
     };
     let guest = tokio::time::timeout(HANDSHAKE, shake((socket, place), first[0], config, guests)).await;
-    let guest = guest.unwrap_or_else(|_| Err("it did not finish the TLS handshake".to_owned()));
+    let guest = guest.unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()));
     (from, guest.map_err(Some))
 }
 
@@ -138,17 +139,17 @@ async fn shake(
     guests: For,
 ) -> Result<Guest, String> {
     if first != HANDSHAKE_RECORD {
-        // A failure to say so changes nothing.
+        // The explanation is best effort.
         let _ = plain::answer(&mut socket, guests).await;
-        return Err("it does not speak TLS".to_owned());
+        return Err("the client does not use TLS".to_owned());
     }
     let stream = TlsAcceptor::from(config).accept(socket).await.map_err(|error| explain(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let peer = match (guests, shown) {
         (For::People, _) => Peer::Anybody,
         (For::Peers, Some(certificate)) => Peer::of_certificate(certificate)?,
-        // The handshake demands one.
-        (For::Peers, None) => return Err("it shows no certificate".to_owned()),
+        // Unreachable in practice: the handshake requires a certificate.
+        (For::Peers, None) => return Err("the client sent no certificate".to_owned()),
     };
     Ok(Guest::encrypted(stream, peer, place))
 }

@@ -1,11 +1,11 @@
-//! The one place that starts tasks (the log has a thread besides). Every task has a name, and all end before `drain`
-//! returns.
+//! The only place that spawns tasks (the log writer is a thread). Every task has a name and ends before
+//! `drain` returns.
 
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How long tasks that finish by themselves may take to do so.
+/// How long a task that stops by itself may take to do so.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Spawns tasks; cheap to clone.
@@ -15,7 +15,7 @@ pub struct Spawner {
     running: mpsc::Sender<()>,
 }
 
-/// Ends what its spawners have spawned.
+/// Stops the tasks of its spawners.
 pub struct Drain {
     stop: watch::Sender<bool>,
     ended: mpsc::Receiver<()>,
@@ -29,7 +29,7 @@ pub fn drain() -> (Drain, Spawner) {
 }
 
 impl Spawner {
-    /// Runs a task that is dropped, wherever it is, when the drain begins.
+    /// Runs a task that is dropped when the drain begins.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.stopped();
         let running = self.running.clone();
@@ -42,7 +42,7 @@ impl Spawner {
         });
     }
 
-    /// Runs a task that listens to [`Spawner::stopped`] itself, and has a little time to finish.
+    /// Runs a task that watches [`Spawner::stopped`] itself, and gets a grace period to finish.
     pub fn spawn_finishing(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.stopped();
         self.spawn_unstopped(async move {
@@ -65,7 +65,7 @@ impl Spawner {
         });
     }
 
-    /// Ends when the drain begins.
+    /// Completes when the drain begins.
     pub fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut stop = self.stop.clone();
         async move {
@@ -76,7 +76,7 @@ impl Spawner {
 }
 
 impl Drain {
-    /// Ends all tasks; `spawner` is the last one the caller has.
+    /// Stops all tasks. `spawner` must be the caller's last one.
     pub async fn drain(mut self, spawner: Spawner) {
         self.stop.send_replace(true);
         drop(spawner);

@@ -1,27 +1,28 @@
-//! What a coordinator takes from the machine it runs on: time, chance, a disk, and the way to other nodes.
+//! Everything a node takes from its machine: the clock, random numbers, the disk and the network to its
+//! peers.
 //!
-//! A simulation (`tests/simulation`) gives it others. Nothing else in this crate knows whether the world is real; the doors for
-//! proxies and people are not part of this, since a simulation asks the leader itself.
+//! The simulation (`tests/simulation`) substitutes its own, and no other code knows the difference. The
+//! listeners are not included, because the simulation calls the leader directly.
 
 use crate::clock::Clock;
 use crate::raft::{Disk, Peers, Threads};
 use atone_protocol::tls::Tls;
 use std::sync::Arc;
 
-/// One machine.
+/// A node's environment.
 pub struct Outside {
-    /// Its time.
+    /// The clock.
     pub clock: Arc<Clock>,
     /// The other nodes.
     pub peers: Arc<Peers>,
-    /// Who writes the log and snapshots.
+    /// Runs the writes of log and snapshots.
     pub disk: Arc<dyn Disk>,
-    /// Numbers that nobody can guess.
+    /// The random number generator.
     pub chance: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
 impl Outside {
-    /// This machine. Other nodes ask for this certificate.
+    /// The real environment. `tls` authenticates this node to its peers.
     pub fn real(tls: Option<Arc<Tls>>) -> Self {
         Self {
             clock: Arc::default(),

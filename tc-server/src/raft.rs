@@ -1,7 +1,7 @@
-//! The durable log and its order: openraft on a segment log of our own, hidden behind [`Node`] and [`Proposer`].
+//! Raft: openraft on Atone's own segmented log, hidden behind [`Node`] and [`Proposer`].
 //!
-//! openraft 0.9 proposes one entry per fsync, so a batcher puts all that waits into one command, one at a time. What entries
-//! mean is deliberately not known here, and neither is what a leader does (`cluster`, `dispatch`).
+//! openraft 0.9 needs one fsync per proposal, so a batcher combines all waiting entries into one command.
+//! This module does not interpret entries (`state`) or act as the leader (`leader`, `cluster`).
 
 mod batcher;
 mod directory;
@@ -42,25 +42,25 @@ use crate::state::{Command, Effects, Reply};
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
 
-/// What a command's entries were answered, in order; empty for entries of Raft's own.
+/// The replies to a command's entries, in order. Empty for Raft's own entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Applied(pub Vec<(Reply, Effects)>);
 
 openraft::declare_raft_types!(
-    /// Raft of commands.
+    /// The openraft type configuration.
     pub TypeConfig:
         D = Command,
         R = Applied,
 );
 
-/// One durable fact. The log is a sequence of these, votes and entries in the one order they were written.
+/// One record of the log on disk. Votes and entries share the log, in the order they were written.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Record {
     /// The latest vote.
     Vote(openraft::Vote<u64>),
     /// An entry at the end of the log.
     Append(openraft::Entry<TypeConfig>),
-    /// Entries from this index on are gone: another leader overwrote them.
+    /// Removes the entries from this index on, which a new leader has overwritten.
     Truncate(u64),
     /// Entries up to this one are in the snapshot.
     Purged(openraft::LogId<u64>),

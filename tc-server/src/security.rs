@@ -1,5 +1,5 @@
-//! What guards the two ports, decided once at the start. A port that other machines can reach and that nothing guards is
-//! no port: the start fails, unless the configuration says that it is meant.
+//! The authentication of both ports, decided at startup. A port beyond loopback without authentication fails
+//! the start, unless `insecure` is set.
 
 use crate::config::Config;
 use crate::tokens::{Tokens, TokensError};
@@ -7,47 +7,49 @@ use atone_protocol::tls::{Tls, TlsError};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// What is asked of those who come.
+/// The authentication settings.
 #[derive(Debug, Default)]
 pub(crate) struct Guards {
-    /// A certificate, of proxies and nodes; people see ours.
+    /// TLS for both ports, with client certificates on the gRPC port.
     pub tls: Option<Arc<Tls>>,
-    /// A token, of people.
+    /// The tokens for the HTTP port.
     pub tokens: Option<Arc<Tokens>>,
 }
 
-/// Why nobody is let in. `of` is what the keys begin with: a coordinator inside a proxy has them in the proxy's file.
+/// Why the security settings are rejected. `of` is the key prefix of an embedded coordinator.
 #[derive(Debug, thiserror::Error)]
 pub enum Unguarded {
-    /// Proxies could come from anywhere.
+    /// The gRPC port would be exposed without TLS.
     #[error(
-        "listen = \"{0}\": other machines reach this address, and nothing asks who they are; add [tls] (`atone certs` makes what it needs), or listen on 127.0.0.1 (insecure = true would let everybody in who reaches it)"
+        "listen = \"{0}\": this address is reachable from other machines without authentication; add \
+         [tls] (see `atone certs`) or listen on 127.0.0.1 (insecure = true disables this check)"
     )]
     Listen(String),
-    /// People could.
+    /// The HTTP port would be exposed without tokens or TLS.
     #[error(
-        "{of}http = \"{at}\": other machines reach this address, and {lacks}, or use 127.0.0.1 ({of}insecure = true would do without)"
+        "{of}http = \"{at}\": this address is reachable from other machines, and {lacks}, or use \
+         127.0.0.1 ({of}insecure = true disables this check)"
     )]
     Http {
-        /// The beginning of the keys.
+        /// The key prefix.
         of: &'static str,
         /// The address.
         at: String,
-        /// What is not there, and what makes it.
+        /// What is missing, and how to add it.
         lacks: String,
     },
-    /// The certificate.
+    /// The TLS files are unusable.
     #[error("[{of}tls] {source}")]
     Tls {
-        /// The beginning of the keys.
+        /// The key prefix.
         of: &'static str,
         /// What is wrong.
         source: TlsError,
     },
-    /// The tokens.
+    /// The tokens file is unusable.
     #[error("{of}tokens_file = {source}")]
     Tokens {
-        /// The beginning of the keys.
+        /// The key prefix.
         of: &'static str,
         /// What is wrong.
         source: TokensError,
@@ -55,7 +57,7 @@ pub enum Unguarded {
 }
 
 impl Guards {
-    /// For a coordinator that listens on these.
+    /// Loads and validates the settings for these listen addresses.
     pub(crate) fn new(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Result<Self, Unguarded> {
         let of = config.prefix();
         let tls = config.tls.as_ref().map(Tls::of_node).transpose();
@@ -66,7 +68,8 @@ impl Guards {
             (tls.is_none() && !grpc.ip().is_loopback()) || (tokens.is_none() && !http.ip().is_loopback());
         if config.insecure && everybody {
             tracing::warn!(
-                "{of}insecure = true: whoever reaches this machine can decide transactions, and read and restore their rows"
+                "{of}insecure = true: any client that reaches this machine can decide transactions, and \
+                 read and restore their rows"
             );
         }
         if !config.insecure {
@@ -75,10 +78,10 @@ impl Guards {
             }
             let lacks = match (&tokens, &tls) {
                 (None, _) => {
-                    format!("nothing asks who they are; add {of}tokens_file (`atone token create` writes it)")
+                    format!("it has no authentication; add {of}tokens_file (see `atone token create`)")
                 }
                 (_, None) => format!(
-                    "tokens would travel unencrypted; add [{of}tls] (`atone certs` makes what it needs)"
+                    "tokens would be sent unencrypted; add [{of}tls] (see `atone certs`)"
                 ),
                 (Some(_), Some(_)) => String::new(),
             };
@@ -89,7 +92,7 @@ impl Guards {
         Ok(Self { tls, tokens })
     }
 
-    /// For the port of proxies and nodes.
+    /// TLS for the gRPC port. An embedded coordinator uses none.
     pub(crate) fn of_peers(&self, config: &Config) -> Option<Arc<Tls>> {
         if config.inside { None } else { self.tls.clone() }
     }

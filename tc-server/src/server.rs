@@ -1,4 +1,5 @@
-//! A whole coordinator: listeners and a node of a cluster. The binary runs one, and so does a proxy without a coordinator.
+//! Starts and stops a whole coordinator: its listeners and its cluster node. Used by `atone-tc` and by the
+//! proxy's embedded coordinator.
 
 use crate::admin::{self, Begun, Desk};
 use crate::audit::{Audit, FORCED, REQUESTS};
@@ -22,43 +23,43 @@ use tonic::service::interceptor::InterceptedService;
 /// The largest frame a proxy may send.
 const MAX_FRAME: usize = 64 << 20;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// How long a node that is a cluster by itself may take to lead when its log is applied.
+/// How long a single node may go without applying an entry before it must be the leader.
 const ALONE: Duration = Duration::from_secs(30);
 
-/// Why a coordinator does not start. The sentences name key and mend.
+/// Why a coordinator cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A listener.
+    /// A port cannot be opened.
     #[error("{key} = \"{address}\": {source}; choose a free address of this machine")]
     Listen {
         /// The key in the configuration.
         key: String,
         /// Its value.
         address: String,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// What guards them.
+    /// The security settings are rejected.
     #[error(transparent)]
     Unguarded(#[from] Unguarded),
-    /// The node.
+    /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
 
 /// A running coordinator.
 pub struct Running {
-    /// Where proxies connect.
+    /// The gRPC address.
     pub grpc: SocketAddr,
-    /// Where people connect.
+    /// The HTTP address.
     pub http: SocketAddr,
     cluster: Arc<Cluster>,
     drain: Drain,
     spawner: Spawner,
 }
 
-/// Starts a coordinator. One that is a cluster by itself returns when it leads; one of several, or that waits to be taken into a
-/// cluster, when it listens.
+/// Starts a coordinator. A single-node cluster returns once it is the leader. Any other node returns once it
+/// listens.
 pub async fn start(config: Config) -> Result<Running, StartError> {
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
@@ -78,7 +79,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let serve = pages.with_graceful_shutdown(spawner.stopped());
     spawner.spawn_finishing("http", async move {
         if let Err(error) = serve.await {
-            tracing::error!("HTTP has ended: {error}");
+            tracing::error!("the HTTP server has stopped: {error}");
         }
     });
     let door = Door::new(grpc_listener, For::Peers, guards.of_peers(&config));
@@ -92,7 +93,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     Ok(Running { grpc, http, cluster, drain, spawner })
 }
 
-/// Where others reach what listens here.
+/// The addresses at which others reach these listeners.
 fn place(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Place {
     let grpc = config.advertise.clone().unwrap_or_else(|| grpc.to_string());
     let host = grpc.rsplit_once(':').map_or(grpc.as_str(), |(host, _)| host);
@@ -105,14 +106,15 @@ fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawne
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
-    // The one inside a proxy is alone, and every program of the machine may knock: nobody is to tell it what nodes tell.
+    // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer
+    // service.
     let peers = (!inside).then(|| {
         PeersServer::new(PeerService::new(Arc::clone(cluster)))
             .max_decoding_message_size(MAX_LETTER)
             .max_encoding_message_size(MAX_LETTER)
     });
     let server = tonic::transport::Server::builder()
-        // A branch of many keys should not need a round trip per 64 kB.
+        // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
@@ -122,16 +124,16 @@ fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawne
     let serve = server.serve_with_incoming_shutdown(door.guests(), spawner.stopped());
     spawner.spawn_finishing("grpc", async move {
         if let Err(error) = serve.await {
-            tracing::error!("gRPC has ended: {error}");
+            tracing::error!("the gRPC server has stopped: {error}");
         }
     });
 }
 
-/// Starts the node. What is wrong with its directory is told here; others are waited for behind the start.
+/// Starts the node. Errors in its directory are returned here. Waiting for peers continues in the background.
 async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeError> {
     let Some(me) = cluster.identity() else {
         tracing::info!(
-            "this node belongs to no cluster yet: atone cluster init, or atone cluster add from another"
+            "this node belongs to no cluster yet: use atone cluster init or atone cluster add"
         );
         spawner.spawn("node", Arc::clone(cluster).run(spawner.clone()));
         return Ok(());
@@ -151,7 +153,8 @@ async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeErro
     }
 }
 
-/// Returns when no more of the log was applied for a while: a long one takes its time.
+/// Returns when applying the log has made no progress for a while. A long log may take longer than any fixed
+/// timeout.
 async fn stands_still(cluster: &Cluster) {
     let mut before = None;
     loop {
@@ -172,12 +175,13 @@ async fn listen(key: &str, address: &str) -> Result<(TcpListener, SocketAddr), S
 }
 
 impl Running {
-    /// Waits until this coordinator can go on no more (its disk fails), and says why. Its process should then end.
+    /// Waits for a fatal error, such as a disk failure, and returns it. The process should then exit.
     pub async fn failed(&self) -> String {
         self.cluster.failed().await
     }
 
-    /// Ends it: another node leads, no new connections, streams closed, log synced, data directory free.
+    /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data
+    /// directory.
     pub async fn stop(self) {
         self.cluster.hand_over().await;
         self.drain.drain(self.spawner).await;

@@ -1,5 +1,5 @@
-//! gRPC: one bidirectional stream per proxy. Requests of a stream run in its own task, side by side; answers and tasks
-//! that are ready together leave in one frame.
+//! The gRPC services. Each proxy has one bidirectional stream, served by one task that runs its requests
+//! concurrently. Answers and tasks that are ready together share a frame.
 
 use crate::cluster::Cluster;
 use crate::dispatch::{Caller, SessionId};
@@ -21,18 +21,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Requests of one stream under way at once; more are not read from it until some are answered.
+/// Maximum concurrent requests per stream. Beyond it, the stream is not read.
 const UNDER_WAY: usize = 16_384;
-/// Messages in one frame.
+/// Maximum messages in one frame.
 const FRAME: usize = 512;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
-/// Tasks and errands handed to a stream and not yet written.
+/// Capacity of a stream's queue of tasks and deadlock requests.
 const OUTBOX: usize = 512;
-/// A new stream must say hello within this.
+/// Timeout for the hello of a new stream.
 const HELLO: Duration = Duration::from_secs(5);
 
-/// The service.
+/// The service for proxies.
 pub struct Service {
     cluster: Arc<Cluster>,
     spawner: Spawner,
@@ -44,14 +44,14 @@ impl Service {
         Self { cluster, spawner }
     }
 
-    /// The leader, or where it is.
+    /// The leader, or an error that redirects to it.
     fn leader(&self) -> Result<Caller, Status> {
         if let Some(leader) = self.cluster.leader() {
             return Ok(leader);
         }
-        let mut status = Status::unavailable("this node does not lead");
+        let mut status = Status::unavailable("this node is not the leader");
         let leader = self.cluster.node().and_then(|node| node.leader());
-        // The node that has just lost the lead may not know it yet.
+        // Never redirect to this node, which may not know yet that it has lost leadership.
         let me = self.cluster.identity().map(|me| me.node);
         let leader = leader.filter(|(node, _)| Some(*node) != me);
         if let Some((_, address)) = leader
@@ -63,7 +63,7 @@ impl Service {
     }
 }
 
-/// What other nodes ask.
+/// The service for other nodes.
 pub struct PeerService(Arc<Cluster>);
 
 impl PeerService {
@@ -92,7 +92,7 @@ impl Coordinator for Service {
         &self,
         request: Request<Streaming<wire::FromProxy>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let peer = Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("who are you?"))?;
+        let peer = Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("not authenticated"))?;
         let leader = self.leader()?;
         let log = leader.reached().to_string();
         let mut inbound = request.into_inner();
@@ -109,11 +109,11 @@ impl Coordinator for Service {
             return Err(Status::invalid_argument("the first message must be a hello"));
         };
         if let Some(why) = foreign(version) {
-            tracing::error!(proxy, "a proxy is refused: {why}");
+            tracing::error!(proxy, "proxy refused: {why}");
             return Err(Status::failed_precondition(why));
         }
         if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
-            return Err(Status::invalid_argument(format!("'{}' has no identity", resource.name)));
+            return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
         }
         let tenant: Arc<str> = peer.speaks_for(&tenant).map_err(Status::permission_denied)?.into();
         let (frames, outbound) = mpsc::channel(FRAMES);
@@ -123,7 +123,7 @@ impl Coordinator for Service {
         let id = match leader.connect((proxy.clone(), Arc::clone(&tenant)), resources, outbox) {
             Ok(id) => id,
             Err(why) => {
-                tracing::error!(proxy, "a proxy is refused: {why}");
+                tracing::error!(proxy, "proxy refused: {why}");
                 return Err(Status::already_exists(why));
             }
         };
@@ -146,7 +146,7 @@ impl Coordinator for Service {
     }
 }
 
-/// Whatever ends a session, its tasks go to others.
+/// Disconnects the proxy when dropped, so that its tasks are reassigned however the session ends.
 struct Connected {
     leader: Caller,
     id: SessionId,
@@ -162,10 +162,10 @@ impl Drop for Connected {
 
 struct Session {
     connected: Connected,
-    /// Whose transactions it sees.
+    /// The tenant of this stream.
     tenant: Arc<str>,
     under_way: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
-    /// By which those under way can be given up.
+    /// Cancels pending requests, by id.
     handles: HashMap<u64, AbortHandle>,
     /// Messages that came in the hello's frame.
     ready: Vec<wire::ProxyMessage>,
@@ -194,12 +194,12 @@ impl Session {
                 }
                 Some(answer) = self.under_way.next() => match answer {
                     Ok(answer) => answer,
-                    // It was given up.
+                    // The request was cancelled.
                     Err(_) => continue,
                 },
                 Some(said) = self.unasked.recv() => convert::unasked_to_wire(said),
                 () = self.frames.closed() => return,
-                // The next leader is told everything anew.
+                // Close the stream. The proxy sends its state to the next leader.
                 () = self.connected.leader.over() => return,
             };
             let frame = self.gather(first).await;
@@ -212,7 +212,7 @@ impl Session {
         }
     }
 
-    /// Takes a message: requests are begun, the rest is done at once, in order of arrival.
+    /// Handles a message, in order of arrival. A request is started; anything else takes effect at once.
     fn take(&mut self, message: wire::ProxyMessage) -> Result<(), Status> {
         let (id, leader) = (message.id, &self.connected.leader);
         match convert::proxy_from_wire(message) {
@@ -251,9 +251,9 @@ impl Session {
         Ok(())
     }
 
-    /// One frame of everything that is ready.
+    /// Collects everything that is ready into one frame.
     async fn gather(&mut self, first: CoordinatorMessage) -> wire::ToProxy {
-        // One applied command answers many requests: let all of them get here first.
+        // One applied command answers many requests. Yield, so that they all make this frame.
         if !self.under_way.is_empty() {
             tokio::task::yield_now().await;
         }
@@ -272,7 +272,7 @@ impl Session {
     }
 }
 
-/// What is to be upgraded before a proxy of this contract version is understood.
+/// The error for an unsupported protocol version, which says what to upgrade.
 fn foreign(version: u32) -> Option<String> {
     if (OLDEST..=VERSION).contains(&version) {
         return None;
@@ -280,7 +280,8 @@ fn foreign(version: u32) -> Option<String> {
     let ahead = version > VERSION;
     let which = if ahead { "the coordinators, all of them before the first proxy" } else { "the proxy" };
     Some(format!(
-        "this coordinator speaks contract versions {OLDEST} to {VERSION}, the proxy {version}: upgrade {which}"
+        "this coordinator supports protocol versions {OLDEST} to {VERSION}, but the proxy uses {version}: \
+         upgrade {which}"
     ))
 }
 

@@ -1,8 +1,8 @@
-//! The replicated truth: transactions, branches and global locks as a pure function of the log.
+//! The replicated state: transactions, branches and global locks as a pure function of the Raft log.
 //!
-//! [`State::apply`] is the only door. It is total (every entry is answered, none fails), uses ordered maps only, and
-//! reads no clock: every entry comes with the time its proposer stamped on it. Waiters, hints and tasks are leader
-//! memory and deliberately not here; neither are rows or SQL, which the coordinator never sees.
+//! [`State::apply`] is the only way to change it. It is total (every entry gets a reply) and deterministic:
+//! it uses only ordered maps and takes the time from the entry, never from a clock. Lock waiters, branch
+//! reports and tasks are in the leader's memory, not here. Rows and SQL never reach the coordinator.
 
 mod apply;
 mod entry;
@@ -30,34 +30,34 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Milliseconds since 1970.
+/// Unix time in milliseconds.
 pub type Millis = u64;
 
-/// The longest a transaction may stay undecided.
+/// The maximum timeout of a transaction.
 pub const MAX_TIMEOUT_MS: u64 = 600_000;
-/// The timeout of a transaction that names none.
+/// The default timeout of a transaction.
 pub const DEFAULT_TIMEOUT_MS: u64 = 60_000;
-/// An xid older than this can have no live branch anywhere: it may be forgotten.
+/// An xid older than this can have no live branch, so it may be forgotten.
 pub const HORIZON_MS: u64 = 15 * 60_000;
-/// How long an outcome can be asked for.
+/// How long a finished transaction is retained.
 pub const KEEP_MS: u64 = 60 * 60_000;
-/// Finished transactions of which everything is kept; beyond it only the outcome is, of the oldest, until the horizon.
+/// Maximum finished transactions retained in full. Of older ones only the outcome is kept, until the horizon.
 pub const MAX_FINISHED: usize = 200_000;
-/// How far the asker's clock may run ahead: an xid from the future would outlive its horizon.
+/// How far a caller's clock may be ahead. An xid from the future would outlive its horizon.
 pub const AHEAD_MS: u64 = 5 * 60_000;
-/// Branches in one transaction.
+/// Maximum branches in one transaction.
 pub const MAX_BRANCHES: usize = 10_000;
-/// Events kept in a timeline; later ones are counted nowhere.
+/// Maximum events in a timeline. Later events are dropped.
 pub const MAX_EVENTS: usize = 1_000;
 
-/// All that is replicated.
+/// The replicated state.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "stored::StateV4")]
 pub struct State {
     clock: Millis,
-    /// Shared pointers, so that a snapshot's copy is cheap; a changed transaction is copied on write.
+    /// Behind `Arc`, so that copying for a snapshot is cheap. A transaction is copied on write.
     transactions: BTreeMap<Xid, Arc<Transaction>>,
-    /// What the branches need.
+    /// Derived from the branches, and so not stored.
     #[serde(skip_serializing)]
     locks: Locks,
     totals: Totals,
@@ -65,33 +65,33 @@ pub struct State {
     deadlines: BTreeSet<(Millis, Xid)>,
     /// Finished transactions by the time they may be forgotten.
     expiries: BTreeSet<(Millis, Xid)>,
-    /// How finished transactions ended of which nothing else is kept: committed, or rolled back.
+    /// The outcomes of transactions that are no longer retained in full. `true` means committed.
     outcomes: BTreeMap<Xid, bool>,
-    /// Decided transactions with branches still to be finished.
+    /// Decided transactions that still have open branches.
     unfinished: BTreeSet<Xid>,
-    /// The latest begin of any forgotten transaction: nothing up to then may begin (again).
+    /// The latest begin time of any forgotten transaction. No xid up to this time may begin.
     forgotten: Millis,
-    /// The largest number that was ever given to a node.
+    /// The highest node id ever assigned.
     nodes: u64,
 }
 
 impl State {
-    /// The latest time any applied entry carried.
+    /// The latest timestamp of any applied entry.
     pub fn clock(&self) -> Millis {
         self.clock
     }
 
-    /// A transaction, unless it never was or is forgotten.
+    /// A transaction, if it is retained in full.
     pub fn transaction(&self, xid: Xid) -> Option<&Transaction> {
         self.transactions.get(&xid).map(Arc::as_ref)
     }
 
-    /// All transactions, by the time of their begin.
+    /// All transactions, ordered by begin time.
     pub fn transactions(&self) -> impl DoubleEndedIterator<Item = (Xid, &Transaction)> {
         self.transactions.iter().map(|(xid, tx)| (*xid, tx.as_ref()))
     }
 
-    /// Who holds what.
+    /// The lock table.
     pub fn locks(&self) -> &Locks {
         &self.locks
     }
@@ -101,7 +101,7 @@ impl State {
         self.totals
     }
 
-    /// What a snapshot stores, without what follows from it.
+    /// A copy for a snapshot, without the derived lock table.
     pub fn image(&self) -> Self {
         Self {
             clock: self.clock,
@@ -117,7 +117,7 @@ impl State {
         }
     }
 
-    /// The same on every node that has applied the same entries.
+    /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
         crc32fast::hash(&postcard::to_stdvec(self).unwrap_or_default())
     }

@@ -1,5 +1,5 @@
-//! Tokens for the HTTP API. The file has a line for each, `NAME ROLE sha256:HASH`, and never a token itself. It is read
-//! with each request, so that a token whose line is gone is void at once, on a coordinator that goes on.
+//! Tokens for the HTTP API. The file has one line per token, `NAME ROLE sha256:HASH`, and never the token
+//! itself. It is read for each request, so deleting a line revokes the token at once.
 
 use sha2::{Digest, Sha256};
 use std::fmt::{self, Write};
@@ -7,21 +7,21 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use subtle::ConstantTimeEq;
 
-/// Random bytes of a token: nobody guesses it, so that a plain hash is enough.
+/// Random bytes in a token. It cannot be guessed, so a fast hash is enough.
 const RANDOM: usize = 20;
-/// By which people, and programs that look for lost secrets, know one.
+/// Lets operators and secret scanners recognize a token.
 const PREFIX: &str = "atone_";
-/// Bytes of a name.
+/// Maximum bytes of a name.
 const NAME: usize = 64;
-/// Bytes of the file.
+/// Maximum bytes read from the file.
 const FILE: u64 = 1 << 20;
 
 /// What a token's holder may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Role {
-    /// See transactions, locks, the audit log and metrics.
+    /// Read transactions, locks, cluster status, the audit log and metrics.
     View,
-    /// Also begin, decide and resolve transactions, and read the rows of their branches.
+    /// Also begin, decide and resolve transactions, read the rows of branches, and change the cluster.
     Operate,
 }
 
@@ -34,52 +34,52 @@ impl Role {
     }
 }
 
-/// Who holds a token.
+/// The name and role of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub name: String,
     pub role: Role,
 }
 
-/// Why the file cannot be used. The sentence begins with its path: it follows a key and `=`.
+/// Why the file cannot be used. Messages start with the path, because they follow `key = `.
 #[derive(Debug, thiserror::Error)]
 pub enum TokensError {
-    /// It cannot be read.
-    #[error("\"{}\": {source}; `atone token create --file` writes it", path.display())]
+    /// The file cannot be read.
+    #[error("\"{}\": {source}; create it with `atone token create --file`", path.display())]
     Read {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// A line is wrong.
-    #[error("\"{}\": line {line} is not 'NAME view|operate sha256:…', as `atone token create` writes it, or its name is there twice", path.display())]
+    /// A line is invalid.
+    #[error("\"{}\": line {line} is not of the form 'NAME view|operate sha256:…', or repeats a name", path.display())]
     Line {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Which line, from 1.
+        /// The line number, from 1.
         line: usize,
     },
 }
 
-/// The file.
+/// The tokens file.
 #[derive(Debug)]
 pub(crate) struct Tokens(PathBuf);
 
 type Hash = [u8; 32];
 
 impl Tokens {
-    /// The tokens of a file that can be read now.
+    /// Opens the file and validates its current contents.
     pub(crate) fn open(path: &Path) -> Result<Self, TokensError> {
         let tokens = Self(path.to_owned());
         tokens.read()?;
         Ok(tokens)
     }
 
-    /// Who holds this token, as the file has it now.
+    /// Looks a token up in the file's current contents.
     pub(crate) fn holder(&self, token: &str) -> Result<Option<Holder>, TokensError> {
         let hash = hash(token);
-        // All are compared, each in the same time.
+        // Compare with every hash, in constant time.
         let same = |known: &Hash| bool::from(known.ct_eq(&hash));
         Ok(self
             .read()?
@@ -87,7 +87,7 @@ impl Tokens {
             .fold(None, |found, (holder, known)| if same(&known) { Some(holder) } else { found }))
     }
 
-    /// Has somebody of this name a token?
+    /// Whether a token of this name exists.
     pub(crate) fn has(&self, name: &str) -> Result<bool, TokensError> {
         Ok(self.read()?.iter().any(|(holder, _)| holder.name == name))
     }
@@ -126,7 +126,7 @@ fn parse(line: &str) -> Option<(Holder, Hash)> {
     Some((Holder { name: self::name(name).ok()?, role }, hash))
 }
 
-/// A name that may stand in the file and in the audit log.
+/// Validates a token name, which appears in the file and the audit log.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
     match text.len() {
@@ -146,16 +146,16 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A token as it is made: shown to one person, once.
+/// A new token, which is shown only once.
 pub(crate) struct Token(String);
 
 impl Token {
-    /// A new one.
+    /// Generates a token.
     pub(crate) fn random() -> Self {
         Self(format!("{PREFIX}{}", hex(&rand::random::<[u8; RANDOM]>())))
     }
 
-    /// For its holder's eyes.
+    /// The token's text.
     pub(crate) fn secret(&self) -> &str {
         &self.0
     }

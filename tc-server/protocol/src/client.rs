@@ -1,8 +1,8 @@
-//! The proxy's hand on the coordinator: calls that keep their ids over reconnects, hints, and tasks of phase two.
+//! The proxy's client for the coordinator: requests, branch reports and phase-two tasks.
 //!
-//! All calls share one stream; what is ready together travels in one frame. Every request is idempotent, so a call
-//! whose connection broke is simply sent again, to whichever coordinator answers first. What a call's outcome
-//! means to a client's session is deliberately not decided here.
+//! All calls share one stream, and calls that are ready together travel in one frame. Every request is
+//! idempotent, so after a broken connection it is sent again under the same id to the current leader. The
+//! proxy, not this module, decides what an outcome means to a session.
 
 mod connection;
 mod primaries;
@@ -28,44 +28,45 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Calls that may be under way at once; more wait for their turn within their own time.
+/// Maximum concurrent calls. Further calls wait for a slot within their own timeout.
 const CALLS: usize = 8192;
-/// Messages that may wait for the connection's writer.
+/// Capacity of the queue to the connection's writer.
 const QUEUE: usize = 4096;
-/// Tasks that may wait for the proxy; more are reported back as `Retry`.
+/// Capacity of the task queue. Further tasks are reported back as `Retry`.
 const TASKS: usize = 1024;
-/// Errands that may wait for the proxy; more are dropped, and come again while they are of use.
+/// Capacity of the queue of deadlock requests. Further ones are dropped; the coordinator repeats those it
+/// still needs.
 const ERRANDS: usize = 256;
-/// The largest request; a larger one would break the stream for everybody.
+/// Maximum size of a request. A larger one would break the stream for all sessions.
 pub(crate) const MAX_REQUEST: usize = 16 << 20;
 
-/// How long a call may take, over all its tries.
+/// Timeout of a call, including retries.
 const BUDGET: Duration = Duration::from_secs(5);
-/// The same for commit and rollback, which may have to ask databases.
+/// Timeout of a commit or rollback, which may have to query databases.
 const DECISION_BUDGET: Duration = Duration::from_secs(15);
 
-/// Where the coordinators are, and who is asking.
+/// The coordinators' addresses and the proxy's identity.
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     /// `host:port` of each coordinator.
     pub coordinators: Vec<String>,
     /// This proxy's name, for logs.
     pub proxy: String,
-    /// The databases this proxy reaches, and their primaries as seen just now.
+    /// The databases this proxy serves, with their current primaries.
     pub resources: Vec<Resource>,
-    /// Its certificate, where the coordinators ask for one.
+    /// The client certificate, if the coordinators require one.
     pub tls: Option<Arc<Tls>>,
-    /// Whose transactions this client sees; empty: those of nobody in particular.
+    /// The tenant whose transactions this client sees. Empty: no tenant.
     pub tenant: String,
 }
 
-/// Why a call brought no result.
+/// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The coordinator said no.
+    /// The coordinator refused the request.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Nobody answered in time: **the outcome is unknown**.
+    /// No answer arrived in time. **The outcome is unknown.**
     #[error("{0}")]
     Unavailable(String),
 }
@@ -77,7 +78,7 @@ pub struct Client {
     queue: mpsc::Sender<Outgoing>,
 }
 
-/// The phase-two tasks given to this proxy.
+/// The phase-two tasks assigned to this proxy.
 pub struct Tasks(mpsc::Receiver<Task>);
 
 impl Tasks {
@@ -87,11 +88,11 @@ impl Tasks {
     }
 }
 
-/// What the coordinator asks this proxy about circles.
+/// The coordinator's requests to this proxy for deadlock detection.
 pub struct Errands(mpsc::Receiver<Errand>);
 
 impl Errands {
-    /// The next; `None` when the connection's future has ended.
+    /// The next request; `None` when the connection's future has ended.
     pub async fn next(&mut self) -> Option<Errand> {
         self.0.recv().await
     }
@@ -100,22 +101,22 @@ impl Errands {
 struct Shared {
     addresses: String,
     connected: AtomicBool,
-    /// Why there is no connection, as it was last tried.
+    /// Why the last connection attempt failed.
     trouble: Mutex<String>,
     ids: AtomicU64,
     calls: Semaphore,
     primaries: Primaries,
-    /// There is another hello to say.
+    /// Signalled when the stream must be reopened with a new hello.
     anew: Notify,
-    /// How far the coordinators' log had come, as they said last.
+    /// The latest log position that the coordinators reported.
     log: Mutex<Option<Reached>>,
     witness: OnceLock<Witness>,
-    /// The witness has nothing against them.
+    /// The databases' check of the current leader's log has passed.
     vouched: AtomicBool,
     repeated: [AtomicU64; REPEATED.len()],
 }
 
-/// Why a request was asked again.
+/// Why a request was sent again.
 #[derive(Clone, Copy)]
 enum Again {
     Lost,
@@ -140,7 +141,8 @@ impl Shared {
 }
 
 impl Client {
-    /// A client, its tasks and errands, and the future that drives the connection for as long as a client lives.
+    /// Returns a client, its two inbound queues, and the future that drives the connection while any clone of
+    /// the client lives.
     pub fn new(options: ClientOptions) -> (Self, Tasks, Errands, impl Future<Output = ()> + Send + 'static) {
         let shared = Arc::new(Shared {
             addresses: options.coordinators.join(", "),
@@ -162,7 +164,7 @@ impl Client {
         (Self { shared, queue }, Tasks(received), Errands(asked), connection.run())
     }
 
-    /// Begins a transaction under an id the caller drew.
+    /// Begins a global transaction under an xid that the caller generated.
     pub async fn begin(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
         let request = Request::Begin { xid, name: name.to_owned(), timeout };
         match self.call(request, BUDGET).await? {
@@ -171,8 +173,8 @@ impl Client {
         }
     }
 
-    /// Registers a branch and takes its locks; the answer is its sequence number in the transaction. Dropped while it waits
-    /// it leaves the queue; whether it is registered is then unknown.
+    /// Registers a branch, takes its locks and returns its sequence number. Dropping the future leaves the
+    /// lock queue; it is then unknown whether the branch is registered.
     pub async fn register(&self, register: Register) -> Result<u64, CallError> {
         let budget = BUDGET + register.wait;
         match self.call(Request::Register(register), budget).await? {
@@ -181,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Waits until no other transaction holds these keys, as the leader's log has it now.
+    /// Waits until no other transaction holds these keys, by a linearizable read.
     pub async fn check(&self, check: Check) -> Result<(), CallError> {
         let budget = BUDGET + check.wait;
         match self.call(Request::Check(check), budget).await? {
@@ -190,8 +192,8 @@ impl Client {
         }
     }
 
-    /// Waits until those who hold keys of tables that were read are decided. The answer is what is to be known before the next
-    /// read, and whether this one must be done again.
+    /// Waits until all holders of keys in the tables that were read are decided. Returns the mark for the
+    /// next read, and whether this read must be repeated.
     pub async fn check_read(&self, check: CheckRead) -> Result<(UndoMark, bool), CallError> {
         let budget = BUDGET + check.wait;
         match self.call(Request::CheckRead(check), budget).await? {
@@ -200,7 +202,7 @@ impl Client {
         }
     }
 
-    /// Says that a branch did not commit locally and never will.
+    /// Reports that a branch did not commit locally and never will.
     pub async fn failed(&self, xid: Xid, branch: BranchId) -> Result<(), CallError> {
         match self.call(Request::Failed { xid, branch }, BUDGET).await? {
             Answer::Done => Ok(()),
@@ -208,8 +210,8 @@ impl Client {
         }
     }
 
-    /// Hints that a branch is locally committed. Never awaited, dropped while disconnected: the coordinator asks
-    /// the database about a branch it has no hint for.
+    /// Reports that a branch is locally committed. The report is not awaited and is dropped while
+    /// disconnected: the coordinator resolves an unreported branch through its database.
     pub fn settled(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.connected() {
             let (resource, primary) = (resource.to_owned(), primary.to_owned());
@@ -218,7 +220,7 @@ impl Client {
         }
     }
 
-    /// Decides to commit: `Committed`, or a refusal that says how it ended instead.
+    /// Commits. Returns `Committed`, or a refusal with the actual outcome.
     pub async fn commit(&self, xid: Xid) -> Result<TxStatus, CallError> {
         match self.call(Request::Commit { xid }, DECISION_BUDGET).await? {
             Answer::Status(status, _) => Ok(status),
@@ -226,7 +228,7 @@ impl Client {
         }
     }
 
-    /// Decides to roll back and waits up to `wait` for the branches: `RolledBack`, `RollingBack` or `Blocked`.
+    /// Rolls back and waits up to `wait` for the branches. Returns `RolledBack`, `RollingBack` or `Blocked`.
     pub async fn rollback(&self, xid: Xid, reason: &str, wait: Duration) -> Result<TxStatus, CallError> {
         let request = Request::Rollback { xid, reason: reason.to_owned(), wait };
         match self.call(request, DECISION_BUDGET + wait).await? {
@@ -235,7 +237,7 @@ impl Client {
         }
     }
 
-    /// Where a transaction stands, and why; `None` when the coordinator knows none.
+    /// The status of a transaction and its reason; `None` if the coordinator does not know it.
     pub async fn status(&self, xid: Xid) -> Result<Option<(TxStatus, String)>, CallError> {
         match self.call(Request::StatusOf { xid }, BUDGET).await {
             Ok(Answer::Status(status, reason)) => Ok(Some((status, reason))),
@@ -245,68 +247,67 @@ impl Client {
         }
     }
 
-    /// Says which primary a look at a database has just found. What is called after this is answered by a
-    /// coordinator that has heard it. While disconnected it is kept for the next hello.
+    /// Reports the primary that a probe has just found. The coordinator handles the report before any later
+    /// call. While disconnected, it is kept for the next hello.
     pub fn sees(&self, resource: &str, primary: &str) {
         if self.shared.primaries.seen(Instant::now(), resource, primary) && self.connected() {
             let (name, primary) = (resource.to_owned(), primary.to_owned());
             let seen = Resource { name, primary, lineage: None, address: String::new() };
-            // Dropped when the queue is full: the next look is not far.
+            // Dropped when the queue is full: the next probe follows soon.
             let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Sees(seen))));
         }
     }
 
-    /// These databases are reached from now on, and no others. The coordinator is told with a new stream; what is under way
-    /// is asked again on it.
+    /// Replaces the set of served databases. This reopens the stream, and pending calls are sent again.
     pub fn serve(&self, resources: &[Resource]) {
         self.shared.primaries.serve(resources);
         self.shared.anew.notify_one();
     }
 
-    /// Has this one asked before the first stream is used. To be said before the connection begins.
+    /// Sets the check that a leader's log must pass before its stream is used. Call it before the connection
+    /// starts.
     pub fn ask_first(&self, witness: Witness) {
         let _ = self.shared.witness.set(witness);
     }
 
-    /// The witness is to be asked again, on a new stream.
+    /// Reopens the stream and repeats the check of the leader's log.
     pub fn doubt(&self) {
         self.shared.vouched.store(false, Ordering::Release);
         self.shared.anew.notify_one();
     }
 
-    /// How far the log of the coordinators has come, as they said last; None before there were any.
+    /// The latest log position that the coordinators reported; `None` before the first connection.
     pub fn reached(&self) -> Option<Reached> {
         self.shared.log().clone()
     }
 
-    /// How many requests had to be asked again, by reason.
+    /// The number of requests that were sent again, by reason.
     pub fn repeated(&self) -> [(&'static str, u64); REPEATED.len()] {
         std::array::from_fn(|at| (REPEATED[at], self.shared.repeated[at].load(Ordering::Relaxed)))
     }
 
-    /// Says that a statement waits in its database for other connections, or no more. Dropped while disconnected: it is
-    /// said again.
+    /// Reports that a statement starts or stops waiting for row locks in its database. Dropped while
+    /// disconnected: the proxy repeats such reports.
     pub fn stuck(&self, stuck: Stuck) {
         if self.connected() {
             let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Stuck(stuck))));
         }
     }
 
-    /// Says in which global transaction a connection is, or in none any more. Dropped while disconnected: who needs it asks
-    /// again.
+    /// Reports which global transaction a connection is bound to, if any. Dropped while disconnected: the
+    /// coordinator asks again if it needs to know.
     pub fn bound(&self, bound: Bound) {
         if self.connected() {
             let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Bound(bound))));
         }
     }
 
-    /// Reports how a task ended, and on which primary it was carried out. A lost report is harmless: the task comes
-    /// again.
+    /// Reports a task's outcome and the primary it ran on. A lost report is harmless: the task is sent again.
     pub fn report(&self, task: TaskId, outcome: TaskOutcome, primary: &str) {
         let primary = primary.to_owned();
         let note = Outgoing::Note(proxy_to_wire(FromProxy::Report { task, outcome, primary }));
         if self.queue.try_send(note).is_err() {
-            tracing::warn!(task = task.0, "report of a task dropped: the queue to the coordinator is full");
+            tracing::warn!(task = task.0, "task report dropped: the queue to the coordinator is full");
         }
     }
 
@@ -315,7 +316,7 @@ impl Client {
         self.shared.connected.load(Ordering::Acquire)
     }
 
-    /// Why there is no coordinator, as it was last tried; None while one is connected, or none was tried yet.
+    /// Why the last connection attempt failed; `None` while connected or before the first attempt.
     pub fn trouble(&self) -> Option<String> {
         Some(self.shared.trouble().clone()).filter(|why| !self.connected() && !why.is_empty())
     }
@@ -325,7 +326,7 @@ impl Client {
         let size = connection::size(&body);
         if size > MAX_REQUEST {
             let why =
-                format!("a request of {size} bytes is over the limit of {MAX_REQUEST}: touch fewer rows");
+                format!("request of {size} bytes exceeds the limit of {MAX_REQUEST}: change fewer rows");
             return Err(CallError::Refused(Refusal::Invalid(why)));
         }
         let deadline = Instant::now() + budget;
@@ -333,7 +334,7 @@ impl Client {
         match tokio::time::timeout_at(deadline, self.ask(body, &mut why)).await {
             Ok(Some(Answer::Refused(refusal))) => Err(CallError::Refused(refusal)),
             Ok(Some(answer)) => Ok(answer),
-            Ok(None) => Err(self.unavailable("the connection's task has ended", budget)),
+            Ok(None) => Err(self.unavailable("the connection task has stopped", budget)),
             Err(_) if !self.connected() => {
                 Err(self.unavailable(self.trouble().as_deref().unwrap_or("not connected"), budget))
             }
@@ -341,7 +342,7 @@ impl Client {
         }
     }
 
-    /// Asks until there is an answer that is one.
+    /// Sends the request until the answer is neither `Unavailable` nor `NotLeader`.
     async fn ask(&self, body: Body, why: &mut String) -> Option<Answer> {
         let _turn = self.shared.calls.acquire().await.ok()?;
         let id = self.shared.ids.fetch_add(1, Ordering::Relaxed);
@@ -357,7 +358,7 @@ impl Client {
                     self.shared.repeats(Again::Unavailable, 1);
                 }
                 Answer::NotLeader(leader) => {
-                    *why = format!("not the leader; that is '{leader}'");
+                    *why = format!("not the leader; the leader is '{leader}'");
                     self.shared.repeats(Again::NotLeader, 1);
                 }
                 answer => {
@@ -379,13 +380,13 @@ impl Client {
 
     fn strange(&self, answer: &Answer) -> CallError {
         CallError::Unavailable(format!(
-            "the coordinator at {} gave an answer of another kind: {answer:?}",
+            "unexpected answer from the coordinator at {}: {answer:?}",
             self.shared.addresses
         ))
     }
 }
 
-/// A call that may stand in the queue for locks; left when nobody waits for its answer any more.
+/// Removes a call from the coordinator's lock queue when its caller stops waiting.
 struct Place<'c> {
     queue: Option<&'c mpsc::Sender<Outgoing>>,
     id: u64,
@@ -394,7 +395,7 @@ struct Place<'c> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         if let Some(queue) = self.queue {
-            // When the queue is full it ends with its own wait.
+            // If our queue is full, the request ends with its own lock wait timeout.
             let _ = queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::GiveUp(self.id))));
         }
     }

@@ -1,5 +1,5 @@
-//! Wire to domain and back: the one boundary that owns the bytes. What does not make sense is refused here, with
-//! a sentence, so that nothing behind it has to look at a message twice.
+//! Conversion between protobuf messages and domain types. Malformed messages are rejected here, so later code
+//! need not validate them.
 
 use crate::messages::{
     Answer, Bound, Check, CheckRead, Errand, FromProxy, Register, Request, Resource, Stuck, Task, TaskId,
@@ -9,20 +9,20 @@ use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, tas
 use crate::{BranchId, Lineage, LockKey, Looked, Refusal, TxStatus, VERSION, Xid};
 use std::time::Duration;
 
-/// The message makes no sense.
+/// A malformed message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct WireError(String);
 
 fn missing(what: &str) -> WireError {
-    WireError(format!("a message without {what}; the other side speaks another version than {VERSION}"))
+    WireError(format!("malformed message without {what}; the peer may not use protocol version {VERSION}"))
 }
 
 fn xid(text: &str) -> Result<Xid, WireError> {
     text.parse().map_err(|error| WireError(format!("{error}")))
 }
 
-/// Empty: none.
+/// An empty string means no xid.
 fn some_xid(text: &str) -> Result<Option<Xid>, WireError> {
     if text.is_empty() { Ok(None) } else { xid(text).map(Some) }
 }
@@ -35,7 +35,7 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// 0: none.
+/// 0 means no lineage.
 fn number(lineage: Option<Lineage>) -> u64 {
     lineage.map_or(0, Lineage::as_u64)
 }
@@ -152,7 +152,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
     }
 }
 
-/// Anything a proxy says, as a message.
+/// Encodes a proxy's message.
 pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
     use proxy_message::Body;
     let (id, body) = match message {
@@ -192,7 +192,7 @@ fn outcome_to_wire(outcome: TaskOutcome) -> task_report::Outcome {
     }
 }
 
-/// Reads what a proxy said.
+/// Decodes a proxy's message.
 pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireError> {
     use proxy_message::Body;
     let request = match message.body.ok_or_else(|| missing("a body"))? {
@@ -273,7 +273,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
     Ok(FromProxy::Request(message.id, request))
 }
 
-/// The answer to the request `id`.
+/// Encodes the answer to request `id`.
 pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
     let body = match answer {
         Answer::Registered(sequence) => answer::Body::Registered(wire::Registered { sequence }),
@@ -315,7 +315,7 @@ fn refusal_to_wire(refusal: Refusal) -> refusal::Body {
     }
 }
 
-/// Reads an answer.
+/// Decodes an answer.
 pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
     Ok(match answer.body.ok_or_else(|| missing("an answer"))? {
         answer::Body::Registered(r) => Answer::Registered(r.sequence),
@@ -346,7 +346,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
     }))
 }
 
-/// What a coordinator says unasked, as a message.
+/// Encodes a message that the coordinator initiates.
 pub fn unasked_to_wire(said: ToProxy) -> wire::CoordinatorMessage {
     let body = match said {
         ToProxy::Task(task) => return task_to_wire(task),
@@ -360,18 +360,18 @@ pub fn unasked_to_wire(said: ToProxy) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(body) }
 }
 
-/// Reads a question about connections.
+/// Decodes a query for the bindings of connections.
 pub fn whose_from_wire(whose: wire::Whose) -> Errand {
     Errand::Whose { resource: whose.resource, sessions: whose.sessions }
 }
 
-/// Reads who is to yield.
+/// Decodes a request to interrupt a deadlock victim.
 pub fn yield_from_wire(told: wire::Yield) -> Result<Errand, WireError> {
     let wire::Yield { resource, xid: text, chain, circle } = told;
     Ok(Errand::Yield(Yield { resource, xid: xid(&text)?, chain, circle }))
 }
 
-/// A task, as a message.
+/// Encodes a task.
 fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
     let kind = match task.kind {
         TaskKind::Resolve => wire::TaskKind::Resolve,
@@ -394,7 +394,7 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
     wire::CoordinatorMessage { id: 0, body: Some(coordinator_message::Body::Task(task)) }
 }
 
-/// Reads a task.
+/// Decodes a task.
 pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
     let kind = match wire::TaskKind::try_from(task.kind).map_err(|_| missing("a known kind of task"))? {
         wire::TaskKind::Resolve => TaskKind::Resolve,

@@ -1,9 +1,11 @@
-//! Places where a test may make a process die or pause, or a disk fail. Compiled in debug builds only; a release build has none.
+//! Failpoints: named places where a test can abort or pause a process, or fail a disk write. Debug builds
+//! only.
 //!
-//! `ATONE_FAILPOINT=name=abort` ends the process at the first time `name` is reached, `name=abort@3` at the third,
-//! `name=pause:500` sleeps 500 ms each time, `name=pause:500@2` from the second time on, `name=fail@2` fails from the second time on. Several are joined by `;`.
+//! `ATONE_FAILPOINT=name=abort` aborts when `name` is first reached, and `name=abort@3` the third time.
+//! `name=pause:500` sleeps 500 ms each time, and `name=pause:500@2` from the second time on. `name=fail@2`
+//! returns an error from the second time on. Separate several with `;`.
 
-/// Reaches the place `name`.
+/// Aborts or pauses if the failpoint `name` says so.
 #[cfg(debug_assertions)]
 pub async fn reach(name: &str) {
     use std::sync::atomic::Ordering::SeqCst;
@@ -22,11 +24,11 @@ pub async fn reach(name: &str) {
     }
 }
 
-/// Reaches the place `name`: nothing happens in a release build.
+/// Does nothing in a release build.
 #[cfg(not(debug_assertions))]
 pub async fn reach(_name: &str) {}
 
-/// Does the place `name` fail now?
+/// Returns an error if the failpoint `name` says so.
 #[cfg(debug_assertions)]
 pub fn fail(name: &str) -> std::io::Result<()> {
     use std::sync::atomic::Ordering::SeqCst;
@@ -41,7 +43,7 @@ pub fn fail(name: &str) -> std::io::Result<()> {
     }
 }
 
-/// Does the place `name` fail now? Never in a release build.
+/// Never fails in a release build.
 #[cfg(not(debug_assertions))]
 pub fn fail(_name: &str) -> std::io::Result<()> {
     Ok(())

@@ -1,10 +1,10 @@
-//! Names of a global transaction and of its branches.
+//! Identifiers of global transactions, branches and databases.
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, num::NonZeroU64, str::FromStr};
 
-/// A global transaction: 48 bits of milliseconds since 1970, then 80 random bits, so that ids sort by the time
-/// of begin and cannot be guessed. Written as 26 characters of Crockford's base 32 (the ULID form).
+/// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
+/// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Xid(u128);
 
@@ -12,8 +12,8 @@ pub struct Xid(u128);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BranchId(u64);
 
-/// The identity of a database: drawn once by the proxy that first meets it, and kept in it (`atone.lineage`), so that its
-/// replicas and restored copies have it too, and no other database has. Written as 16 hexadecimal digits.
+/// The identity of a database. The first proxy to connect generates it and stores it in `atone.lineage`, so
+/// replicas and restored backups share it and no other database does. Written as 16 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lineage(NonZeroU64);
 
@@ -29,12 +29,12 @@ const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const LENGTH: usize = 26;
 
 impl Xid {
-    /// An id from the time of begin (milliseconds since 1970) and randomness, of which 80 bits are used.
+    /// Builds an xid from the begin time in Unix milliseconds and the low 80 bits of `random`.
     pub fn new(now_ms: u64, random: u128) -> Self {
         Self((u128::from(now_ms) << 80) | (random & ((1 << 80) - 1)))
     }
 
-    /// The time of begin, in milliseconds since 1970.
+    /// The begin time in Unix milliseconds.
     pub fn begun_ms(self) -> u64 {
         (self.0 >> 80) as u64
     }
@@ -44,7 +44,7 @@ impl Xid {
         self.0
     }
 
-    /// The id of a number.
+    /// The xid with this number.
     pub fn from_u128(number: u128) -> Self {
         Self(number)
     }
@@ -88,7 +88,7 @@ impl FromStr for Xid {
 }
 
 impl Lineage {
-    /// The identity of a number; 0 is none.
+    /// The lineage with this number; `None` for 0.
     pub fn new(number: u64) -> Option<Self> {
         NonZeroU64::new(number).map(Self)
     }
@@ -119,7 +119,7 @@ impl FromStr for Lineage {
             Some(text).filter(|text| text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit()));
         let number = number.and_then(|text| u64::from_str_radix(text, 16).ok()).and_then(Self::new);
         let wrong = || ParseIdError {
-            what: "the identity of a database (16 hexadecimal digits)",
+            what: "a database lineage (16 hexadecimal digits)",
             text: text.chars().take(64).collect(),
         };
         number.ok_or_else(wrong)
@@ -127,7 +127,7 @@ impl FromStr for Lineage {
 }
 
 impl BranchId {
-    /// The branch of a number, which its proxy drew at random.
+    /// The id with this number, which the proxy chose at random.
     pub fn new(number: u64) -> Self {
         Self(number)
     }

@@ -1,7 +1,8 @@
-//! The contract between proxy and coordinator: ids, lock keys, status, refusals, messages and the client.
+//! The protocol between Atone's proxy and coordinator: ids, lock keys, statuses, refusals, messages and the
+//! client.
 //!
-//! The proxy and the coordinator both speak these types; neither imports the other. Rows, images and SQL are
-//! deliberately not here: the coordinator never sees them, but for the words a proxy tells a person who looks ([`Looked`]).
+//! Row images and SQL are deliberately absent: the coordinator never sees them. The one exception is rows
+//! formatted for an operator ([`Looked`]), which it forwards without storing.
 
 pub mod client;
 pub mod convert;
@@ -34,15 +35,15 @@ pub mod wire {
     tonic::include_proto!("atone.v1");
 }
 
-/// A coordinator that does not lead says under this name, beside its refusal, who does.
+/// The gRPC metadata key under which a follower returns the leader's address.
 pub const LEADER: &str = "atone-leader";
 
-/// The leader says under this name which cluster it is of and how much of its log it had applied when the stream began.
+/// The gRPC metadata key under which the leader returns its cluster id and log position when a stream opens.
 pub const LOG: &str = "atone-log";
 
-/// The version of this contract, which a proxy names first.
+/// The protocol version, which a proxy sends in its hello.
 pub const VERSION: u32 = 9;
 
-/// The oldest version that coordinators still speak: that of the release before, so that they can be upgraded first, one by one, and
-/// then the proxies. There was none before the first.
+/// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators
+/// can be upgraded before proxies.
 pub const OLDEST: u32 = 8;

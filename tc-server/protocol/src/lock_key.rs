@@ -1,38 +1,42 @@
-//! What a global lock is on: a row's key, or the value of a unique index.
+//! The key of a global lock: a row's primary key, or a value of a unique index.
 
 use serde::{Deserialize, Serialize};
 use std::hash::{Hash, Hasher};
 
-/// How the index of a key is named that stands for the existence of what foreign keys refer to; its columns follow.
+/// Prefix of the index name of an existence lock, which protects a value that foreign keys reference. The
+/// column names follow.
 pub const EXISTENCE: &str = "exists (";
 
-/// The index of a fence: a key, always shared, whose holder keeps all other transactions from taking keys of its table. As its table
-/// too, it stands for all tables of the resource. With [`EXISTENCE`] as its value it keeps them only from holding these alone.
+/// The index name of a fence: a shared key whose holder stops other transactions from locking keys of its
+/// table.
+///
+/// If the table is also `*`, the fence covers the whole resource. If the value is [`EXISTENCE`], it stops
+/// only exclusive existence locks.
 pub const FENCE: &str = "*";
 
-/// One lockable thing in one resource. Two are equal when table, index and canonical key are; `shown` is for people.
+/// A lockable key within one resource. Equality ignores `shown`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LockKey {
-    /// `schema.table`, as the database's catalogue spells it.
+    /// `schema.table`, as spelled in the database's catalog.
     pub table: String,
-    /// `PRIMARY`, or the name of the unique index whose value is locked; or [`EXISTENCE`] with columns.
+    /// `PRIMARY`, the name of a unique index, or [`EXISTENCE`] followed by columns.
     pub index: String,
-    /// The values in the database's own canonical form, typed and length-prefixed: equal bytes exactly when the
-    /// database calls the values equal.
+    /// The values in canonical form, typed and length-prefixed. The bytes are equal exactly when the database
+    /// considers the values equal.
     pub key: Vec<u8>,
-    /// The values as a person would write them, `42` or `7, 'abc'`; shortened when long.
+    /// The values for display, such as `42` or `7, 'abc'`. Truncated when long.
     pub shown: String,
 }
 
 impl LockKey {
-    /// The [`FENCE`] around a table that is written, or only `referred` to.
+    /// The [`FENCE`] for a table that is written, or (`referred`) only referenced by foreign keys.
     pub fn fence(table: &str, referred: bool) -> Self {
         let (key, rows) = if referred { (EXISTENCE, "which rows there are") } else { ("", "all rows") };
         let shown = format!("{rows}, while a procedure or DDL runs");
         Self { table: table.to_owned(), index: FENCE.to_owned(), key: key.into(), shown }
     }
 
-    /// Is it a [`FENCE`]?
+    /// Whether this key is a [`FENCE`].
     pub fn is_fence(&self) -> bool {
         is_fence(&self.index, &self.key)
     }
@@ -42,7 +46,8 @@ impl LockKey {
     }
 }
 
-/// Is the key of this index and value a [`FENCE`]? A table's own index may have the name, but not these values.
+/// Whether this index and value denote a [`FENCE`]. A real index may be named `*`, but never has these
+/// values.
 pub fn is_fence(index: &str, value: &[u8]) -> bool {
     index == FENCE && (value.is_empty() || value == EXISTENCE.as_bytes())
 }

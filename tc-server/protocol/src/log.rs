@@ -1,15 +1,15 @@
-//! How both programs write their log: to standard error, as `RUST_LOG` wants it, in lines for people or for machines.
+//! Logging for both programs: to standard error, filtered by `RUST_LOG`, as text or JSON.
 
 use std::io::IsTerminal;
 use std::str::FromStr;
 use tracing_subscriber::EnvFilter;
 
-/// What a line looks like.
+/// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// For people; in colours at a terminal.
+    /// Plain text, colored on a terminal.
     Text,
-    /// A JSON object a line, with fields such as `xid` and `resource` beside `message`.
+    /// One JSON object per line, with fields such as `xid` and `resource` beside `message`.
     Json,
 }
 
@@ -20,12 +20,12 @@ impl FromStr for Form {
         match text {
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
-            _ => Err("it is text or json".to_owned()),
+            _ => Err("expected text or json".to_owned()),
         }
     }
 }
 
-/// Begins the log; `usual` is what is logged where `RUST_LOG` says nothing.
+/// Installs the logger. `default_filter` applies when `RUST_LOG` is not set.
 pub fn begin(form: Form, usual: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);

@@ -1,23 +1,24 @@
-//! What a proxy sees of a branch's rows, for a person: words, on their way through the coordinator and kept nowhere.
+//! The rows of a branch, formatted by a proxy for an operator. The coordinator forwards them and never stores
+//! them.
 
-/// The rows of a branch as they were, as the branch left them, and as they are.
+/// The before image, after image and current state of a branch's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Looked {
-    /// The undo record as it is now: `normal`, `guard`, `undone` or `none`.
+    /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
     pub record: String,
-    /// The rows told.
+    /// The returned rows.
     pub rows: Vec<LookedRow>,
-    /// Rows that are neither as the branch left them nor as they were before it.
+    /// The number of dirty rows, which match neither image.
     pub in_the_way: u64,
-    /// Rows that are as the branch left them.
+    /// The number of rows that match the after image.
     pub as_left: u64,
-    /// Rows that are as they were before the branch.
+    /// The number of rows that match the before image.
     pub as_before: u64,
-    /// Rows that cannot be compared.
+    /// The number of rows that cannot be compared.
     pub unknown: u64,
-    /// Rows of those asked for that are not told.
+    /// The number of requested rows that were left out.
     pub more: u64,
-    /// Why rows cannot be compared; empty when there is nothing to say.
+    /// Why rows cannot be compared; empty otherwise.
     pub trouble: String,
 }
 
@@ -26,31 +27,31 @@ pub struct Looked {
 pub struct LookedRow {
     /// `schema.table`.
     pub table: String,
-    /// Its key, as a person would write it.
+    /// The row's key, for display.
     pub key: String,
-    /// `changed`, `deleted`, `inserted` (in the way), `as_left`, `as_before` or `unknown`.
+    /// `changed`, `deleted` or `inserted` for a dirty row; otherwise `as_left`, `as_before` or `unknown`.
     pub state: String,
-    /// There was such a row before the branch.
+    /// The row existed before the branch.
     pub before: bool,
-    /// The branch left one.
+    /// The row existed after the branch.
     pub after: bool,
-    /// There is one now.
+    /// The row exists now.
     pub current: bool,
     /// Its columns.
     pub columns: Vec<LookedColumn>,
 }
 
-/// One column. A value is as people write it, and cut when it is long; None is NULL, or no row.
+/// One column. Values are formatted for display and truncated when long. `None` means NULL or no row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LookedColumn {
     /// Its name.
     pub name: String,
-    /// Before the branch.
+    /// The value in the before image.
     pub before: Option<String>,
-    /// As the branch left it.
+    /// The value in the after image.
     pub after: Option<String>,
-    /// Now.
+    /// The current value.
     pub current: Option<String>,
-    /// The value now is not the one that the branch left.
+    /// The current value differs from the after image.
     pub differs: bool,
 }

@@ -1,153 +1,154 @@
-//! What proxy and coordinator say to each other, as types of the domain. Their bytes are `convert`'s business.
+//! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
 use crate::{BranchId, Lineage, LockKey, Looked, Refusal, TxStatus, Xid};
 use std::time::Duration;
 
-/// A database behind a proxy, as the proxy sees it now.
+/// A database as a proxy currently sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
     /// The name in the proxy's configuration.
     pub name: String,
-    /// Identity of the database primary; hints and reports of another primary are void. Empty: not known.
+    /// Identity of the database's primary; empty if unknown. Reports from any other primary are ignored.
     pub primary: String,
-    /// Which database it is, of all that may bear the name; told in a hello.
+    /// Distinguishes databases with the same name. Sent only in a hello.
     pub lineage: Option<Lineage>,
-    /// Where the proxy reaches it, for people; told in a hello.
+    /// The database's address, for messages. Sent only in a hello.
     pub address: String,
 }
 
-/// Asks for a branch and its locks.
+/// Registers a branch and takes its locks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Register {
     /// The transaction.
     pub xid: Xid,
-    /// The attempt at a local transaction.
+    /// The branch.
     pub branch: BranchId,
-    /// Where it runs.
+    /// The resource name.
     pub resource: String,
-    /// On which database of that name.
+    /// The identity of the database.
     pub lineage: Option<Lineage>,
-    /// All it wrote.
+    /// Keys to lock exclusively: all that the branch wrote.
     pub keys: Vec<LockKey>,
-    /// What must stay as it is: others may hold these too, but nobody alone.
+    /// Keys to lock in shared mode.
     pub shared: Vec<LockKey>,
-    /// How long to queue for keys that others hold; the coordinator caps it.
+    /// The lock wait timeout. The coordinator caps it.
     pub wait: Duration,
-    /// The database's number of the connection that waits meanwhile; 0 when it is not known.
+    /// The database's id of the waiting connection; 0 if unknown.
     pub session: u64,
 }
 
-/// Asks whether keys are free, and takes none. Whoever asks holds the rows' locks in the database.
+/// Checks that keys are free, without locking them. The caller holds the row locks in the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// The asker's own transaction, whose locks do not count.
+    /// The caller's own transaction, whose locks are ignored.
     pub xid: Option<Xid>,
-    /// Where.
+    /// The resource name.
     pub resource: String,
-    /// The keys.
+    /// Keys that no other transaction may hold.
     pub keys: Vec<LockKey>,
-    /// Keys that others may hold together, but nobody alone.
+    /// Keys that no other transaction may hold exclusively.
     pub shared: Vec<LockKey>,
-    /// Tables, as lock keys name them, of which no key may be held.
+    /// Tables, named as in lock keys, in which no key may be held.
     pub tables: Vec<String>,
-    /// Tables whose rows others may refer to now: nobody may hold the existence of one alone, who could take it away again.
+    /// Tables that the caller's rows may now reference. No other transaction may hold an exclusive existence
+    /// lock in them, because its rollback could remove the parent row.
     pub referred: Vec<String>,
     /// No key of the resource may be held at all.
     pub everything: bool,
-    /// How long to wait for keys that others hold; the coordinator caps it.
+    /// The lock wait timeout. The coordinator caps it.
     pub wait: Duration,
-    /// The database's number of the connection that waits meanwhile; 0 when it is not known.
+    /// The database's id of the waiting connection; 0 if unknown.
     pub session: u64,
 }
 
-/// Asks whether a reader may have what he has read, outside the database's own notion of committed: whoever holds a key of
-/// the tables now is waited for until he is decided, and what was undone since `since` must be read again.
+/// Checks that a read saw only globally committed data. Waits until the current holders of keys in the tables
+/// are decided. The read must be repeated if one of the tables was undone after `since`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckRead {
-    /// The reader's own transaction, whose locks do not count.
+    /// The reader's own transaction, whose locks are ignored.
     pub xid: Option<Xid>,
-    /// Where.
+    /// The resource name.
     pub resource: String,
-    /// Tables that were read, as lock keys name them.
+    /// The tables that were read, named as in lock keys.
     pub tables: Vec<String>,
     /// Any table of the resource may have been read.
     pub everything: bool,
-    /// What was known before the read began; None: nothing.
+    /// The mark known before the read began, if any.
     pub since: Option<UndoMark>,
-    /// How long to wait for those who are not decided; the coordinator caps it.
+    /// How long to wait for undecided transactions. The coordinator caps it.
     pub wait: Duration,
-    /// The database's number of the connection that waits meanwhile; 0 when it is not known.
+    /// The database's id of the waiting connection; 0 if unknown.
     pub session: u64,
-    /// The reader holds row locks, behind which an undo may have to wait: he must not wait for one.
+    /// The reader holds row locks that an undo may need, so it must not wait for an undo.
     pub holds_rows: bool,
 }
 
-/// How many undos a coordinator has seen the end of; of another run it says nothing.
+/// The number of completed undos that a leader has seen. Marks of different runs cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UndoMark {
-    /// The coordinator's process.
+    /// The id of the leader's run.
     pub run: u64,
-    /// Undos.
+    /// Completed undos.
     pub count: u64,
 }
 
 /// A statement waits in its database for row locks of other connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stuck {
-    /// Where.
+    /// The resource name.
     pub resource: String,
-    /// The database's number of its connection.
+    /// The database's id of the waiting connection.
     pub session: u64,
-    /// The global transaction it is in.
+    /// Its global transaction, if any.
     pub xid: Option<Xid>,
-    /// The connections it waits for; none: it does not wait any more.
+    /// The connections it waits for. Empty: the wait has ended.
     pub by: Vec<u64>,
 }
 
-/// In which global transaction a connection is, for which others wait in its database.
+/// The binding of a connection whose row locks others wait for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bound {
-    /// Where.
+    /// The resource name.
     pub resource: String,
-    /// The database's number of the connection.
+    /// The database's id of the connection.
     pub session: u64,
-    /// The global transaction; None: none any more.
+    /// Its global transaction; `None` once it has left.
     pub xid: Option<Xid>,
 }
 
-/// What a proxy is asked about connections that wait in their database, or are waited for.
+/// A request to a proxy about deadlocks that involve row locks in a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Errand {
-    /// In which global transactions are these? Answered by [`Bound`] of those that are in one.
+    /// Asks for the bindings of connections. The proxy replies with [`Bound`] for each bound one.
     Whose {
-        /// Where.
+        /// The resource name.
         resource: String,
-        /// The database's numbers of the connections.
+        /// The database's ids of the connections.
         sessions: Vec<u64>,
     },
-    /// A statement is to be interrupted, if it still waits.
+    /// Interrupts a statement if it still waits.
     Yield(Yield),
 }
 
-/// A statement that waits in its database is to yield.
+/// Names a deadlock victim: a statement that waits in its database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Yield {
-    /// Where.
+    /// The resource name.
     pub resource: String,
-    /// The global transaction it is in.
+    /// The victim's global transaction.
     pub xid: Xid,
-    /// The database's numbers of its connection, of the one that this waits for, and so on.
+    /// Connection ids: the victim, the connection it waits for, and so on.
     pub chain: Vec<u64>,
-    /// Who waits for whom in a circle, for people, the one who yields first.
+    /// The wait-for cycle for display, starting with the victim.
     pub circle: Vec<String>,
 }
 
-/// What a coordinator says unasked.
+/// A message that the coordinator initiates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ToProxy {
-    /// Phase two.
+    /// A phase-two task.
     Task(Task),
-    /// About circles.
+    /// A request for deadlock detection.
     Errand(Errand),
 }
 
@@ -160,20 +161,20 @@ impl From<Task> for ToProxy {
 /// A request that is answered exactly once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// A transaction begins.
+    /// Begins a global transaction.
     Begin {
-        /// Its name for ever, drawn by the asker.
+        /// The xid, generated by the caller.
         xid: Xid,
-        /// What people call it.
+        /// A label for operators.
         name: String,
         /// How long it may stay undecided.
         timeout: Duration,
     },
-    /// A branch wants to commit locally.
+    /// Registers a branch before its local commit.
     Register(Register),
-    /// Are these keys free?
+    /// Checks that keys are free.
     Check(Check),
-    /// May a reader have what he has read?
+    /// Checks that a read saw only globally committed data.
     CheckRead(CheckRead),
     /// A registered branch did not commit locally, and never will.
     Failed {
@@ -182,69 +183,69 @@ pub enum Request {
         /// The branch.
         branch: BranchId,
     },
-    /// Decide to commit.
+    /// Commits the transaction.
     Commit {
         /// The transaction.
         xid: Xid,
     },
-    /// Decide to roll back.
+    /// Rolls the transaction back.
     Rollback {
         /// The transaction.
         xid: Xid,
-        /// Why, for people.
+        /// The reason, for display.
         reason: String,
         /// How long to wait for its branches before answering "rolling back".
         wait: Duration,
     },
-    /// Where does it stand?
+    /// Queries the status.
     StatusOf {
         /// The transaction.
         xid: Xid,
     },
 }
 
-/// Everything a proxy says.
+/// A message from a proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromProxy {
-    /// First of a stream.
+    /// The first message of a stream.
     Hello {
-        /// Version of the contract.
+        /// The protocol version.
         version: u32,
         /// A name for logs.
         proxy: String,
-        /// The databases it reaches.
+        /// The databases it serves.
         resources: Vec<Resource>,
-        /// Whose transactions all that follows is about.
+        /// The tenant of every message on this stream.
         tenant: String,
     },
-    /// To be answered under this id.
+    /// A request and its id.
     Request(u64, Request),
-    /// Hint: a branch is locally committed.
+    /// Branch report: the branch is locally committed. The leader keeps it in memory only.
     Settled {
         /// The transaction.
         xid: Xid,
         /// The branch.
         branch: BranchId,
-        /// Where it ran.
+        /// The resource name.
         resource: String,
         /// The primary it was committed on.
         primary: String,
     },
-    /// A look at a database has found this primary.
+    /// The primary that a probe has just found.
     Sees(Resource),
-    /// A statement waits in its database, or no more.
+    /// A statement starts or stops waiting for row locks.
     Stuck(Stuck),
-    /// In which global transaction a connection is that was asked about.
+    /// The binding of a connection that the coordinator asked about.
     Bound(Bound),
-    /// Nobody waits for the answer to the request of this id any more.
+    /// Cancels the request with this id.
     GiveUp(u64),
-    /// How a task ended.
+    /// The outcome of a task.
     Report {
         /// The task.
         task: TaskId,
-        /// How it ended.
+        /// Its outcome.
         outcome: TaskOutcome,
-        /// The primary on which it was carried out; empty when it was not (`Retry`).
+        /// The primary it ran on; empty for `Retry`.
         primary: String,
     },
 }
@@ -254,79 +255,79 @@ pub enum FromProxy {
 pub enum Answer {
     /// A branch is registered under this sequence number.
     Registered(u64),
-    /// Where the transaction stands, and why.
+    /// The transaction's status and its reason.
     Status(TxStatus, String),
-    /// No.
+    /// The request was refused.
     Refused(Refusal),
-    /// Noted.
+    /// The request succeeded.
     Done,
-    /// What was read is committed; or it may not be, and is to be read `again`.
+    /// The result of a [`CheckRead`].
     ReadChecked {
-        /// For the next read.
+        /// The mark for the next read.
         mark: UndoMark,
-        /// Read again.
+        /// The rows may have been undone, so the read must be repeated.
         again: bool,
     },
-    /// Outcome unknown: ask again with the same ids.
+    /// The outcome is unknown. Send the request again with the same ids.
     Unavailable(String),
-    /// Ask this address instead; empty when nobody leads.
+    /// The leader's address; empty if there is no leader.
     NotLeader(String),
 }
 
-/// Names a task while it is outstanding.
+/// Identifies an outstanding task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
 
 /// What phase two asks of a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskKind {
-    /// Guard insert, then say whether the branch is locally committed.
+    /// Runs the guard insert and reports whether the branch is locally committed.
     Resolve,
-    /// Guard insert, then undo.
+    /// Runs the guard insert, then the undo.
     RollBack,
-    /// The transaction is committed: delete the undo record.
+    /// Deletes the undo record of a committed transaction.
     Forget,
-    /// As `RollBack`, but whatever stands in the rows now is replaced: a person has decided so.
+    /// Like `RollBack`, but overwrites dirty rows. Chosen by an operator.
     Restore,
-    /// Guard insert, then mark the record undone and touch no row: a person has decided so.
+    /// Runs the guard insert and marks the record undone without changing rows. Chosen by an operator.
     Keep,
-    /// Tell the branch's rows to a person. Given once, and changes nothing.
+    /// Reads the branch's rows for an operator. Sent once, and changes nothing.
     Look {
-        /// The most rows to tell.
+        /// The maximum number of rows to return.
         rows: u32,
-        /// Rows too that stand in nobody's way.
+        /// Includes rows that are not dirty.
         all: bool,
     },
 }
 
-/// A piece of phase two; repeated until it is reported, so it must be idempotent.
+/// A phase-two task. It is sent again until its outcome is reported, so it must be idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
-    /// To report under.
+    /// The id to report the outcome under.
     pub id: TaskId,
     /// The transaction.
     pub xid: Xid,
     /// The branch.
     pub branch: BranchId,
-    /// Where it ran.
+    /// The resource name.
     pub resource: String,
     /// What to do.
     pub kind: TaskKind,
 }
 
-/// How a task ended.
+/// The outcome of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskOutcome {
     /// `RollBack`, `Restore`, `Keep` or `Forget` is done.
     Done,
-    /// `Resolve`: the undo record is there, so the branch is locally committed.
+    /// `Resolve`: the undo record exists, so the branch is locally committed.
     Committed,
-    /// `Resolve`: it can never commit any more.
+    /// `Resolve`: the guard was inserted, so the branch can never commit.
     Guarded,
-    /// `RollBack` or `Restore`: a person is needed, and why.
+    /// `RollBack` or `Restore`: blocked for this reason. An operator must resolve it.
     Blocked(String),
-    /// Not now, and why.
+    /// A temporary failure and its reason.
     Retry(String),
-    /// `Look`: what is there.
+    /// The inspected rows.
     Looked(Box<Looked>),
 }

@@ -1,35 +1,35 @@
-//! Bugs put in on purpose, so that the tests can show that their checker of histories finds such bugs.
+//! Deliberate bugs, with which the tests show that the history checker detects such bugs.
 //!
-//! They are compiled in by the feature `planted-bugs` alone, which is refused in a release build; even then there is none
-//! but the one that `ATONE_PLANTED_BUG` names when the process starts. Each makes its own window wide, so that a short
-//! test falls into it.
+//! They are compiled only with the feature `planted-bugs`, which a release build rejects. Even then, only the
+//! bug named by `ATONE_PLANTED_BUG` is active. Each bug widens its own race window, so that a short test hits
+//! it.
 
 use std::time::Duration;
 
 #[cfg(all(feature = "planted-bugs", not(debug_assertions)))]
-compile_error!("planted-bugs is for debug builds, which tests run");
+compile_error!("the feature planted-bugs is only for the debug builds that tests run");
 
-/// How wide a planted bug makes the window in which it does harm.
+/// The width of a planted bug's race window.
 pub const WINDOW: Duration = Duration::from_millis(150);
 
 /// The bugs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A local writer asks about global locks before its statement has locked the rows, and not at its end.
+    /// A local writer checks global locks before its statement takes row locks, instead of before its commit.
     CheckBeforeRowLock,
-    /// Global locks are freed when a rollback is decided, not when it is done.
+    /// Global locks are released when a rollback is decided, instead of when it is finished.
     ReleaseAtRollbackDecision,
-    /// Whether a lock is free is answered from a copy of the table of locks that may be old.
+    /// Lock checks are answered from a stale copy of the lock table.
     StaleLockRead,
 }
 
-/// Is this bug in this process?
+/// Whether this bug is active.
 #[cfg(not(feature = "planted-bugs"))]
 pub const fn planted(_bug: Bug) -> bool {
     false
 }
 
-/// Is this bug in this process?
+/// Whether this bug is active.
 #[cfg(feature = "planted-bugs")]
 pub fn planted(bug: Bug) -> bool {
     static CHOSEN: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();

@@ -1,27 +1,27 @@
-//! Where a global transaction stands, and how the coordinator says no.
+//! The status of a global transaction, and the coordinator's refusals.
 
 use crate::{LockKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The states of DESIGN 3.2 as everybody outside the coordinator sees them.
+/// The externally visible status of a global transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TxStatus {
-    /// Branches may join; nothing is decided.
+    /// Undecided. Branches may register.
     Active,
-    /// Decided: every branch stays. Locks are free; undo records may still be waiting for deletion.
+    /// Committed. Locks are released; undo records may still await deletion.
     Committed,
-    /// Decided: every branch is being undone.
+    /// Rollback is decided, and the branches are being undone.
     RollingBack,
-    /// Rolling back, but a row was changed behind our back: a person is needed.
+    /// A branch cannot be undone, usually because of a dirty write. An operator must resolve it.
     Blocked,
     /// Every branch is undone.
     RolledBack,
 }
 
 impl TxStatus {
-    /// The word used in SQL results, JSON and tables.
+    /// The name used in SQL results, JSON and tables.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -39,39 +39,39 @@ impl fmt::Display for TxStatus {
     }
 }
 
-/// Why the coordinator did not do what was asked.
+/// Why the coordinator refused a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// Never begun, or forgotten since.
+    /// The transaction never began, or is no longer retained.
     #[error("no such global transaction")]
     Unknown,
-    /// Decided already; no branch can join any more.
+    /// The transaction is already decided, so no branch can register.
     #[error("the global transaction is already {status}{}", because(.reason))]
     Finished {
-        /// What was decided.
+        /// Its status.
         status: TxStatus,
-        /// Why it was rolled back; empty when there is nothing to say.
+        /// The rollback reason, or empty.
         reason: String,
     },
-    /// A key is held by another transaction; nothing was taken.
+    /// Another transaction holds a key. No lock was taken.
     #[error("{}.{} ({}) is locked by global transaction {holder} ({holder_status}){}", key.table, key.index, key.shown, circle(.deadlock))]
     Conflict {
         /// The key.
         key: LockKey,
-        /// Who holds it.
+        /// The transaction that holds it.
         holder: Xid,
-        /// Where the holder stands.
+        /// The holder's status.
         holder_status: TxStatus,
-        /// Who waits for whom in a circle, the asker first; empty unless waiting on would never end.
+        /// The wait-for cycle, starting with the caller. Empty unless this is a deadlock.
         deadlock: Vec<String>,
     },
-    /// A branch failed, so that the transaction was rolled back when its commit was asked.
+    /// A branch failed, so the transaction can only be rolled back.
     #[error("the global transaction was rolled back: {reason}")]
     RollbackOnly {
         /// Which branch, and why.
         reason: String,
     },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
 }

@@ -1,5 +1,5 @@
-//! Who may use the API: the holder of a token, as far as its role goes; where no tokens are asked for, who reaches the port,
-//! but for the pages of strangers in his browser.
+//! Authentication and authorization for the HTTP API. With tokens, the token's role decides. Without them,
+//! any client is allowed except cross-site requests from a browser.
 
 use super::Problem;
 use crate::door::From;
@@ -13,18 +13,18 @@ use axum::response::{IntoResponse, Response};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// Who asks.
+/// The client of a request.
 #[derive(Debug, Clone)]
 pub(super) struct Visitor {
-    /// From where.
+    /// Its network address.
     pub peer: SocketAddr,
-    /// By his token; none, where none is asked for.
+    /// The holder of its token, if it sent one.
     holder: Option<Holder>,
     role: Option<Role>,
 }
 
 impl Visitor {
-    /// Who it is, for the audit log: the name of the token, and in brackets what he says of himself.
+    /// The name for the audit log: the token's name, followed by a differing `by` in parentheses.
     pub fn who(&self, by: &str) -> String {
         match &self.holder {
             None => by.to_owned(),
@@ -33,12 +33,12 @@ impl Visitor {
         }
     }
 
-    /// By which it is seen whether two requests came from the same: his token, and his machine.
+    /// The token name and IP address, which identify the client across requests.
     pub fn origin(&self) -> String {
         format!("{}@{}", self.who(""), self.peer.ip())
     }
 
-    /// May he see more than whether the coordinator is ready?
+    /// Whether it may see more than the health status.
     pub fn may_view(&self) -> bool {
         self.role >= Some(Role::View)
     }
@@ -48,11 +48,11 @@ impl<S: Sync> FromRequestParts<S> for Visitor {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        parts.extensions.get::<Self>().cloned().ok_or_else(|| stranger("nobody has asked who you are"))
+        parts.extensions.get::<Self>().cloned().ok_or_else(|| stranger("not authenticated"))
     }
 }
 
-/// What a request needs; whatever may change something, or reads the rows of a database, is an operator's.
+/// The role a request needs. Changing anything, or reading database rows, needs `operate`.
 fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
@@ -61,7 +61,7 @@ fn needed(method: &Method, path: &str) -> Option<Role> {
     }
 }
 
-/// Lets a request pass, or says why not.
+/// Middleware that enforces the required role.
 pub(super) async fn guard(
     Shared(tokens): Shared<Option<Arc<Tokens>>>,
     ConnectInfo(From(peer)): ConnectInfo<From>,
@@ -92,15 +92,16 @@ pub(super) async fn guard(
 fn refusal(visitor: &Visitor, needed: Option<Role>, path: &str) -> Problem {
     match (&visitor.holder, needed) {
         (Some(Holder { name, role }), Some(needed)) => {
-            // Strangers could fill the disk with such lines; holders of a token are known.
-            tracing::warn!(who = name, peer = %visitor.peer, path, "refused: the role of the token does not suffice");
+            // Logged only for known tokens, so that anonymous clients cannot fill the disk.
+            tracing::warn!(who = name, peer = %visitor.peer, path, "permission denied: the token's role is insufficient");
             let (role, needed) = (role.as_str(), needed.as_str());
             let why = format!(
-                "the token of {name} has the role {role}, and this needs {needed}: atone token create --role {needed}"
+                "permission denied: token {name} has the role {role}, but this needs {needed}: atone \
+                 token create --role {needed}"
             );
             Problem::new(StatusCode::FORBIDDEN, why)
         }
-        _ => stranger("this needs a token: --token-file or ATONE_TOKEN (curl: -H 'Authorization: Bearer …')"),
+        _ => stranger("a token is required: --token-file or ATONE_TOKEN (curl: -H 'Authorization: Bearer …')"),
     }
 }
 
@@ -108,51 +109,52 @@ fn stranger(why: &str) -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, why)
 }
 
-/// By his token; without one he is nobody, who may ask for health alone.
+/// Authenticates by token. A client without one may only check health.
 async fn known(tokens: Arc<Tokens>, peer: SocketAddr, headers: &HeaderMap) -> Result<Visitor, Problem> {
     let Some(shown) = headers.get(AUTHORIZATION) else {
         return Ok(Visitor { peer, holder: None, role: None });
     };
     let token = shown.to_str().ok().and_then(|text| text.split_once(' '));
     let Some((_, token)) = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
-        return Err(stranger("the header Authorization must be 'Bearer' and a token"));
+        return Err(stranger("the Authorization header must be 'Bearer TOKEN'"));
     };
     let token = token.trim().to_owned();
     let found = tokio::task::spawn_blocking(move || tokens.holder(&token)).await;
     match found {
         Ok(Ok(Some(holder))) => Ok(Visitor { peer, role: Some(holder.role), holder: Some(holder) }),
         Ok(Ok(None)) => {
-            Err(stranger("this token is not known here, or no more: atone token create makes another"))
+            Err(stranger("unknown or revoked token: create one with atone token create"))
         }
         Ok(Err(error)) => Err(unreadable(&error)),
         Err(error) => Err(Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
     }
 }
 
-/// Nobody is let in by a file that may lack a line. What is wrong with it is for the log, not for strangers.
+/// An unreadable file admits no client. The details go to the log, not to the client.
 fn unreadable(error: &TokensError) -> Problem {
-    tracing::error!("nobody can use the HTTP API: tokens_file = {error}");
+    tracing::error!("the HTTP API is unavailable: tokens_file = {error}");
     Problem::new(
         StatusCode::SERVICE_UNAVAILABLE,
-        "the coordinator cannot read its tokens_file: its log says why",
+        "the coordinator cannot read its tokens_file; see its log",
     )
 }
 
-/// Whoever reaches a port without tokens may do all, but a browser does so for any page it shows: such a request says where
-/// it comes from, or asks for a name that is not this machine's.
+/// Without tokens every client has full access, so requests that a web page makes through a browser are
+/// refused. They have a foreign `Origin`, or, with DNS rebinding, a foreign `Host`.
 fn anybody(peer: SocketAddr, headers: &HeaderMap) -> Result<Visitor, Problem> {
     let text = |name: HeaderName| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let host = text(HOST);
     let foreign = text(ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != host);
     let renamed = peer.ip().is_loopback() && !host.is_none_or(is_this_machine);
     if foreign || renamed {
-        let why = "a page of another site asks, or one by a strange name: without tokens the API is for programs of this machine";
+        let why = "cross-origin request or unexpected Host header: without tokens, the API serves only local \
+             programs";
         return Err(Problem::new(StatusCode::FORBIDDEN, why));
     }
     Ok(Visitor { peer, holder: None, role: Some(Role::Operate) })
 }
 
-/// A name that no stranger's DNS can lead here: an address, or `localhost`.
+/// Whether DNS rebinding cannot produce this host: an IP address or `localhost`.
 fn is_this_machine(host: &str) -> bool {
     let name =
         host.rsplit_once(':').map_or(host, |(name, port)| if port.ends_with(']') { host } else { name });
@@ -160,7 +162,7 @@ fn is_this_machine(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
-/// A 401 says what it wants.
+/// Adds `WWW-Authenticate` to a 401.
 pub(super) async fn challenge(mut response: Response) -> Response {
     if response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

@@ -1,4 +1,4 @@
-//! What people do by force is noted before and after; and the page that tells it.
+//! Records operator actions before and after they run, and serves `GET /v1/audit`.
 
 use super::access::Visitor;
 use super::{Problem, Ready, limit, parameters};
@@ -11,16 +11,16 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Bytes of a name.
+/// Maximum bytes of a name.
 const WHO: usize = 128;
-/// Bytes of a reason.
+/// Maximum bytes of a reason.
 const WHY: usize = 1024;
 
-/// Undecided transactions that are remembered as begun here; of more, the oldest are not.
+/// Maximum entries in [`Begun`]. Beyond it, the oldest is evicted.
 const BEGUN: usize = 100_000;
 
-/// Transactions that were begun over HTTP, at this node, and by whom. A program that does so decides about them in the same way, without saying
-/// who it is, and that is no force.
+/// The undecided transactions begun over HTTP on this node, with their client. When that client decides one
+/// without a `by`, it is an application's request, not an operator action.
 #[derive(Default)]
 pub(crate) struct Begun(Mutex<BTreeMap<Xid, String>>);
 
@@ -37,30 +37,30 @@ impl Begun {
         }
     }
 
-    /// Did he begin it?
+    /// Whether this client began the transaction.
     pub(super) fn is_of(&self, xid: Xid, visitor: &Visitor) -> bool {
         self.all().get(&xid).is_some_and(|origin| *origin == visitor.origin())
     }
 
-    /// It is decided.
+    /// Removes a decided transaction.
     pub(super) fn forget(&self, xid: Xid) {
         self.all().remove(&xid);
     }
 }
 
-/// A name or a reason on one line; refused when it is too long.
+/// Replaces control characters in a name or reason, and rejects one that is too long.
 fn clean(what: &str, text: &str, most: usize) -> Result<String, Problem> {
     let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     let text = text.trim().to_owned();
     match text.len() {
         length if length > most => {
-            Err(Problem::bad(format!("{what} of {length} bytes is over the most, which is {most}")))
+            Err(Problem::bad(format!("{what} of {length} bytes exceeds the limit of {most}")))
         }
         _ => Ok(text),
     }
 }
 
-/// Somebody's deed, in clean words.
+/// Builds an audit event from a request.
 pub(super) fn deed(
     action: &str,
     xid: String,
@@ -78,7 +78,7 @@ pub(super) fn deed(
     })
 }
 
-/// Does it, once it is noted. `outcome` is a word for a success.
+/// Runs `act` once the event is on disk, then records its result. `outcome` describes a success.
 pub(super) async fn audited<T>(
     audit: &Arc<Audit>,
     deed: Deed,
@@ -90,7 +90,8 @@ pub(super) async fn audited<T>(
     let noted = tokio::task::spawn_blocking(move || log.asked(&deed)).await;
     let under_way = noted.map_err(std::io::Error::other).flatten().map_err(|error| {
         let path = audit.path().display();
-        let why = format!("{action} was not begun, because the audit log {path} cannot be written ({error}); make room there, or mend the file");
+        let why = format!("{action} was not started, because the audit log {path} cannot be written ({error}); free \
+             disk space or fix the file");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
     })?;
     let done = act.await;
@@ -129,7 +130,7 @@ pub(super) async fn list(
             )
         })?);
     }
-    // Each time is as long as any other.
+    // The timestamps have a fixed width, so they sort as strings.
     deeds.sort_by(|one, other| other["at"].as_str().cmp(&one["at"].as_str()));
     deeds.truncate(limit);
     Ok(Json(json!({ "node_id": desk.cluster.identity().map(|me| me.node), "audit": deeds })))

@@ -1,4 +1,4 @@
-//! Pages about one branch: what stands in its rows, and how a person ends it.
+//! Handlers for one branch: inspecting its rows and resolving it.
 
 use super::access::Visitor;
 use super::audit::{audited, deed};
@@ -15,9 +15,9 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// Rows told when no number is asked for.
+/// The default number of rows.
 const ROWS: usize = 20;
-/// Rows told at most.
+/// The maximum number of rows.
 const MOST_ROWS: usize = 1_000;
 
 #[derive(Default, Deserialize)]
@@ -32,7 +32,7 @@ fn branch_id(text: &str) -> Result<BranchId, Problem> {
     text.parse().map_err(Problem::bad)
 }
 
-/// The branch as the leader's log has it now, with its transaction.
+/// Reads a branch and its transaction linearizably.
 async fn branch(leader: &Caller, (xid, id): (Xid, BranchId)) -> Result<(Transaction, Branch), Problem> {
     let node = leader.node();
     node.linearize().await.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
@@ -89,7 +89,7 @@ fn page(xid: Xid, id: BranchId, branch: &Branch, looked: &Looked) -> Value {
     })
 }
 
-/// A column has `before`, `after` and `current` where there is such a row; null is NULL.
+/// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
 fn row(row: &LookedRow) -> Value {
     let column = |column: &LookedColumn| {
         let mut line = Map::new();
@@ -124,15 +124,15 @@ pub(super) async fn resolve(
     let (xid, id) = (xid(&text)?, branch_id(&id)?);
     let ResolveBody { how, by, reason } = body(&bytes)?;
     let how = how.ok_or_else(|| {
-        Problem::bad("say how: \"how\" is one of \"retry\", \"restore\", \"keep-current\" and \"gone\"")
+        Problem::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")
     })?;
     let mut deed = deed(&format!("resolve {}", how.as_str()), xid.to_string(), (&by, &reason), &visitor)?;
     deed.branch = id.to_string();
     if deed.who.is_empty() {
-        return Err(Problem::bad("say who decides: \"by\" is missing (--by)"));
+        return Err(Problem::bad("\"by\" is required (--by): the name of the operator"));
     }
     if deed.why.is_empty() {
-        let why = format!("{} needs a \"reason\" (--reason): it is kept with the transaction", how.as_str());
+        let why = format!("{} needs a \"reason\" (--reason), which is recorded with the transaction", how.as_str());
         return Err(Problem::bad(why));
     }
     let words = (deed.who.clone(), deed.why.clone());
@@ -152,12 +152,13 @@ pub(super) async fn resolve(
     Ok(Json(done.await?))
 }
 
-/// What became of the decision.
+/// The response to a resolution.
 fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<Value, Problem> {
     let Resolved { status, branch, reason } = resolved;
     if *branch == BranchStatus::Blocked {
         let why = format!(
-            "{} of branch {id} of global transaction {xid} did not work, nothing was changed, and it is blocked as before: {reason}",
+            "{} of branch {id} of global transaction {xid} failed; nothing was changed, and the branch is \
+             still blocked: {reason}",
             how.as_str()
         );
         return Err(Problem(StatusCode::CONFLICT, json!({ "error": why, "status": status })));

@@ -1,4 +1,4 @@
-//! Pages about the nodes of the cluster: who they are, and how they come and go.
+//! Handlers for cluster status, membership changes and leadership transfer.
 
 use super::access::Visitor;
 use super::audit::{audited, deed};
@@ -18,13 +18,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a node that begins a cluster may take to lead it.
+/// How long the first node of a new cluster may take to become leader.
 const LEAD: Duration = Duration::from_secs(10);
-/// How often it may be elected anew while it takes the others in,
+/// How often `init` continues after a new election.
 const OFFICES: usize = 3;
-/// and how soon behind a failure it is known that this was why.
+/// How long after a failure to wait for a loss of leadership that explains it.
 const DEPOSED: Duration = Duration::from_millis(500);
-/// Entries that a node which keeps pace may lack: all are asked at the same time, and answer one after the other.
+/// The lag up to which a node counts as up. The nodes are asked together but reply at different times.
 const UNDER_WAY: u64 = 1_000;
 
 #[derive(Default, Deserialize)]
@@ -63,19 +63,19 @@ impl From<ChangeError> for Problem {
 }
 
 fn waiting() -> Problem {
-    let why = "this node belongs to no cluster yet: atone cluster init begins one, atone cluster add takes it into another";
+    let why = "this node belongs to no cluster yet: use atone cluster init or atone cluster add";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
-/// Every node as this one sees it, and what each says of itself now.
+/// Lists the members that this node knows, with each one's own description.
 pub(super) async fn show(Shared(desk): Shared<Ready>) -> Page {
     let me = desk.cluster.identity().ok_or_else(waiting)?;
     let node = desk.cluster.node().ok_or_else(|| {
-        let why = format!("node {} is starting: it waits for others of its cluster", me.node);
+        let why = format!("node {} is starting: waiting for other nodes of its cluster", me.node);
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
     })?;
     let mut members = node.members();
-    // One that has led until it was restarted takes itself for the leader until it hears from the next.
+    // A restarted former leader considers itself the leader until it hears from the new one.
     let leads = desk.cluster.leader().is_some();
     members.iter_mut().filter(|member| member.node == me.node).for_each(|member| member.leads &= leads);
     let told = join_all(members.iter().map(|member| node.describe(&member.address))).await;
@@ -91,7 +91,8 @@ pub(super) async fn show(Shared(desk): Shared<Ready>) -> Page {
 fn line(me: Identity, member: &Member, told: &Result<Description, PeerError>, last: u64) -> Value {
     let (state, there) = match told {
         Ok(told) if told.belongs != Some((me.cluster, member.node)) => ("lost its data", None),
-        // It answers before it has read its log, and is no help to a majority until then: the next must not be stopped yet.
+        // A node replies before it has applied its log. A rolling restart must not stop the next node until
+        // then.
         Ok(told) if told.applied == 0 || last.saturating_sub(told.applied) > UNDER_WAY => {
             ("catching up", Some(told))
         }
@@ -114,11 +115,11 @@ fn line(me: Identity, member: &Member, told: &Result<Description, PeerError>, la
 fn one(nodes: &[String]) -> Result<&str, Problem> {
     match nodes {
         [node] => Ok(node),
-        _ => Err(Problem::bad("name one node: \"nodes\": [\"host:port\"]")),
+        _ => Err(Problem::bad("exactly one node is required: \"nodes\": [\"host:port\"]")),
     }
 }
 
-/// Others must be able to reach this node under the address that it tells them.
+/// Requires an address that other nodes can connect to.
 fn reachable(desk: &Desk) -> Result<(), Problem> {
     let address = &desk.cluster.place().grpc;
     let nowhere = address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified());
@@ -141,7 +142,7 @@ pub(super) async fn add(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: By
     let address = one(&nodes)?;
     reachable(&desk)?;
     let deed = deed("cluster add", String::new(), (&by, address), &visitor)?;
-    // A client that goes away must not leave a node half-way in.
+    // A client that disconnects must not leave the node half added.
     let (adding, at) = (Arc::clone(&leader), address.to_owned());
     let act = desk.whole(async move { take_in(&adding, &at).await });
     let node = audited(&desk.audit, deed, act, |node| format!("node {node}")).await?;
@@ -158,11 +159,11 @@ pub(super) async fn remove(
     let leader = desk.leader()?;
     let LeaderBody { by, .. } = body(&bytes)?;
     let deed = deed("cluster remove", String::new(), (&by, &format!("node {node}")), &visitor)?;
-    // Who leaves cannot say that it has left: the next leader does it.
+    // A leader cannot commit its own removal. It transfers leadership and redirects the request.
     if leader.node().identity().node == node {
         let heir = leader.node().heir().ok_or(ChangeError::Last(node))?;
         let act = desk.whole(async move { Ok(leader.node().hand_over(heir).await?) });
-        audited(&desk.audit, deed, act, |()| format!("node {heir} leads, and does it")).await?;
+        audited(&desk.audit, deed, act, |()| format!("redirected to the new leader, node {heir}")).await?;
         let next = desk.cluster.leader_http().await.map_err(|_| Problem::starting())?;
         return Ok(to(&next, &page));
     }
@@ -175,7 +176,7 @@ pub(super) async fn transfer(Shared(desk): Shared<Ready>, visitor: Visitor, byte
     let leader = desk.leader()?;
     let LeaderBody { node, by } = body(&bytes)?;
     let Some(node) = node.or_else(|| leader.node().heir()) else {
-        return Err(Problem::new(StatusCode::CONFLICT, "there is no other node that could lead"));
+        return Err(Problem::new(StatusCode::CONFLICT, "there is no other voter to transfer leadership to"));
     };
     let deed = deed("cluster transfer-leader", String::new(), (&by, &format!("to node {node}")), &visitor)?;
     let act = desk.whole(async move { Ok(leader.node().hand_over(node).await?) });
@@ -183,7 +184,7 @@ pub(super) async fn transfer(Shared(desk): Shared<Ready>, visitor: Visitor, byte
     Ok(Json(json!({ "leader": node })))
 }
 
-/// Begins a cluster of this node, and takes others into it.
+/// Creates a cluster on this node and adds the others.
 pub(super) async fn init(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: Bytes) -> Page {
     let NodesBody { nodes, by } = body(&bytes)?;
     if !nodes.is_empty() {
@@ -201,7 +202,7 @@ pub(super) async fn init(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: B
             let [address, rest @ ..] = left else { return Ok(members.len()) };
             let taken = again > 0 && members.iter().any(|m| m.address == *address && m.role == Role::Voter);
             if !taken && let Err(problem) = take_in(&leader, address).await {
-                // A slow disk may end its office meanwhile, and give it the next.
+                // A slow disk can cost this node its leadership, and it is then elected again.
                 again += 1;
                 if again > OFFICES || tokio::time::timeout(DEPOSED, leader.over()).await.is_err() {
                     return Err(problem);
@@ -235,7 +236,7 @@ mod tests {
         assert_eq!(state(0), "catching up");
         assert_eq!(state(4_999 - UNDER_WAY), "catching up");
         assert_eq!(state(5_000 - UNDER_WAY), "up");
-        // It was asked later than the leader.
+        // It replied later than the leader.
         assert_eq!(state(5_001), "up");
     }
 }

@@ -6,7 +6,7 @@ use crate::state::{LockRow, Transaction};
 use atone_protocol::Xid;
 use serde_json::{Value, json};
 
-/// A line of a list.
+/// One row of the transaction list.
 pub(super) fn summary(xid: Xid, tx: &Transaction) -> Value {
     json!({
         "xid": xid.to_string(),
@@ -21,7 +21,7 @@ pub(super) fn summary(xid: Xid, tx: &Transaction) -> Value {
     })
 }
 
-/// Everything about one.
+/// The full details of a transaction.
 pub(super) fn whole(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value {
     let mut branches: Vec<_> = tx.branches.iter().collect();
     branches.sort_by_key(|(id, branch)| (branch.sequence, **id));
@@ -80,7 +80,8 @@ pub(super) fn whole(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value 
     })
 }
 
-/// Branches whose phase two was put off, or whose database nobody reaches, say why, although that is no replicated truth.
+/// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
+/// replicated state.
 pub(super) fn add_put_off(body: &mut Value, leader: &Caller, xid: Xid) {
     let Some(branches) = body["branches"].as_array_mut() else { return };
     let under_way = ["registered", "restoring", "keeping"];

@@ -1,4 +1,4 @@
-//! Pages about transactions and locks.
+//! Handlers for transactions and locks.
 
 use super::access::Visitor;
 use super::audit::{audited, deed};
@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long a person's rollback waits for the branches.
+/// How long an operator's rollback waits for the branches.
 pub(super) const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) type Page = Result<Json<Value>, Problem>;
@@ -43,7 +43,7 @@ pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, Pro
         return Ok(T::default());
     }
     serde_json::from_slice(bytes)
-        .map_err(|error| Problem::bad(format!("the body is not what it should be: {error}")))
+        .map_err(|error| Problem::bad(format!("invalid request body: {error}")))
 }
 
 pub(super) fn xid(text: &str) -> Result<Xid, Problem> {
@@ -59,7 +59,7 @@ pub(super) async fn begin(
     let BeginBody { name, timeout_ms, tenant, by } = body(&bytes)?;
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
     if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
-        return Err(Problem::bad(format!("timeout_ms {timeout_ms} is not from 1 to {MAX_TIMEOUT_MS}")));
+        return Err(Problem::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
     let tenant = Peer::Anybody.speaks_for(&tenant).map_err(Problem::bad)?;
     let xid = Xid::new(wall_ms(), rand::random());
@@ -84,7 +84,7 @@ pub(super) async fn begin(
     Ok((StatusCode::CREATED, Json(page)))
 }
 
-/// How a deed that worked ended.
+/// The outcome to record in the audit log.
 fn outcome(page: &Value) -> String {
     page["status"].as_str().unwrap_or_default().to_owned()
 }
@@ -101,7 +101,7 @@ pub(super) async fn list(Shared(desk): Shared<Ready>, RawQuery(query): RawQuery)
     Ok(Json(json!({ "transactions": rows })))
 }
 
-/// Newest first. Active ones have an index; the finished ones of an hour need not be walked for them.
+/// Newest first. Active and unfinished transactions have indexes, which avoid a scan of the finished ones.
 fn newest(state: &State, wanted: Option<TxStatus>) -> Box<dyn Iterator<Item = (Xid, &Transaction)> + '_> {
     match wanted {
         None => Box::new(state.transactions().rev()),
@@ -126,7 +126,7 @@ pub(super) async fn show(Shared(desk): Shared<Ready>, Path(text): Path<String>) 
     let page = leader.node().read(|state| {
         match state.transaction(xid) {
             Some(tx) => Some(show::whole(xid, tx, &state.locks_of(xid))),
-            // One of very many that have ended since.
+            // Only its outcome may be retained.
             None => state.status(xid).map(|(status, _)| json!({ "xid": xid.to_string(), "status": status })),
         }
     });

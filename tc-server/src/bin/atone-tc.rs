@@ -1,4 +1,4 @@
-//! The coordinator's process: configuration, start, signals, end. Everything else is in the library.
+//! The coordinator's binary: arguments, signals and exit code. Everything else is in the library.
 
 use atone_protocol::{log, socket};
 use atone_tc_server::{Config, doctor, start};
@@ -8,29 +8,29 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Atone's coordinator: keeps global transactions and global locks, durably.
+/// Atone's coordinator: stores global transactions and global locks in a Raft log.
 ///
-/// Proxies connect by gRPC (`listen`), people and monitoring by HTTP (`http`). When both answer, one line
-/// `atone-tc ready grpc=… http=…` is printed. SIGTERM and SIGINT end it in good order. RUST_LOG sets what is logged
-/// (default: info).
+/// Proxies connect over gRPC (`listen`), and operators and monitoring over HTTP (`http`). When both ports are
+/// open, it prints `atone-tc ready grpc=… http=…`. SIGTERM and SIGINT shut it down cleanly. RUST_LOG sets the
+/// log level (default: info).
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
-    /// The configuration, in TOML; without it, every key has its default.
+    /// The TOML configuration file. Without it, every key has its default.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Checks the configuration against this machine, says what to mend, and ends; 1 if something must be mended.
+    /// Check the configuration against this machine and exit, with 1 if a check fails.
     #[arg(long, requires = "config")]
     check: bool,
-    /// How the log is written to standard error: text or json.
-    #[arg(long, value_name = "FORM", default_value = "text", env = "ATONE_LOG")]
+    /// The format of the log on standard error: text or json.
+    #[arg(long, value_name = "FORMAT", default_value = "text", env = "ATONE_LOG")]
     log: log::Form,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // openraft tells every message that a dead node does not answer; what matters of that is told by us.
+    // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
     log::begin(arguments.log, "info,openraft=off");
     socket::allow_many();
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
@@ -38,7 +38,7 @@ async fn main() -> ExitCode {
         for found in &found {
             match found {
                 Ok(text) => println!("ok    {text}"),
-                Err(text) => println!("MEND  {text}"),
+                Err(text) => println!("FAIL  {text}"),
             }
         }
         return if found.iter().all(Result::is_ok) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -75,10 +75,11 @@ async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
             _ = interrupt.recv() => break None,
             why = running.failed() => break Some(why),
             _ = reload.recv() => tracing::warn!(
-                "SIGHUP changes nothing here: renewed certificates and tokens are read by themselves, all else at a restart"
+                "SIGHUP ignored: certificates and tokens reload automatically, and other settings need a \
+                 restart"
             ),
         }
     };
     running.stop().await;
-    failed.map_or(Ok(()), |why| Err(format!("stopped, because it could not go on: {why}").into()))
+    failed.map_or(Ok(()), |why| Err(format!("stopped after a fatal error: {why}").into()))
 }

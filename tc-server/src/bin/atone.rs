@@ -1,4 +1,4 @@
-//! The DBA's command line. It speaks the HTTP API only and can do nothing that the API cannot.
+//! The binary of the `atone` command.
 
 use atone_tc_server::cli;
 use clap::Parser;
@@ -7,7 +7,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     match cli::run(&cli::Arguments::parse()) {
         Ok(text) => {
-            // A reader that has gone (`| head`) is no error of ours.
+            // A closed pipe (`| head`) is not an error.
             let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
             ExitCode::SUCCESS
         }

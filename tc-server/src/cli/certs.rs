@@ -1,5 +1,5 @@
-//! `atone certs`: an authority, and certificates of it for nodes and proxies. Works without a coordinator, writes files and
-//! never over one.
+//! `atone certs`: creates a CA and certificates for nodes and proxies. Works offline and never overwrites a
+//! file.
 
 use super::made::{self, MadeError};
 use atone_protocol::tls::{Peer, day, tenant};
@@ -12,55 +12,55 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Certificates are valid from a little before they are made: clocks differ.
+/// Certificates are backdated by this much, to allow for clock skew.
 const BEFORE: Duration = Duration::from_secs(3600);
 
-/// What is made.
+/// The certificate to create.
 #[derive(Debug, Subcommand)]
 pub(super) enum Certs {
-    /// The authority: made once, trusted by every coordinator and proxy.
+    /// Create the certificate authority (CA) that all coordinators and proxies trust.
     Authority {
         #[command(flatten)]
         place: Place,
-        /// For how many days it is valid.
+        /// Validity in days.
         #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u16).range(1..))]
         days: u16,
     },
-    /// A certificate for one node of the coordinator.
+    /// Create a certificate for one coordinator node.
     Node {
         #[command(flatten)]
         place: Place,
-        /// A name or address by which proxies, nodes and people reach it; give all. localhost is always among them.
+        /// A host name or IP address of the node. Repeat it for each one. localhost is always included.
         #[arg(long = "host", required = true, value_name = "HOST")]
         hosts: Vec<String>,
-        /// What the files are called; the first host, if you do not say.
+        /// The base name of the files [default: the first host].
         #[arg(long, value_parser = file_name)]
         name: Option<String>,
-        /// For how many days it is valid.
+        /// Validity in days.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..))]
         days: u16,
     },
-    /// A certificate for a proxy.
+    /// Create a certificate for a proxy.
     Proxy {
         #[command(flatten)]
         place: Place,
-        /// What the proxy and its files are called.
+        /// The name of the proxy and its files.
         #[arg(long, value_parser = file_name)]
         name: String,
-        /// Whose proxy it is. It sees the transactions of this tenant only, and no other proxy sees them.
+        /// Restrict the proxy to this tenant's transactions.
         #[arg(long, value_parser = tenant)]
         tenant: Option<String>,
-        /// For how many days it is valid.
+        /// Validity in days.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..))]
         days: u16,
     },
 }
 
-/// Where the files are.
+/// The certificate directory.
 #[derive(Debug, Args)]
 pub(super) struct Place {
-    /// The folder of the authority and of what is made; it is created if need be.
-    #[arg(long, value_name = "FOLDER", default_value = "certs")]
+    /// The directory of the CA and the new files. Created if missing.
+    #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 }
 
@@ -70,11 +70,11 @@ impl Place {
     }
 }
 
-/// A name that is safe as one of a file.
+/// Validates a file's base name.
 fn file_name(text: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     match text {
-        "authority" => Err("that is the authority's own".to_owned()),
+        "authority" => Err("this name is reserved for the CA".to_owned()),
         _ if (1..=128).contains(&text.len()) && !text.starts_with('.') && text.bytes().all(plain) => {
             Ok(text.to_owned())
         }
@@ -82,7 +82,7 @@ fn file_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Makes what is asked for, and says what to do with it.
+/// Creates the files and returns instructions for using them.
 pub(super) fn run(command: &Certs) -> Result<String, MadeError> {
     match command {
         Certs::Authority { place, days } => authority(place, *days),
@@ -100,7 +100,7 @@ pub(super) fn run(command: &Certs) -> Result<String, MadeError> {
         }
         Certs::Proxy { place, name, tenant, days } => {
             let peer = Peer::Proxy { tenant: tenant.clone().unwrap_or_default() };
-            // Not a server's: nobody can stand in for a node with it.
+            // Client use only, so that it cannot impersonate a node.
             let client = vec![ExtendedKeyUsagePurpose::ClientAuth];
             let files = leaf(place, name, &peer, (Vec::new(), client), *days)?;
             Ok(format!("{files}\nIn proxy.toml:\n\n[coordinator_tls]\n{}", lines(place, name)))
@@ -108,14 +108,14 @@ pub(super) fn run(command: &Certs) -> Result<String, MadeError> {
     }
 }
 
-/// What the configuration needs.
+/// The lines for the configuration file.
 fn lines(place: &Place, name: &str) -> String {
     let files = [("certificate", place.file(name, "pem")), ("key", place.file(name, "key"))];
     let files = files.into_iter().chain([("authority", place.file("authority", "pem"))]);
     files.map(|(key, path)| format!("{key} = {:?}\n", path.display().to_string())).collect()
 }
 
-/// Valid from now on, for so many days; its last second, too.
+/// Sets the validity period, and returns its end as Unix time.
 fn valid(params: &mut CertificateParams, days: u16) -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
@@ -128,7 +128,7 @@ fn valid(params: &mut CertificateParams, days: u16) -> i64 {
 fn authority(place: &Place, days: u16) -> Result<String, MadeError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
-    // Two authorities must not have one name: whoever trusts the one would take the other's for damaged.
+    // Each CA needs a unique name, or a client would report another CA's certificates as badly signed.
     params
         .distinguished_name
         .push(DnType::CommonName, format!("Atone authority {:08x}", rand::random::<u32>()));
@@ -140,16 +140,17 @@ fn authority(place: &Place, days: u16) -> Result<String, MadeError> {
     made::folder(&place.dir)?;
     made::pair((&public, &certificate.pem()), (&private, &key.serialize_pem()))?;
     Ok(format!(
-        "{}: the authority, until {end}. Every coordinator and proxy gets a copy.\n\
-         {}: its key. Whoever has it can make himself a node: keep it where certificates are made, and nowhere else.\n\n\
-         Next: atone certs node --dir {dir} --host HOST, and atone certs proxy --dir {dir} --name NAME\n",
+        "{}: the CA certificate, valid until {end}. Copy it to every coordinator and proxy.\n{}: the CA's \
+         private key. It can issue node certificates: keep it only where you create \
+         certificates.\n\nNext: atone certs node --dir {dir} --host HOST, and atone certs proxy --dir \
+         {dir} --name NAME\n",
         public.display(),
         private.display(),
         dir = place.dir.display(),
     ))
 }
 
-/// A certificate of the authority for one program.
+/// Issues a certificate for one program.
 fn leaf(
     place: &Place,
     name: &str,
@@ -174,7 +175,7 @@ fn leaf(
     let (certificate_file, key_file) = (place.file(name, "pem"), place.file(name, "key"));
     made::pair((&certificate_file, &certificate.pem()), (&key_file, &key.serialize_pem()))?;
     Ok(format!(
-        "{}: the certificate ({}), until {end}\n{}: its key, for this program alone\n",
+        "{}: the certificate ({}), valid until {end}\n{}: its private key\n",
         certificate_file.display(),
         peer.uri(),
         key_file.display(),

@@ -1,4 +1,4 @@
-//! `atone cluster`: the nodes of the coordinator.
+//! `atone cluster`: status, membership and leadership of the coordinator cluster.
 
 use super::http::{CallError, Server};
 use super::table::{cell, lines};
@@ -8,40 +8,40 @@ use serde_json::{Value, json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
-    /// Begins a cluster of the node that is asked, and takes others into it.
+    /// Create a cluster on the first --server node and add the other nodes.
     ///
-    /// Where several servers are named, the first one begins. All nodes are started with `join = true` in their configuration,
-    /// so that none begins a cluster by itself. Afterwards any of them can be asked anything.
+    /// Start all nodes with `join = true`, so that none creates a cluster by itself. Afterwards, commands can
+    /// be sent to any node.
     Init {
-        /// The other nodes, host:port of each (`listen`, where proxies connect too).
+        /// The gRPC addresses (`listen`) of the other nodes.
         #[arg(value_name = "HOST:PORT")]
         nodes: Vec<String>,
         #[command(flatten)]
         who: Who,
     },
-    /// Every node: who leads, who is there, and how far behind.
+    /// Show each node's role, state and replication lag.
     Status,
-    /// Takes another node into the cluster: one that was started with `join = true` and an empty data directory.
+    /// Add a node that was started with `join = true` and an empty data directory.
     ///
-    /// It gets everything from the leader first, and a vote when it has caught up. A node that has lost its directory comes
-    /// back in this way, as a new one: remove the old one too.
+    /// It joins as a learner and becomes a voter when it has caught up. A node that lost its data rejoins
+    /// this way under a new id; remove the old id too.
     Add {
-        /// Where the node listens.
+        /// The node's gRPC address (`listen`).
         #[arg(value_name = "HOST:PORT")]
         address: String,
         #[command(flatten)]
         who: Who,
     },
-    /// Takes a node out of the cluster for good. Refused where the rest would be no majority.
+    /// Remove a node permanently. Refused if the remaining nodes would have no quorum.
     Remove {
-        /// Its number, as `atone cluster status` prints it.
+        /// The node id, as `atone cluster status` prints it.
         node: u64,
         #[command(flatten)]
         who: Who,
     },
-    /// Lets another node lead: before maintenance, say. Commits wait for a second at most.
+    /// Transfer leadership to another node, for example before maintenance. Commits pause for about a second.
     TransferLeader {
-        /// Which one; the one that is least behind, if you do not say.
+        /// The new leader's node id [default: the voter with the least lag].
         node: Option<u64>,
         #[command(flatten)]
         who: Who,
@@ -83,22 +83,22 @@ fn status(answer: &Value) -> String {
         row
     };
     let header = columns.iter().map(|column| column.to_uppercase()).collect();
-    let leaderless = if answer["leader"].is_null() { "; NO NODE LEADS" } else { "" };
+    let leaderless = if answer["leader"].is_null() { "; NO LEADER" } else { "" };
     format!("cluster {}{leaderless}\n\n{}", cell(&answer["cluster"]), lines(header, nodes.iter().map(row)))
 }
 
 fn begun(answer: &Value) -> String {
-    format!("cluster {} has begun, of {} nodes\n", cell(&answer["cluster"]), cell(&answer["nodes"]))
+    format!("cluster {} created with {} nodes\n", cell(&answer["cluster"]), cell(&answer["nodes"]))
 }
 
 fn added(answer: &Value) -> String {
-    format!("{} is node {}\n", cell(&answer["address"]), cell(&answer["node"]))
+    format!("{} added as node {}\n", cell(&answer["address"]), cell(&answer["node"]))
 }
 
 fn removed(answer: &Value) -> String {
-    format!("node {} is removed; its data directory is of no use any more\n", cell(&answer["node"]))
+    format!("node {} removed; its data directory cannot be used again\n", cell(&answer["node"]))
 }
 
 fn transferred(answer: &Value) -> String {
-    format!("node {} leads\n", cell(&answer["leader"]))
+    format!("node {} is the leader\n", cell(&answer["leader"]))
 }

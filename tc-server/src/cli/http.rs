@@ -1,4 +1,4 @@
-//! Calls of the HTTP API. An error names the address that gave it, or did not answer.
+//! The CLI's HTTP client. It follows redirects to the leader and fails over between nodes.
 
 use super::trust::{Trust, is_private};
 use atone_protocol::tls::explain;
@@ -8,82 +8,83 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio_rustls::rustls;
 
-/// What changes nothing is answered soon, or by another node.
+/// Timeout of a GET, after which the next node is tried.
 const LOOK: Duration = Duration::from_secs(20);
-/// A commit may take the coordinator ten seconds, and a new node a minute to catch up.
+/// Timeout of a POST. A commit may take ten seconds, and adding a node a minute.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// Why a call brought nothing.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Nobody answered.
+    /// The server did not respond.
     #[error(
-        "no answer from {url}: {source}; is the coordinator running there? (--server or ATONE_SERVER names another)"
+        "no answer from {url}: {source}; is the coordinator running? (set its address with --server or \
+         ATONE_SERVER)"
     )]
     Silent {
-        /// Where.
+        /// The URL.
         url: String,
-        /// What happened.
+        /// The cause.
         source: Box<ureq::Error>,
     },
-    /// Somebody is there, but he and we do not trust each other.
-    #[error("{url}: {why} (--authority names the file of the authority that we trust)")]
+    /// The TLS handshake failed.
+    #[error("{url}: {why} (set the trusted CA with --authority)")]
     Tls {
-        /// Where.
+        /// The URL.
         url: String,
         /// What is wrong.
         why: String,
     },
-    /// A file of ours is not what it should be.
+    /// A file named by an argument is unusable.
     #[error("{what} {}: {why}", path.display())]
     File {
-        /// Which argument.
+        /// The argument.
         what: &'static str,
         /// Its value.
         path: PathBuf,
         /// What is wrong.
         why: String,
     },
-    /// What should be a token is none. It is not repeated: it may be another secret.
-    #[error("{0} holds no token: it should be one line, as `atone token create` prints it")]
+    /// The token is malformed. It is not quoted, because it may be some other secret.
+    #[error("{0} contains no valid token: expected one line, as `atone token create` prints it")]
     NoToken(String),
-    /// Everybody between here and there would read the token.
-    #[error("the token would travel unencrypted to {0}: use https:// and --authority, or say --insecure")]
+    /// The token would be sent unencrypted over the network.
+    #[error("refusing to send the token unencrypted to {0}: use https:// and --authority, or --insecure")]
     Readable(String),
-    /// The coordinator said no.
+    /// The coordinator refused the request.
     #[error("{0}")]
     Refused(String),
-    /// The coordinator cannot say now.
+    /// The coordinator is temporarily unavailable.
     #[error("{0}")]
     NotNow(String),
-    /// This node knows no way to one that leads, and has done nothing.
+    /// The node cannot reach a leader, and did not attempt the request.
     #[error("{0}")]
     Untried(String),
-    /// Something else lives there.
-    #[error("{url} answered {status} with something that is no answer of a coordinator's")]
+    /// The response is not from a coordinator.
+    #[error("unexpected response from {url} (HTTP {status}); is it a coordinator?")]
     Strange {
-        /// Where.
+        /// The URL.
         url: String,
-        /// With which status.
+        /// The HTTP status.
         status: u16,
     },
 }
 
-/// The coordinator: any node of it, the first that answers. Those that do not lead say who does.
+/// The coordinator, reached through the first node that responds.
 pub(super) struct Server {
     agent: ureq::Agent,
     bases: Vec<String>,
-    /// The header of a token.
+    /// The `Authorization` header.
     bearer: Option<String>,
-    /// The token may be sent where others can read it.
+    /// The token may be sent unencrypted.
     insecure: bool,
 }
 
-/// More than this many nodes that each name another one know nothing.
+/// Maximum redirects.
 const HOPS: usize = 4;
 
-/// Whoever names an authority means to be encrypted.
+/// Adds a missing scheme: `https` if a CA file is given, otherwise `http`.
 fn base(address: &str, trust: &Trust) -> String {
     let address = address.trim().trim_end_matches('/');
     let scheme = match (address.contains("://"), &trust.authority) {
@@ -100,9 +101,9 @@ impl Server {
             .timeout_connect(Some(CONNECT))
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
-            // Followed here: a body goes with it.
+            // `follow` handles redirects, because the body must be sent again.
             .max_redirects(0)
-            // Nobody in between is to see a token, whatever the environment says.
+            // Ignore proxy variables in the environment: an HTTP proxy would see the token.
             .proxy(None)
             .tls_config(trust.tls()?)
             .build();
@@ -122,7 +123,7 @@ impl Server {
         self.ask(path, Some(body))
     }
 
-    /// Asks the first of them and no other: what is asked is meant for that one.
+    /// Posts to the first server only, without failover.
     pub(super) fn post_to_first(&self, path: &str, body: &Value) -> Result<Value, CallError> {
         let base = self.bases.first().map(String::as_str).unwrap_or_default();
         self.follow(format!("{base}{path}"), Some(body))
@@ -132,17 +133,17 @@ impl Server {
         let mut silent = None;
         for base in &self.bases {
             match self.follow(format!("{base}{path}"), body) {
-                // Nothing was asked of it, or nothing that changes anything: the next one may be there.
+                // The request was not sent, or is read-only, so it is safe to try the next node.
                 Err(error @ CallError::Silent { .. }) if unasked(&error) || body.is_none() => {
                     silent = silent.or(Some(error));
                 }
-                // Another one may know, and asking changes nothing.
+                // Read-only, and another node may be able to answer.
                 Err(error @ CallError::NotNow(_)) if body.is_none() => silent = Some(error),
                 Err(error @ CallError::Untried(_)) => silent = Some(error),
                 answer => return answer,
             }
         }
-        Err(silent.unwrap_or_else(|| CallError::Refused("no server is named".to_owned())))
+        Err(silent.unwrap_or_else(|| CallError::Refused("no server was given".to_owned())))
     }
 
     fn signed<B>(&self, request: ureq::RequestBuilder<B>) -> ureq::RequestBuilder<B> {
@@ -154,7 +155,7 @@ impl Server {
 
     fn follow(&self, mut url: String, body: Option<&Value>) -> Result<Value, CallError> {
         for _ in 0..HOPS {
-            // Wherever a node sends us on to, too.
+            // Checked for redirect targets too.
             if self.bearer.is_some() && !self.insecure && !is_private(&url) {
                 return Err(CallError::Readable(url));
             }
@@ -172,11 +173,11 @@ impl Server {
                 None => return read(&url, answer),
             }
         }
-        Err(CallError::Refused("the nodes do not agree on who leads; try again".to_owned()))
+        Err(CallError::Refused("too many redirects: the nodes disagree about the leader; try again".to_owned()))
     }
 }
 
-/// Nobody answered, or somebody who is not to be trusted.
+/// Tells TLS failures from other transport errors.
 fn failed(url: &str, error: ureq::Error) -> CallError {
     let url = url.to_owned();
     match error {
@@ -188,11 +189,11 @@ fn failed(url: &str, error: ureq::Error) -> CallError {
     }
 }
 
-/// What says that nobody was reached.
+/// The errors that mean no connection was made.
 const UNREACHED: [io::ErrorKind; 3] =
     [io::ErrorKind::ConnectionRefused, io::ErrorKind::HostUnreachable, io::ErrorKind::NetworkUnreachable];
 
-/// There was no connection over which anything could have been asked.
+/// Whether the request was certainly not sent.
 fn unasked(error: &CallError) -> bool {
     let CallError::Silent { source, .. } = error else { return false };
     matches!(
@@ -219,7 +220,7 @@ fn read(url: &str, mut answer: ureq::http::Response<ureq::Body>) -> Result<Value
     }
 }
 
-/// A path segment: what is no letter or digit is escaped, so that an argument cannot name another page.
+/// Percent-encodes a path segment, so that an argument cannot select another route.
 pub(super) fn segment(text: &str) -> String {
     text.bytes()
         .map(

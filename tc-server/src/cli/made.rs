@@ -1,51 +1,51 @@
-//! Files that the command line writes: new ones only, secrets for their owner alone.
+//! Files that the CLI writes. It never overwrites one, and private keys are readable only by their owner.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Why nothing was made.
+/// Why a file was not created.
 #[derive(Debug, thiserror::Error)]
 pub enum MadeError {
-    /// It is there.
-    #[error("{} is there already, and nothing is written over: move it away, or choose another name", .0.display())]
+    /// The file exists.
+    #[error("{} already exists: move it away, or choose another name", .0.display())]
     There(PathBuf),
-    /// It cannot be written.
+    /// The file cannot be written.
     #[error("{} cannot be written: {source}", path.display())]
     Write {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: io::Error,
     },
-    /// There is no authority.
-    #[error("{}: {source}; the authority comes first: atone certs authority --dir FOLDER", path.display())]
+    /// The CA's files cannot be read.
+    #[error("{}: {source}; create the CA first: atone certs authority --dir DIR", path.display())]
     Authority {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         source: io::Error,
     },
-    /// A host's name that no file can have.
-    #[error("'{0}' cannot be the name of a file: choose one with --name")]
+    /// The host name is not a valid file name.
+    #[error("'{0}' is not a valid file name: choose one with --name")]
     Name(String),
-    /// A certificate cannot be made so.
-    #[error("the certificate cannot be made: {0}")]
+    /// The certificate cannot be generated.
+    #[error("cannot create the certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// The file of tokens.
-    #[error("the file {0}")]
+    /// The tokens file is unusable.
+    #[error("tokens file {0}")]
     Tokens(#[from] crate::tokens::TokensError),
-    /// Two tokens of one name could not be told apart.
-    #[error("{} has a token of {name} already: delete its line, or choose another name", path.display())]
+    /// A token of this name exists.
+    #[error("{} already has a token named {name}: delete its line, or choose another name", path.display())]
     Twice {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Whose.
+        /// The token's name.
         name: String,
     },
 }
 
-/// Makes a folder, if it is not there.
+/// Creates a directory if it is missing.
 pub(super) fn folder(path: &Path) -> Result<(), MadeError> {
     std::fs::create_dir_all(path).map_err(|source| MadeError::Write { path: path.to_owned(), source })
 }
@@ -54,7 +54,7 @@ pub(super) fn folder(path: &Path) -> Result<(), MadeError> {
 pub(super) fn pair(certificate: (&Path, &str), key: (&Path, &str)) -> Result<(), MadeError> {
     write(key.0, key.1, 0o600)?;
     write(certificate.0, certificate.1, 0o644).inspect_err(|_| {
-        // A key without its certificate is of no use to anybody, and would be in the way of the next try.
+        // A leftover key would make the next attempt fail.
         let _ = std::fs::remove_file(key.0);
     })
 }

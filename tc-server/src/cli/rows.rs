@@ -1,11 +1,11 @@
-//! The rows of a transaction's branches: asked for one branch after the other, and printed column by column.
+//! Fetches and formats the rows of a transaction's branches.
 
 use super::http::{Server, segment};
 use super::table::{cell, lines};
 use serde_json::{Value, json};
 
-/// Adds `rows` to blocked branches; where a number of rows is named, to all that can still be undone. A branch whose rows
-/// cannot be read says why.
+/// Adds `rows` to each blocked branch, or to each open branch if a row limit is given. If the rows cannot be
+/// read, adds the error instead.
 pub(super) fn add(server: &Server, transaction: &mut Value, rows: Option<u32>, all: bool) {
     let xid = cell(&transaction["xid"]);
     let open = ["blocked", "registered", "restoring", "keeping"];
@@ -27,7 +27,7 @@ pub(super) fn add(server: &Server, transaction: &mut Value, rows: Option<u32>, a
     }
 }
 
-/// A branch with its rows.
+/// Formats a branch with its rows.
 pub(super) fn shown(branch: &Value) -> String {
     let rows = &branch["rows"];
     let mut text = format!("rows of branch {} on {}\n", cell(&branch["branch"]), cell(&branch["resource"]));
@@ -37,9 +37,9 @@ pub(super) fn shown(branch: &Value) -> String {
     }
     match rows["record"].as_str() {
         Some("normal") => text.push_str(&format!("  {}\n", counted(rows))),
-        Some("undone") => text.push_str("  it is undone already\n"),
+        Some("undone") => text.push_str("  already undone\n"),
         Some("guard") => text.push_str("  it never committed locally: there is nothing to undo\n"),
-        _ => text.push_str("  there is no undo record of it\n"),
+        _ => text.push_str("  no undo record\n"),
     }
     if rows["trouble"].as_str().is_some_and(|trouble| !trouble.is_empty()) {
         text.push_str(&format!("  {}\n", cell(&rows["trouble"])));
@@ -54,7 +54,8 @@ pub(super) fn shown(branch: &Value) -> String {
         let xid = cell(&rows["xid"]);
         let id = cell(&branch["branch"]);
         text.push_str(&format!(
-            "\n  end it: atone tx resolve {xid} --branch {id} (--retry | --restore | --keep-current) --reason …\n"
+            "\n  resolve: atone tx resolve {xid} --branch {id} (--retry | --restore | --keep-current) \
+             --reason …\n"
         ));
     }
     text
@@ -66,7 +67,7 @@ fn counted(rows: &Value) -> String {
         Some(format!("{count} {} {what}", if count == 1 { "row" } else { "rows" }))
     };
     let parts = [
-        count("in_the_way", "in the way"),
+        count("in_the_way", "with a dirty write"),
         count("unknown", "that cannot be compared"),
         count("as_left", "as the branch left them"),
         count("as_before", "as before the branch"),
@@ -74,7 +75,7 @@ fn counted(rows: &Value) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// One row: what happened to it, and its columns before, after and now.
+/// Formats one row: its state, and each column's before, after and current value.
 fn one(row: &Value) -> String {
     let what = match row["state"].as_str() {
         Some("changed") => "was changed by someone else",
@@ -118,7 +119,7 @@ mod tests {
         let text = shown(&json!({ "branch": "B", "resource": "orders", "rows": rows }));
         let lines: Vec<_> =
             text.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(lines[1], "2 rows in the way, 1 row as the branch left them");
+        assert_eq!(lines[1], "2 rows with a dirty write, 1 row as the branch left them");
         assert_eq!(lines[3], "shop.t 1 was changed by someone else");
         assert_eq!(lines[6], "* v 10 NULL 'a [2J'");
         assert_eq!(lines[10], "id 2 2 -");

@@ -1,5 +1,5 @@
-//! Answers of the API as tables for people. Text from elsewhere is stripped of control characters: a transaction's
-//! name must not drive somebody's terminal.
+//! Formats API responses as tables. Control characters are stripped, so that a transaction's name cannot
+//! inject terminal escape sequences.
 
 use comfy_table::{Table, presets};
 use serde_json::Value;
@@ -22,7 +22,7 @@ fn table(rows: &Value, columns: &[&str], none: &str) -> String {
     lines(header, rows.iter().map(|row| columns.iter().map(|column| cell(&row[*column])).collect()))
 }
 
-/// Cells in columns.
+/// Aligns cells in columns.
 pub(super) fn lines(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
@@ -67,13 +67,13 @@ pub(super) fn transaction(answer: &Value) -> String {
 
 pub(super) fn audit(answer: &Value) -> String {
     let columns = ["at", "action", "xid", "branch", "who", "peer", "outcome", "why"];
-    table(&answer["audit"], &columns, "nobody has begun, decided or resolved anything by hand here")
+    table(&answer["audit"], &columns, "no audit events on this node")
 }
 
 pub(super) fn resolved(answer: &Value) -> String {
     let [xid, status, branch, now, how] =
         ["xid", "status", "branch", "branch_status", "how"].map(|field| cell(&answer[field]));
-    let still = if now == "done" { "" } else { "; it goes on, atone tx show tells how" };
+    let still = if now == "done" { "" } else { "; still in progress, see atone tx show" };
     format!("{xid} {status}: branch {branch} is {now} ({how}){still}\n")
 }
 
@@ -92,7 +92,7 @@ pub(super) fn health(answer: &Value) -> String {
         cell(&answer["node_id"]),
         cell(&answer["leader"])
     );
-    // Told to those alone who hold a token, where one is asked for.
+    // Absent if the coordinator requires a token and none was sent.
     let Some(proxies) = answer["proxies"].as_array() else { return text };
     text.push_str("\nproxies\n");
     for proxy in proxies {

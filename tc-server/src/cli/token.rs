@@ -1,4 +1,4 @@
-//! `atone token`: makes a token for the HTTP API. Works without a coordinator; what it keeps is a hash.
+//! `atone token`: creates a token for the HTTP API. Works offline and stores only a hash.
 
 use super::made::MadeError;
 use crate::tokens::{Holder, Role, Token, Tokens, name};
@@ -7,18 +7,18 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// What is done.
+/// The token commands.
 #[derive(Debug, Subcommand)]
 pub(super) enum Tokened {
-    /// Makes a token and shows it, once.
+    /// Create a token and print it once.
     ///
-    /// Its line, with a hash of it, belongs into the `tokens_file` of every coordinator. They read it with each request:
-    /// a new token is good at once, and one whose line is deleted is void at once.
+    /// Its line, which holds a hash, belongs in the `tokens_file` of every coordinator. The file is read for
+    /// each request, so adding or deleting a line takes effect at once.
     Create {
-        /// Whose it is; so it stands in the audit log.
+        /// The token's name, recorded in the audit log.
         #[arg(long, value_parser = name)]
         name: String,
-        /// What it is good for.
+        /// The token's role.
         #[arg(long)]
         role: Role,
         /// Append the line to this file, and print nothing but the token.
@@ -27,7 +27,7 @@ pub(super) enum Tokened {
     },
 }
 
-/// Makes it.
+/// Creates the token.
 pub(super) fn run(Tokened::Create { name, role, file }: &Tokened) -> Result<String, MadeError> {
     let holder = Holder { name: name.clone(), role: *role };
     let token = Token::random();
@@ -38,7 +38,8 @@ pub(super) fn run(Tokened::Create { name, role, file }: &Tokened) -> Result<Stri
             Ok(format!("{}\n", token.secret()))
         }
         None => Ok(format!(
-            "The token of {name}, shown only now:\n\n{}\n\nIts line for the coordinators' tokens_file:\n\n{line}\n",
+            "Token for {name} (shown only once):\n\n{}\n\nAdd this line to each coordinator's \
+             tokens_file:\n\n{line}\n",
             token.secret()
         )),
     }

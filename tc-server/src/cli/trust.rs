@@ -1,4 +1,4 @@
-//! How the command line and a coordinator know each other: a token, and an authority.
+//! The CLI's credentials and trust settings: the token and the CA.
 
 use super::http::CallError;
 use clap::Args;
@@ -8,19 +8,20 @@ use std::sync::Arc;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 
-/// Holds a token, for those who have it in no file. Read here and not by clap, which would know its value.
+/// Read here rather than by clap, which would show its value in `--help`.
 const TOKEN: &str = "ATONE_TOKEN";
 
-/// How we and the coordinator know each other. No argument takes a token itself: everybody on the machine reads arguments.
+/// No argument takes the token itself, because every local user can read a process's arguments.
 #[derive(Debug, Args)]
 pub struct Trust {
-    /// A file that holds your token (`atone token create`); without it, the variable ATONE_TOKEN.
+    /// A file containing your token (`atone token create`) [default: the variable ATONE_TOKEN].
     #[arg(long, global = true, env = "ATONE_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// The authority of the coordinator's certificate, for https://, which it makes the default (authority.pem); without it, the public ones.
+    /// The CA certificate (authority.pem) that verifies the coordinator. Makes https:// the default scheme
+    /// [default: the public CAs].
     #[arg(long, global = true, env = "ATONE_AUTHORITY", value_name = "FILE")]
     pub(super) authority: Option<PathBuf>,
-    /// Send the token unencrypted to another machine, too.
+    /// Allow sending the token unencrypted to another machine.
     #[arg(long, global = true)]
     pub(super) insecure: bool,
 }
@@ -50,7 +51,7 @@ impl Trust {
         }
     }
 
-    /// Whose certificates we believe.
+    /// The TLS settings, with the trusted CAs.
     pub(super) fn tls(&self) -> Result<TlsConfig, CallError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let config = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
@@ -63,13 +64,13 @@ impl Trust {
         };
         let roots: Vec<Certificate<'static>> = parse_pem(&text).filter_map(certificate).collect();
         if roots.is_empty() {
-            return Err(wrong("it holds no certificate in PEM".to_owned()));
+            return Err(wrong("no PEM certificate found".to_owned()));
         }
         Ok(config.root_certs(RootCerts::Specific(Arc::new(roots))).build())
     }
 }
 
-/// Is what we send there read by nobody else?
+/// Whether requests to this URL are encrypted or stay on this machine.
 pub(super) fn is_private(base: &str) -> bool {
     let Ok(url) = base.parse::<ureq::http::Uri>() else { return false };
     if url.scheme_str() == Some("https") {

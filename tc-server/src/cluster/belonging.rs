@@ -1,9 +1,9 @@
-//! Whose a data directory is when its process starts.
+//! Determines the identity of a data directory at startup.
 
 use crate::config::Config;
 use crate::raft::{ClusterId, Directory, Identity, NodeError, Prepared};
 
-/// None: the node waits to be taken into a cluster.
+/// Returns `None` if the node must wait to be added to a cluster.
 pub(super) fn identity(config: &Config, directory: &Directory) -> Result<Option<Identity>, NodeError> {
     if let Some(identity) = directory.identity()? {
         if identity.removed {
@@ -27,7 +27,7 @@ pub(super) fn identity(config: &Config, directory: &Directory) -> Result<Option<
     Ok(Some(me))
 }
 
-/// A directory of a release that knew no identities: its log says which node it is.
+/// Checks `node` against the log of a directory from a release without identity files.
 fn belonged(node: u64, directory: &Directory) -> Result<(), NodeError> {
     let voters = Prepared::read(directory)?.voters();
     if voters.is_empty() || voters.contains_key(&node) {

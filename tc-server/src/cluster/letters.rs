@@ -1,10 +1,10 @@
-//! What this node answers other nodes.
+//! Handles requests from other nodes.
 
 use super::Cluster;
 use crate::raft::{Ask, ClusterId, Description, Identity, Letter, Said};
 
 impl Cluster {
-    /// Answers one letter.
+    /// Answers one peer message.
     pub async fn answer(&self, letter: Letter) -> Said {
         let me = self.identity();
         let addressed = me.is_some_and(|me| (me.cluster, me.node) == (letter.cluster, letter.to));
@@ -12,7 +12,7 @@ impl Cluster {
             Ask::Describe => Said::Node(self.describe()),
             Ask::Join => self.join(letter.cluster, letter.to),
             _ if !addressed => Said::No(format!(
-                "{} is not node {} of cluster {}: it has another directory now",
+                "{} is not node {} of cluster {}: its data directory has changed",
                 self.place.grpc, letter.to, letter.cluster
             )),
             Ask::Leave => self.leave(),
@@ -22,7 +22,7 @@ impl Cluster {
             }
             ask @ (Ask::Append(_) | Ask::Vote(_) | Ask::Snapshot(_) | Ask::Lead) => match self.node() {
                 Some(node) => node.answer(ask).await,
-                None => Said::No("it is starting".to_owned()),
+                None => Said::No("the node is starting".to_owned()),
             },
         }
     }
@@ -37,12 +37,12 @@ impl Cluster {
         }
     }
 
-    /// Becomes a node of a cluster that knows it already.
+    /// Takes the identity that a cluster's leader has assigned.
     fn join(&self, cluster: ClusterId, node: u64) -> Said {
         self.become_node(Identity { cluster, node, founder: false, removed: false })
     }
 
-    /// Begins a cluster, if this node belongs to none.
+    /// Creates a new cluster, if this node has no identity.
     pub fn found(&self) -> Result<(), String> {
         let me = Identity { cluster: ClusterId::random(), node: 1, founder: true, removed: false };
         match self.become_node(me) {
@@ -55,11 +55,11 @@ impl Cluster {
         let mut said = Said::Done;
         self.identity.send_if_modified(|identity| {
             match identity {
-                // Asked again, because the answer was lost.
+                // A retry after a lost reply.
                 Some(now) if *now == me => return false,
                 Some(now) => {
                     let (node, cluster) = (now.node, now.cluster);
-                    said = Said::No(format!("it is node {node} of cluster {cluster} already"));
+                    said = Said::No(format!("the node is already node {node} of cluster {cluster}"));
                     return false;
                 }
                 None => {}
@@ -74,7 +74,7 @@ impl Cluster {
         said
     }
 
-    /// It was removed: its directory can be nobody's any more, and the process ends.
+    /// Marks the directory as removed and stops the process.
     fn leave(&self) -> Said {
         let Some(me) = self.identity() else { return Said::Done };
         if let Err(error) = self.directory.become_node(&Identity { removed: true, ..me }) {
@@ -82,7 +82,7 @@ impl Cluster {
         }
         let path = self.directory.path().display();
         self.end(format!(
-            "node {} was removed from its cluster; empty {path} to use it as a new one",
+            "node {} was removed from its cluster; empty {path} to use it as a new node",
             me.node
         ));
         Said::Done

@@ -1,8 +1,10 @@
-//! `data_dir/runs`: each time that a node which is alone began to lead, and how long its log was then.
+//! `data_dir/runs`: each period of leadership ("run") of a single-node cluster, with the log index at its
+//! start.
 //!
-//! It has no peers who would find out that it was restored from an old backup. Proxies and databases remember which run had come to
-//! which entry, and see by this list whether that run has written this log. The list must have no gap: a run is in it before anybody
-//! hears of it, and it is forgotten as soon as other nodes may have led.
+//! A single node has no peers to detect that it was restored from an old backup. Instead, proxies and
+//! databases record a run and the index it reached, and this list shows whether that run wrote this log. The
+//! list must have no gaps: a run is stored before any proxy sees it, and the file is deleted once other nodes
+//! may lead.
 
 use atone_protocol::client::Reached;
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 const FILE: &str = "runs";
-/// All of them are told with each stream, in a header.
+/// Limited, because the whole list is sent in a header of each stream.
 const KEPT: usize = 100;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -19,13 +21,13 @@ struct Stored {
     runs: Vec<(String, u64)>,
 }
 
-/// Oldest first. Without the file, only the length of the log tells.
+/// The stored runs, oldest first. Without the file, only the log's length can be checked.
 pub(super) fn load(directory: &Path) -> Vec<(String, u64)> {
     let text = fs::read_to_string(directory.join(FILE)).unwrap_or_default();
     toml::from_str::<Stored>(&text).unwrap_or_default().runs
 }
 
-/// This run and those before it; durable when it returns.
+/// Durably stores this run and its predecessors.
 pub(super) fn store(directory: &Path, now: Reached) -> io::Result<()> {
     let mut runs = now.former;
     runs.push((now.run, now.since));
@@ -38,7 +40,8 @@ pub(super) fn store(directory: &Path, now: Reached) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// The node leads others. It does so before it is alone again, since it must remove them.
+/// Called when the node leads a larger cluster. That always happens before it is a single node again, because
+/// it must remove the others.
 pub(super) fn forget(directory: &Path) -> io::Result<()> {
     let file = directory.join(FILE);
     if !file.exists() {

@@ -1,8 +1,9 @@
-//! Those who ask whether keys are free and take none: writers and locking reads outside global transactions. Pure.
+//! Waiting lock checks, from writers and locking reads that take no global lock. Pure.
 //!
-//! They stand in nobody's way here, so that they need no queue: each waits for one key at a time, and is called when it is
-//! freed or when its holder begins to roll back; one who asks about more also when anybody does, since the undo may need his row
-//! locks. In the wait-for graph they are because of these.
+//! A check blocks nobody here, so it needs no queue. It waits for one key at a time, and is woken when the
+//! key is released or its holder starts to roll back. A check of several keys is also woken by any other
+//! rollback, because that undo may need the caller's row locks. Those row locks are also why checks appear in
+//! the wait-for graph.
 
 use super::turn::{Held, Turn, Want, conflict};
 use super::waiters::MAX_WAITERS;
@@ -11,17 +12,17 @@ use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// All who wait.
+/// All waiting checks.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     next: u64,
     by_lock: BTreeMap<Lock, BTreeMap<u64, Arc<Turn>>>,
-    /// Those who ask about more than the key that they wait for.
+    /// The checks that cover more than the key they wait for.
     of_more: BTreeMap<u64, Arc<Turn>>,
     count: usize,
 }
 
-/// One who waits for a key.
+/// A check that waits for a key.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub want: Want,
@@ -34,7 +35,7 @@ impl Checks {
         self.count
     }
 
-    /// How many wait for a key.
+    /// The number of checks waiting for a key.
     pub fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
         if self.by_lock.is_empty() {
             return 0;
@@ -42,8 +43,8 @@ impl Checks {
         self.by_lock.get(&Lock { resource: resource.to_owned(), key: key.clone() }).map_or(0, BTreeMap::len)
     }
 
-    /// Waits for a key that another transaction than `xid` holds. Fails at once when that one is being rolled back: its undo
-    /// may need row locks of the asker's. `more`: it is not all that he asks about.
+    /// Waits for a key held by a transaction other than `xid`. Fails at once if the holder is rolling back,
+    /// because its undo may need the caller's row locks. `more`: the check covers other keys too.
     pub fn join(
         &mut self,
         want: Want,
@@ -80,12 +81,12 @@ impl Checks {
         }
     }
 
-    /// A key was freed.
+    /// Wakes the checks that wait for a released key.
     pub fn freed(&self, lock: &Lock) {
         self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values).for_each(|turn| turn.call());
     }
 
-    /// The holder of these is being rolled back.
+    /// Fails the checks that wait for these locks, whose holder is rolling back.
     pub fn rolls_back(&self, xid: Xid, holds: &[Want]) {
         for Want { lock, .. } in holds {
             for turn in self.by_lock.get(lock).into_iter().flat_map(BTreeMap::values) {

@@ -1,4 +1,5 @@
-//! Committing: proposed only when every registered branch is known to be locally committed, on what is the primary now.
+//! Global commit. It is proposed only when every registered branch is known to be locally committed on the
+//! current primary.
 
 use super::Leader;
 use super::proxies::Home;
@@ -10,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long unknown branches may be asked for before the answer is "not known yet".
+/// How long to resolve unreported branches before answering that the outcome is unknown.
 const RESOLVE: Duration = Duration::from_secs(10);
 
-/// While it lives, the transaction's unknown branches are resolved.
+/// While this guard lives, the transaction's unreported branches get Resolve tasks.
 struct Committing {
     leader: Arc<Leader>,
     xid: Xid,
@@ -45,21 +46,22 @@ impl Drop for Committing {
     }
 }
 
-/// What stands between a transaction and its commit.
+/// Whether the local outcome of every branch is known.
 enum Known {
-    /// Propose with these branches; the state has the last word.
+    /// Propose the commit with these branches. The state still validates it.
     All(Vec<BranchId>),
-    /// These are not known: branch, resource, and why it takes so long.
+    /// The unresolved branches, each with its resource and the reason for the delay.
     Unknown(Vec<(BranchId, String, String)>),
 }
 
 impl Leader {
-    /// Decides to commit, or says how it ended instead.
+    /// Commits, or returns the actual outcome.
     pub async fn commit(self: &Arc<Self>, xid: Xid) -> Answer {
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
         let answer = self.decide_commit(xid, &mut watch, deadline).await;
-        // It was rolled back instead: the asker should find the rows as they were, if that does not take too long.
+        // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
+        // restored.
         match answer {
             Answer::Refused(Refusal::Finished { .. }) => match self.undone(xid, &mut watch, deadline).await {
                 Answer::Status(status, reason) => Answer::Refused(Refusal::Finished { status, reason }),
@@ -91,7 +93,7 @@ impl Leader {
             };
             match &asking {
                 None => asking = Some(Committing::new(self, xid)),
-                // A branch may have joined, or the primary may have changed, since we began to ask.
+                // A branch may have registered, or the primary may have changed, since resolution began.
                 Some(_) => {
                     self.with(|state, memory| memory.refresh(state, xid));
                     self.inbox.wake.notify_one();
@@ -106,7 +108,7 @@ impl Leader {
     fn known(&self, xid: Xid) -> Known {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid) else { return Known::All(Vec::new()) };
-            // Decided or doomed already: the state answers without looking at branches.
+            // Already decided or rollback-only: the state replies without looking at the branches.
             if tx.status() != TxStatus::Active || tx.rollback_only.is_some() {
                 return Known::All(Vec::new());
             }
@@ -119,7 +121,7 @@ impl Leader {
                     let unreached = memory.proxies.unreached(&Home::of(tx, branch));
                     let why = match job.map(|job| job.why.clone()).filter(|why| !why.is_empty()) {
                         Some(why) if unreached.is_none() => why,
-                        Some(_) | None => unreached.unwrap_or_else(|| "no proxy has answered".to_owned()),
+                        Some(_) | None => unreached.unwrap_or_else(|| "no proxy has reported yet".to_owned()),
                     };
                     (id, branch.resource.clone(), why)
                 })
@@ -136,11 +138,11 @@ impl Leader {
 fn not_known(unknown: &[(BranchId, String, String)]) -> String {
     let (branch, resource, why) = match unknown {
         [first, ..] => first,
-        [] => return "not decided in time; ask again".to_owned(),
+        [] => return "commit timed out before a decision; retry".to_owned(),
     };
     format!(
-        "not decided: it is not known whether branch {branch} on {resource} committed locally ({why}), nor {} others; \
-         the transaction stays active until its timeout, ask again",
+        "commit not decided: the local outcome of branch {branch} on {resource} ({why}) and of {} other \
+         branches is unknown; the transaction stays active until its timeout; retry the commit",
         unknown.len() - 1
     )
 }

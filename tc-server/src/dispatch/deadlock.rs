@@ -1,8 +1,9 @@
-//! Circles in the wait-for graph. An edge appears only when somebody begins to wait, so that is when they are looked for.
+//! Deadlock detection: cycles in the wait-for graph, searched for whenever a new wait adds an edge.
 //!
-//! Who waits in the queue waits for transactions. Who waits in a database waits for connections there, of which proxies
-//! tell; such a connection may belong to one who waits here, for the very transaction that waits there. Where nobody in the
-//! circle waits here, a statement is interrupted in its database (`errands`).
+//! A request in the lock queue waits for transactions. A statement in a database waits for connections, which
+//! the proxies report. Such a connection may itself wait here, for the transaction whose statement waits
+//! there. If no member of a cycle waits here, a statement is interrupted in its database
+//! (`database_deadlock`).
 
 use super::errands::Errands;
 use super::proxies::SessionId;
@@ -12,38 +13,38 @@ use atone_protocol::{Refusal, Stuck, Xid};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Statements that proxies may tell of at once.
+/// Maximum row-lock waits that are tracked.
 const MAX_STUCK: usize = 4096;
-/// Connections that one statement is said to wait for.
+/// Maximum blocking connections tracked per statement.
 const MAX_BLOCKERS: usize = 64;
 
-/// Who waits elsewhere than in the queue, and for whom.
+/// The edges of the wait-for graph that are not in the lock queue.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
-    /// Statements that wait in their databases.
+    /// Statements that wait for row locks in their databases.
     stuck: BTreeMap<Connection, InDatabase>,
-    /// The same by their transactions.
+    /// The same, by global transaction.
     stuck_by: BTreeMap<Xid, BTreeSet<Connection>>,
-    /// Those for which they wait, and how many do.
+    /// The connections they wait for, with the number of waiters.
     awaited: BTreeMap<Connection, usize>,
-    /// Local transactions that wait for a key here, holding row locks in their database.
+    /// Local transactions that wait for a global lock while holding row locks.
     locals: BTreeMap<Connection, (Want, Arc<Turn>)>,
-    /// The connections of those who are queued.
+    /// The connections of requests in the lock queue.
     queued: BTreeMap<Connection, Xid>,
-    /// Those who wait to be given what they have read, or locked in their databases.
+    /// Reads whose results are held back, and locking reads that wait.
     readers: BTreeMap<Who, BTreeMap<u64, Reading>>,
-    /// What proxies are asked.
+    /// State and outbox for queries to proxies.
     pub errands: Errands,
 }
 
-/// A reader, and whom he waits for.
+/// A waiting read and the transactions it waits for.
 #[derive(Debug)]
 pub(super) struct Reading {
     pub behind: BTreeSet<Xid>,
-    /// What he is told if he is to yield; the circle is filled in.
+    /// The refusal it gets as a deadlock victim. The cycle is added then.
     pub refusal: Refusal,
     pub turn: Arc<Turn>,
-    /// It locks rows: it yields as a write does, and not before all others.
+    /// A locking read ranks like a write when the victim is chosen. A plain read is the first choice.
     pub locks: bool,
 }
 
@@ -52,7 +53,7 @@ struct InDatabase {
     xid: Option<Xid>,
     by: Vec<Connection>,
     told_by: SessionId,
-    /// It is being interrupted.
+    /// The statement is being interrupted.
     yields: bool,
 }
 
@@ -61,7 +62,7 @@ impl Graph {
         !self.stuck.is_empty()
     }
 
-    /// A connection's local transaction is queued for a global lock.
+    /// Records that a connection's branch is queued for a global lock.
     pub fn waits(&mut self, connection: Connection, xid: Xid) {
         self.remove(&connection);
         self.queued.insert(connection, xid);
@@ -71,7 +72,7 @@ impl Graph {
         self.queued.remove(connection);
     }
 
-    /// A connection's local transaction, in no global one, waits for a key.
+    /// Records that a local transaction outside any global one waits for a key.
     pub fn local_waits(&mut self, connection: Connection, want: Want, turn: Arc<Turn>) {
         self.remove(&connection);
         self.locals.insert(connection, (want, turn));
@@ -81,12 +82,12 @@ impl Graph {
         self.locals.remove(connection);
     }
 
-    /// Whoever waits here has got his row locks; what was told of him before is stale.
+    /// A connection that waits here has its row locks, so earlier reports about it are stale.
     pub(super) fn waits_here(&self, connection: &Connection) -> bool {
         self.queued.contains_key(connection) || self.locals.contains_key(connection)
     }
 
-    /// Somebody waits to be given what he has read.
+    /// Records a waiting read.
     pub fn reader_waits(&mut self, who: Who, id: u64, reading: Reading) {
         self.readers.entry(who).or_default().insert(id, reading);
     }
@@ -100,18 +101,18 @@ impl Graph {
         }
     }
 
-    /// A transaction is decided: it need not wait for what it wanted to lock.
+    /// Fails the waiting locking reads of a transaction that has been decided.
     pub fn fail_lockers(&mut self, xid: Xid, own: &Refusal) {
         let readings = self.readers.get(&Who::Global(xid)).into_iter().flat_map(BTreeMap::values);
         readings.filter(|reading| reading.locks).for_each(|reading| reading.turn.fail(own.clone()));
     }
 
-    /// Does he only wait for what he has read without locking it?
+    /// Whether `who` has a waiting read that takes no locks.
     fn only_reads(&self, who: &Who) -> bool {
         self.readers.get(who).is_some_and(|readings| readings.values().any(|reading| !reading.locks))
     }
 
-    /// True: readers of his were told to yield.
+    /// Fails the waiting reads of a deadlock victim. Returns whether there were any.
     pub fn fail_readers(&mut self, who: &Who, circle: &[Who]) -> bool {
         let Some(readings) = self.readers.remove(who) else { return false };
         for Reading { refusal, turn, .. } in readings.into_values() {
@@ -120,10 +121,11 @@ impl Graph {
         true
     }
 
-    /// A proxy tells of a statement; whom to look for in a circle, if it waits.
+    /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
+    /// search for a cycle.
     pub fn tell(&mut self, told_by: SessionId, stuck: Stuck) -> Option<Who> {
         let connection = Connection::new(&stuck.resource, stuck.session)?;
-        // Another proxy may see the wait of a transaction of which it does not know.
+        // Another proxy may see the same wait without knowing its transaction.
         let known = self.stuck.get(&connection);
         if known.is_some_and(|known| known.told_by != told_by && known.xid.is_some() && stuck.xid.is_none()) {
             return None;
@@ -169,12 +171,12 @@ impl Graph {
         }
     }
 
-    /// Those for which somebody is said to wait, and that are not said to wait themselves.
+    /// The connections that block others and are not reported as waiting themselves.
     pub(super) fn awaited(&self) -> impl Iterator<Item = &Connection> {
         self.awaited.keys().filter(|connection| !self.stuck.contains_key(connection))
     }
 
-    /// Somebody is said to wait for it.
+    /// Whether any statement is reported to wait for this connection.
     pub(super) fn is_awaited(&self, connection: &Connection) -> bool {
         self.awaited.contains_key(connection)
     }
@@ -184,32 +186,32 @@ impl Graph {
         self.errands.keep(|connection| awaited.contains_key(connection));
     }
 
-    /// A statement is being interrupted: it is in no circle any more, unless it is told of again.
+    /// Marks a statement as being interrupted. It leaves the graph until it is reported again.
     pub(super) fn yields(&mut self, connection: &Connection) {
         if let Some(stuck) = self.stuck.get_mut(connection) {
             stuck.yields = true;
         }
     }
 
-    /// The statements of a transaction that wait in their databases, and who told of each.
+    /// A transaction's statements that wait in their databases, each with the proxy that reported it.
     pub(super) fn stuck_of(&self, xid: Xid) -> impl Iterator<Item = (&Connection, SessionId)> {
         let own = self.stuck_by.get(&xid).into_iter().flatten();
         let own = own.filter_map(|connection| Some((connection, self.stuck.get(connection)?)));
         own.filter(|(connection, stuck)| self.counts(connection, stuck)).map(|(c, stuck)| (c, stuck.told_by))
     }
 
-    /// Those for which a connection waits in its database; None: it waits for none there.
+    /// The connections that this one waits for in its database, if any.
     pub(super) fn waits_there(&self, connection: &Connection) -> Option<&[Connection]> {
         let stuck = self.stuck.get(connection).filter(|stuck| self.counts(connection, stuck));
         stuck.map(|stuck| stuck.by.as_slice())
     }
 
-    /// What was told of it holds still, as far as is known here.
+    /// Whether the report is still valid, as far as the leader knows.
     fn counts(&self, connection: &Connection, stuck: &InDatabase) -> bool {
         !stuck.yields && !self.waits_here(connection)
     }
 
-    /// A proxy is gone, and its connections with it.
+    /// Drops the reports of a disconnected proxy.
     pub fn forget(&mut self, told_by: SessionId) {
         let told = self.stuck.iter().filter(|(_, stuck)| stuck.told_by == told_by);
         for connection in told.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
@@ -231,7 +233,7 @@ impl Graph {
         let Some((want, turn)) = self.locals.remove(connection) else { return };
         match held.others(&want, None).into_iter().next() {
             Some((holder, status)) => turn.fail(with_circle(conflict(&want.lock, holder, status), circle)),
-            // It is free meanwhile.
+            // The key has been released meanwhile.
             None => turn.call(),
         }
     }
@@ -264,7 +266,8 @@ impl Waiters {
         found
     }
 
-    /// Those who wait for each other, beginning with `who`; the fewest, so that nobody yields who is only in between.
+    /// A shortest cycle through `who`, starting there. Shortest, so that the victim is never a mere
+    /// bystander.
     fn circle(&self, who: &Who, held: Held<'_>) -> Option<Vec<Who>> {
         let mut reached: BTreeMap<Who, Who> = BTreeMap::new();
         let mut next = VecDeque::from([who.clone()]);
@@ -285,8 +288,11 @@ impl Waiters {
         None
     }
 
-    /// Who is to yield in a circle through `who`, and the circle from him on: a reader, a local transaction before a global one, of
-    /// those the youngest; and a statement that waits in a database only where nobody waits here, since that must be interrupted.
+    /// Chooses the victim of a cycle through `who`, and returns the cycle starting at the victim.
+    ///
+    /// The order of preference is a plain read, a local transaction, then the youngest global transaction. A
+    /// statement that waits in a database is chosen only if nothing waits here, because it must be
+    /// interrupted.
     pub(super) fn yielding(&self, who: &Who, held: Held<'_>) -> Option<(Who, Vec<Who>)> {
         let mut circle = self.circle(who, held)?;
         let rank = |who: &Who| match who {

@@ -1,4 +1,5 @@
-//! The driver: takes in effects and reports, wakes waiters, gives out tasks, and lets time pass.
+//! The leader's background loops: handling effects and reports, waking waiters, assigning tasks, and
+//! timeouts.
 
 use super::Leader;
 use super::jobs::Phase;
@@ -17,15 +18,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// How exact deadlines are.
+/// The resolution of transaction timeouts.
 const TICK: Duration = Duration::from_millis(50);
-/// How long reports that nobody waits for are gathered.
+/// How long to batch reports that no caller waits for.
 const PATIENCE: Duration = Duration::from_millis(10);
-/// Without any event the driver looks again after this.
+/// The driver's polling interval when nothing happens.
 const IDLE: Duration = Duration::from_secs(1);
 
 impl Leader {
-    /// Drives for ever.
+    /// Handles effects and assigns tasks, forever.
     pub async fn drive(&self) {
         loop {
             let effects = self.inbox.take();
@@ -49,11 +50,11 @@ impl Leader {
         }
     }
 
-    /// Proposes what proxies have reported, all that is there in one go, for ever.
+    /// Proposes the proxies' task reports in batches, forever.
     pub async fn conclude(&self) {
         loop {
-            // Nobody waits for a committed transaction's undo record to be forgotten: that need not cost the askers
-            // of now a sync of its own.
+            // No caller waits for the deletion of undo records. Batch these reports, so that they do not cost
+            // current requests an extra fsync.
             if self.memory().only_forgets() {
                 tokio::time::sleep(PATIENCE).await;
             }
@@ -64,14 +65,15 @@ impl Leader {
             }
             let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
             if let Err(error) = self.proposer.propose_all(gather(entries)).await {
-                tracing::warn!("reports of proxies not noted, their tasks will be repeated: {error}");
+                tracing::warn!("cannot log task reports; the tasks will be retried: {error}");
                 let mut memory = self.memory();
                 keys.into_iter().for_each(|key| memory.jobs.requeue(key));
             }
         }
     }
 
-    /// Lets deadlines fall and outcomes be forgotten, for ever. Nothing is logged while nothing is due.
+    /// Proposes a tick whenever a timeout or the end of retention is due, forever. An idle cluster logs
+    /// nothing.
     pub async fn tick(&self) {
         loop {
             tokio::time::sleep(TICK).await;
@@ -79,12 +81,12 @@ impl Leader {
             if self.node.read(|state| state.due(now))
                 && let Err(error) = self.proposer.propose(Entry::Tick).await
             {
-                tracing::debug!("no tick: {error}");
+                tracing::debug!("cannot propose a tick: {error}");
             }
         }
     }
 
-    /// A proxy is there. Err: it serves another database under a name that is served already.
+    /// Adds a proxy. Fails if it serves a different database under a name that is in use.
     pub fn connect(
         &self,
         who: (String, Arc<str>),
@@ -96,19 +98,19 @@ impl Leader {
         Ok(id)
     }
 
-    /// A proxy's stream has ended.
+    /// Removes a proxy whose stream has ended.
     pub fn disconnect(&self, id: SessionId) {
         let left = self.memory().disconnect(id);
         self.node.metrics.count_retries(RetryReason::ProxyGone, left);
         self.inbox.wake.notify_one();
     }
 
-    /// A proxy has looked who the primary of a database is.
+    /// Handles a proxy's report of a database's primary.
     pub fn sees(&self, id: SessionId, resource: Resource) {
         self.memory().proxies.sees(id, &resource.name, &resource.primary);
     }
 
-    /// A proxy tells of a statement that waits in its database: if it waits in a circle, one of those in it yields.
+    /// Handles a report of a row-lock wait, and breaks any deadlock it completes.
     pub fn stuck(&self, id: SessionId, stuck: Stuck) {
         self.with(|state, memory| {
             if let Some(who) = memory.waiters.graph.tell(id, stuck) {
@@ -117,7 +119,7 @@ impl Leader {
         });
     }
 
-    /// A proxy tells in which global transaction a connection is for which others wait in their database.
+    /// Handles a report of a blocking connection's binding, and breaks any deadlock it completes.
     pub fn bound(&self, id: SessionId, bound: Bound) {
         self.with(|state, memory| {
             if let Some(who) = memory.waiters.graph.bound(id, bound) {
@@ -126,7 +128,8 @@ impl Leader {
         });
     }
 
-    /// A hint; worth remembering only for a live branch of an undecided transaction.
+    /// Handles a report that a branch is locally committed. Only a registered branch of an undecided
+    /// transaction needs it.
     pub fn settled(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         self.with(|state, memory| {
             let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_none()) else { return };
@@ -137,8 +140,8 @@ impl Leader {
         });
     }
 
-    /// A proxy reports on a task, perhaps on one that was given to another meanwhile: that is as good. What was done on
-    /// a primary of former times is as good as not done.
+    /// Handles a task's outcome. It counts even if the task has been reassigned meanwhile, but not if it ran
+    /// on a former primary.
     pub fn report(&self, session: SessionId, task: TaskId, outcome: TaskOutcome, primary: &str) {
         self.with(|state, memory| {
             memory.release(session, task);
@@ -168,8 +171,8 @@ fn conclude_one(
     let resource = job.home.resource.clone();
     let tried = matches!(outcome, TaskOutcome::Retry(_));
     if !tried && !memory.proxies.is_primary(&resource, primary) {
-        tracing::warn!(%xid, %branch, resource, primary, "{:?} on what is not the primary; trying again", job.kind);
-        memory.jobs.put_off(key, "it was done on what is the primary no more".to_owned(), Instant::now());
+        tracing::warn!(%xid, %branch, resource, primary, "task {:?} ran on a former primary; retrying", job.kind);
+        memory.jobs.put_off(key, "the task ran on a former primary".to_owned(), Instant::now());
         return;
     }
     let entry = match (job.kind, outcome) {
@@ -177,7 +180,7 @@ fn conclude_one(
             Entry::Done { xid, branches: vec![branch] }
         }
         (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::Blocked(reason)) => {
-            tracing::warn!(%xid, %branch, resource, "rollback is blocked, a person is needed: {reason}");
+            tracing::warn!(%xid, %branch, resource, "rollback is blocked and needs an operator: {reason}");
             Entry::Blocked { xid, branch, reason }
         }
         (TaskKind::Resolve, TaskOutcome::Committed) => {
@@ -190,7 +193,7 @@ fn conclude_one(
             Entry::Rollback { xid, reason: format!("branch {branch} on {resource} never committed locally") }
         }
         (kind, TaskOutcome::Retry(why)) => {
-            tracing::debug!(%xid, %branch, resource, ?kind, "put off: {why}");
+            tracing::debug!(%xid, %branch, resource, ?kind, "task postponed: {why}");
             memory.jobs.put_off(key, why, Instant::now());
             return;
         }
@@ -207,8 +210,8 @@ fn conclude_one(
             | TaskOutcome::Blocked(_)
             | TaskOutcome::Looked(_)),
         ) => {
-            tracing::warn!(%xid, %branch, resource, "{kind:?} was reported as {outcome:?}; trying again");
-            memory.jobs.put_off(key, format!("reported as {outcome:?}"), Instant::now());
+            tracing::warn!(%xid, %branch, resource, "task {kind:?} has unexpected outcome {outcome:?}; retrying");
+            memory.jobs.put_off(key, format!("unexpected outcome {outcome:?}"), Instant::now());
             return;
         }
     };
@@ -216,7 +219,7 @@ fn conclude_one(
     memory.reports.push((entry, key));
 }
 
-/// One `Done` per transaction, the rest as it is.
+/// Merges the `Done` entries of each transaction into one.
 fn gather(entries: Vec<Entry>) -> Vec<Entry> {
     let mut done: BTreeMap<Xid, Vec<BranchId>> = BTreeMap::new();
     let mut others = Vec::new();

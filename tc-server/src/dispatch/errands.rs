@@ -1,5 +1,5 @@
-//! What proxies are asked about circles of which no part waits here: in which transactions the connections are for which
-//! others wait in their databases, and which statement is to be interrupted.
+//! Deadlocks that lie entirely within databases. The leader asks proxies which transactions the blocking
+//! connections are bound to, and has the victim's statement interrupted.
 
 use super::deadlock::Graph;
 use super::memory::Memory;
@@ -9,20 +9,20 @@ use atone_protocol::messages::ToProxy;
 use atone_protocol::{Bound, Errand, Xid, Yield};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Who is asked.
+/// The recipients of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum To {
-    /// Who told of the statement.
+    /// The proxy that reported the statement.
     Proxy(SessionId),
-    /// Everybody who reaches the database.
+    /// All proxies that serve the database.
     All,
 }
 
-/// Whose connections are, as far as proxies have told, and what is still to be asked of them.
+/// The reported bindings of connections, and the requests still to send.
 #[derive(Debug, Default)]
 pub(super) struct Errands {
     bound: BTreeMap<Connection, (Xid, SessionId)>,
-    /// Sent by whoever has looked for circles, before anybody else looks.
+    /// Sent after each search for cycles, before the memory's lock is released.
     pub to_send: Vec<(To, Errand)>,
 }
 
@@ -31,20 +31,20 @@ impl Errands {
         self.bound.get(connection).map(|(xid, _)| *xid)
     }
 
-    /// Only of connections that somebody waits for: who did not ask for them need not remember them.
+    /// Keeps only the bindings of connections that block others.
     pub fn keep(&mut self, is_awaited: impl Fn(&Connection) -> bool) {
         self.bound.retain(|connection, _| is_awaited(connection));
     }
 
-    /// A proxy is gone, and its connections with it.
+    /// Drops the bindings reported by a disconnected proxy.
     pub fn forget(&mut self, told_by: SessionId) {
         self.bound.retain(|_, (_, proxy)| *proxy != told_by);
     }
 }
 
 impl Graph {
-    /// Asks whose the connections are for which somebody waits and of which nothing is known: each time that a wait is told of,
-    /// since one that was at a statement when it was asked about is not told of then.
+    /// Asks for the bindings of blocking connections whose owner is unknown. Repeated with every reported
+    /// wait, because a proxy does not answer for a connection that is running a statement.
     pub(super) fn ask_whose(&mut self) {
         let mut unknown: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for connection in self.awaited() {
@@ -57,7 +57,7 @@ impl Graph {
         self.errands.to_send.extend(unknown.into_iter().map(whose));
     }
 
-    /// A proxy tells in which transaction a connection is; whom to look for in a circle.
+    /// Records a connection's binding. Returns the node from which to search for a cycle.
     pub fn bound(&mut self, told_by: SessionId, bound: Bound) -> Option<Who> {
         let connection = Connection::new(&bound.resource, bound.session)?;
         match bound.xid {
@@ -76,12 +76,13 @@ impl Graph {
         }
     }
 
-    /// Has the statement interrupted by which `xid` waits for the next in the circle. False: none of its waits there.
+    /// Interrupts the statement with which `xid` waits for the next member of the cycle. Returns false if
+    /// there is none.
     pub(super) fn interrupt(&mut self, xid: Xid, circle: &[Who]) -> bool {
         let found =
             self.stuck_of(xid).find_map(|(first, told_by)| Some((self.chain(first, circle)?, told_by)));
         let Some((chain, told_by)) = found else { return false };
-        // Until its proxy tells of it again it counts as yielding: no other is to yield for the same circle.
+        // It counts as interrupted until its proxy reports it again, so that one cycle has only one victim.
         self.yields(&chain[0]);
         let resource = chain[0].resource.clone();
         let circle = circle.iter().map(Who::to_string).collect();
@@ -91,9 +92,11 @@ impl Graph {
         true
     }
 
-    /// Goes round the circle from one connection on, in databases only; the connections behind which it waits in its own, up
-    /// to the next transaction. Of a transaction with several sessions not every one waits for what any of them waits for: one
-    /// that waits itself waits for no more than that, and one that waits here, or is about to go on, is in no such circle.
+    /// Follows the cycle from `first` through database waits only. Returns the chain of connections in the
+    /// first database, up to the next global transaction.
+    ///
+    /// The sessions of one transaction do not share their waits. A session that waits depends only on its own
+    /// blockers. A session that waits here, or is about to continue, is not part of such a cycle.
     fn chain(&self, first: &Connection, circle: &[Who]) -> Option<Vec<Connection>> {
         let mut chain = vec![first.clone()];
         let mut here = BTreeSet::from([first]);
@@ -121,8 +124,8 @@ impl Graph {
 }
 
 impl Memory {
-    /// Sends what is to be asked. What a proxy's queue does not take is asked again with the next word of a statement that
-    /// still waits.
+    /// Sends the pending requests. One that does not fit into a proxy's queue is repeated with the next
+    /// report of the wait.
     pub fn send_errands(&mut self) {
         for (to, errand) in std::mem::take(&mut self.waiters.graph.errands.to_send) {
             let resource = match &errand {

@@ -1,6 +1,6 @@
-//! What phase two has still to do, as far as it is under way: which task of which branch is with which proxy.
+//! Phase-two scheduling: the progress of each branch's task, and the proxy it is assigned to.
 //!
-//! Which tasks there should be follows from the state alone ([`wanted`]); this table only remembers how far each is.
+//! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
 
 use super::proxies::{Home, SessionId};
 use crate::state::{BranchStatus, Decision, Transaction};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A task without a report is given out again after this.
+/// A task without a report is assigned again after this time.
 pub(super) const RESEND: Duration = Duration::from_secs(10);
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -22,9 +22,9 @@ pub(super) type Key = (Xid, BranchId);
 pub(super) enum Phase {
     /// Waits for a proxy.
     Queued,
-    /// With a proxy.
+    /// Assigned to a proxy.
     Sent(SessionId),
-    /// Waits to be tried again.
+    /// Waits for a retry.
     Backoff,
     /// Reported; waits to be applied.
     Reported,
@@ -38,14 +38,14 @@ pub(super) struct Job {
     pub phase: Phase,
     pub last: Option<SessionId>,
     pub due: Option<Instant>,
-    /// Why it was put off, for who asks.
+    /// Why it was postponed, for `atone tx show`.
     pub why: String,
     backoff: Duration,
-    /// Its place among the queued jobs of its resource.
+    /// Its position in its database's queue.
     place: Option<u64>,
 }
 
-/// The table.
+/// All outstanding jobs.
 #[derive(Debug)]
 pub(super) struct Jobs {
     pub table: BTreeMap<Key, Job>,
@@ -56,8 +56,8 @@ pub(super) struct Jobs {
     chance: StdRng,
 }
 
-/// The tasks a transaction needs now. `committing`: somebody waits for its commit, and `settled` says which branches
-/// need no question.
+/// The tasks a transaction needs now. `committing`: a caller waits for its commit. `is_committed` names the
+/// branches that need no Resolve task.
 pub(super) fn wanted(
     tx: &Transaction,
     committing: bool,
@@ -80,7 +80,7 @@ pub(super) fn wanted(
     }
 }
 
-/// How a branch is undone now; not at all while it waits for a person.
+/// The task that undoes a branch in this status. A blocked branch has none.
 fn undo(status: BranchStatus) -> Option<TaskKind> {
     match status {
         BranchStatus::Registered => Some(TaskKind::RollBack),
@@ -90,7 +90,7 @@ fn undo(status: BranchStatus) -> Option<TaskKind> {
     }
 }
 
-/// Undo goes newest first on each resource, one branch at a time; a blocked branch keeps the older ones waiting.
+/// Each resource is undone one branch at a time, newest first. A blocked branch keeps the older ones waiting.
 fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &crate::state::Branch)> {
     let mut newest: BTreeMap<&str, (BranchId, &crate::state::Branch)> = BTreeMap::new();
     for (id, branch) in &tx.branches {
@@ -104,7 +104,7 @@ fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &crate::state::Br
 }
 
 impl Jobs {
-    /// An empty one. The seed must be another each time, or ids would be given again.
+    /// An empty table. The seed must differ each time, or task ids would repeat.
     pub fn new(seed: u64) -> Self {
         Self {
             table: BTreeMap::new(),
@@ -116,8 +116,8 @@ impl Jobs {
         }
     }
 
-    /// Makes the table agree with what `xid` wants: what is under way and still wanted goes on undisturbed.
-    /// Gives back which tasks, with which proxies, are wanted no more.
+    /// Reconciles the table with the tasks that `xid` needs, leaving matching jobs untouched. Returns the
+    /// assigned tasks that are no longer needed.
     pub fn agree(
         &mut self,
         xid: Xid,
@@ -135,7 +135,7 @@ impl Jobs {
         }
         let recalled = gone.into_iter().filter_map(|key| self.remove(key)).collect();
         for (branch, (kind, home)) in wanted {
-            // Never reused, not even by the next process: a late report must not be taken for another task's.
+            // Random, so that no later leader reuses it: a late report must not match another task.
             let id = TaskId(self.chance.random());
             let (phase, backoff, why) = (Phase::Queued, BACKOFF, String::new());
             let job = Job { id, kind, home, phase, last: None, due: None, why, backoff, place: None };
@@ -153,7 +153,7 @@ impl Jobs {
         if let Phase::Sent(session) = job.phase { Some((session, job.id)) } else { None }
     }
 
-    /// Takes a job out of the queue and out of the timers.
+    /// Removes a job from the queue and the timers.
     fn unfile(&mut self, key: Key) {
         let Some(job) = self.table.get_mut(&key) else { return };
         if let Some(at) = job.due.take() {
@@ -195,7 +195,8 @@ impl Jobs {
         self.set(key, Phase::Sent(session), Some(now + RESEND));
     }
 
-    /// What came of it is being noted. If that changes nothing, since another word came with it, it is given out again.
+    /// Marks the outcome as being proposed. If the entry has no effect because of a competing one, the task
+    /// is assigned again.
     pub fn reported(&mut self, key: Key, now: Instant) {
         self.set(key, Phase::Reported, Some(now + RESEND));
     }
@@ -204,7 +205,7 @@ impl Jobs {
         self.set(key, Phase::Queued, None);
     }
 
-    /// Later: twice as late each time, somewhere in the second half of it.
+    /// Schedules a retry with exponential backoff and jitter.
     pub fn put_off(&mut self, key: Key, why: String, now: Instant) {
         let Some(job) = self.table.get_mut(&key) else { return };
         let wait = job.backoff.mul_f64(self.chance.random_range(0.5..1.0));
@@ -213,7 +214,7 @@ impl Jobs {
         self.set(key, Phase::Backoff, Some(now + wait));
     }
 
-    /// Jobs whose time has come are queued again; gives back those that a proxy kept for too long.
+    /// Requeues the jobs that are due. Returns those whose proxy did not report in time.
     pub fn expire(&mut self, now: Instant) -> Vec<(SessionId, TaskId)> {
         let mut late = Vec::new();
         while let Some((at, key)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
@@ -228,7 +229,7 @@ impl Jobs {
         late
     }
 
-    /// When [`Jobs::expire`] has something to do.
+    /// When [`Jobs::expire`] next has work.
     pub fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at)
     }
@@ -238,7 +239,7 @@ impl Jobs {
         self.ready.keys().cloned().collect()
     }
 
-    /// The longest queued job of a database.
+    /// The oldest queued job of a database.
     pub fn first_ready(&self, home: &Home) -> Option<Key> {
         self.ready.get(home)?.first_key_value().map(|(_, key)| *key)
     }

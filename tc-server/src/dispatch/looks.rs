@@ -1,4 +1,5 @@
-//! Looks at rows, for a person: asked of a proxy, answered or given up, and kept nowhere.
+//! Inspection of a branch's rows for an operator. The request goes to one proxy, is not retried, and its
+//! result is not stored.
 
 use super::Leader;
 use super::proxies::Home;
@@ -8,12 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Looks under way at once.
+/// Maximum concurrent inspections.
 const LOOKS: usize = 16;
 /// How long a proxy may take.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Why nothing was seen: a sentence.
+/// Why an inspection failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unseen(String);
@@ -24,13 +25,13 @@ struct Look {
     reply: oneshot::Sender<TaskOutcome>,
 }
 
-/// The looks under way.
+/// The inspections in progress.
 #[derive(Default)]
 pub(super) struct Looks(BTreeMap<TaskId, Look>);
 
 impl Looks {
-    /// Hands an outcome to who looks; gives it back when it is another task's.
-    /// What was seen on what is the primary no more is nothing.
+    /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows
+    /// read from a former primary are discarded.
     pub fn answer(
         &mut self,
         task: TaskId,
@@ -40,7 +41,7 @@ impl Looks {
         let Some(look) = self.0.remove(&task) else { return Some(outcome) };
         let outcome = match outcome {
             TaskOutcome::Looked(_) if !is_primary(&look.resource) => {
-                TaskOutcome::Retry("the database has another primary now".to_owned())
+                TaskOutcome::Retry("the database's primary has changed".to_owned())
             }
             outcome => outcome,
         };
@@ -48,13 +49,13 @@ impl Looks {
         None
     }
 
-    /// A proxy has gone: who looks through it is told.
+    /// Fails the inspections assigned to a disconnected proxy.
     pub fn disconnect(&mut self, session: SessionId) {
         self.0.retain(|_, look| look.session != session);
     }
 }
 
-/// Given up with the asker.
+/// Removes the inspection when its caller stops waiting.
 struct Looking<'a>(&'a Leader, TaskId);
 
 impl Drop for Looking<'_> {
@@ -64,7 +65,7 @@ impl Drop for Looking<'_> {
 }
 
 impl Leader {
-    /// What stands in the rows of a branch, as a proxy sees them that reaches its database.
+    /// Reads the rows of a branch through a proxy that serves its database.
     pub async fn look_at_rows(
         &self,
         (xid, branch): (Xid, BranchId),
@@ -83,19 +84,19 @@ impl Leader {
         match tokio::time::timeout(PATIENCE, answer).await {
             Ok(Ok(TaskOutcome::Looked(looked))) => Ok(*looked),
             Ok(Ok(TaskOutcome::Retry(why))) => Err(Unseen(format!(
-                "the rows of branch {branch} on {resource} cannot be read now: {why}; try again"
+                "cannot read the rows of branch {branch} on {resource}: {why}; try again"
             ))),
             Ok(Ok(
                 outcome @ (TaskOutcome::Done
                 | TaskOutcome::Committed
                 | TaskOutcome::Guarded
                 | TaskOutcome::Blocked(_)),
-            )) => Err(Unseen(format!("a proxy answered a look at {resource} with {outcome:?}"))),
+            )) => Err(Unseen(format!("unexpected reply to an inspection on {resource}: {outcome:?}"))),
             Ok(Err(_)) => Err(Unseen(format!(
-                "the proxy that was asked for the rows on {resource} has gone; try again"
+                "the proxy disconnected while reading rows on {resource}; try again"
             ))),
             Err(_) => Err(Unseen(format!(
-                "no proxy has told the rows on {resource} within {} s; try again",
+                "reading rows on {resource} timed out after {} s; try again",
                 PATIENCE.as_secs()
             ))),
         }
@@ -105,14 +106,14 @@ impl Leader {
         let mut memory = self.memory();
         let resource = &task.resource;
         if memory.looks.0.len() >= LOOKS {
-            return Err(Unseen(format!("{LOOKS} others are looking at rows now; try again")));
+            return Err(Unseen(format!("too many concurrent row inspections (limit {LOOKS}); try again")));
         }
         if let Some(why) = memory.proxies.unreached(home) {
             return Err(Unseen(format!(
-                "no proxy that reaches '{resource}' is connected: start one, then the rows can be read ({why})"
+                "cannot read rows on '{resource}': {why}"
             )));
         }
-        let busy = || Unseen(format!("the proxies that reach '{resource}' are busy; try again"));
+        let busy = || Unseen(format!("all proxies for '{resource}' are busy; try again"));
         let chosen = memory.proxies.choose(home, None).ok_or_else(busy)?;
         let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
         session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;

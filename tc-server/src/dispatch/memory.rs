@@ -1,4 +1,4 @@
-//! All of the leader's memory in one place, behind one lock; what each part does is in its own file.
+//! The parts of the leader's memory, behind one lock. Each part has its own file.
 
 use super::checks::Checks;
 use super::jobs::{Jobs, Phase, wanted};
@@ -21,30 +21,30 @@ pub(super) struct Memory {
     pub readers: Readers,
     pub jobs: Jobs,
     pub looks: Looks,
-    /// Transactions somebody wants to commit now, and how many do.
+    /// Transactions with a pending commit request, and the number of such requests.
     pub committing: BTreeMap<Xid, usize>,
-    /// Reported outcomes to be proposed, and whose task each answers. Never more than tasks outstanding.
+    /// Task outcomes to propose, each with its job. Bounded by the outstanding tasks.
     pub reports: Vec<(Entry, jobs::Key)>,
-    /// Those who wait for something to happen to a transaction.
+    /// Callers that wait for a change to a transaction.
     pub watchers: BTreeMap<Xid, watch::Sender<()>>,
 }
 
-/// How many wait for locks, and what is connected: for metrics.
+/// Current counts, for metrics.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen {
-    /// Waiters for locks.
+    /// Requests waiting for locks.
     pub waiters: usize,
     /// Connected proxies.
     pub proxies: usize,
-    /// Tasks of phase two that are not reported.
+    /// Outstanding phase-two tasks.
     pub tasks: usize,
 }
 
-/// How many wait for each lock.
+/// Counts the waiters of each lock.
 pub struct Waiting<'a>(&'a Waiters, &'a Checks);
 
 impl Waiting<'_> {
-    /// Waiters for one key.
+    /// The number of waiters for one key.
     pub fn of(&self, resource: &str, key: &LockKey) -> usize {
         self.0.waiting_for(resource, key) + self.1.waiting_for(resource, key)
     }
@@ -63,7 +63,7 @@ impl Table for State {
 }
 
 impl Memory {
-    /// Nothing yet. Where chance decides, it is by this seed.
+    /// Empty memory. `seed` determines task ids and jitter.
     pub fn new(seed: u64) -> Self {
         Self {
             proxies: Proxies::default(),
@@ -78,7 +78,7 @@ impl Memory {
         }
     }
 
-    /// Makes the tasks of a transaction agree with its state.
+    /// Reconciles a transaction's tasks with its state.
     pub fn refresh(&mut self, state: &State, xid: Xid) {
         let tasks = match state.transaction(xid) {
             Some(tx) => {
@@ -92,14 +92,14 @@ impl Memory {
         }
     }
 
-    /// The proxy has the task no more.
+    /// Removes a task from a proxy's outstanding set.
     pub fn release(&mut self, session: SessionId, task: TaskId) {
         if let Some(session) = self.proxies.sessions.get_mut(&session) {
             session.outstanding.remove(&task);
         }
     }
 
-    /// Gives queued tasks to proxies, as many as these take.
+    /// Assigns queued tasks to proxies, as far as they have capacity.
     pub fn pump(&mut self, now: Instant) {
         for home in self.jobs.ready_homes() {
             while let Some(key) = self.jobs.first_ready(&home)
@@ -122,18 +122,18 @@ impl Memory {
         true
     }
 
-    /// There are reports, and all of them are of undo records deleted after a commit.
+    /// Whether there are reports, and all are deletions of undo records after a commit.
     pub fn only_forgets(&self) -> bool {
         let forgets = |key| self.jobs.table.get(key).is_none_or(|job| job.kind == TaskKind::Forget);
         !self.reports.is_empty() && self.reports.iter().all(|(_, key)| forgets(key))
     }
 
-    /// Some task waits for a proxy that is there.
+    /// Whether a queued task has a connected proxy.
     pub fn can_pump(&self) -> bool {
         self.jobs.ready_homes().iter().any(|home| self.proxies.reach(home))
     }
 
-    /// A stream has ended: its tasks go to others at once. How many there were.
+    /// Requeues the tasks of a disconnected proxy at once, and returns their number.
     pub fn disconnect(&mut self, id: SessionId) -> usize {
         self.waiters.graph.forget(id);
         self.looks.disconnect(id);
@@ -150,7 +150,7 @@ impl Memory {
         left
     }
 
-    /// Wakes who watches a transaction.
+    /// Wakes the watchers of a transaction.
     pub fn tell(&mut self, xid: Xid) {
         if let Some(watchers) = self.watchers.get(&xid) {
             watchers.send_replace(());
@@ -162,7 +162,7 @@ impl Memory {
         self.watchers.entry(xid).or_insert_with(|| watch::channel(()).0).subscribe()
     }
 
-    /// Called when a watcher has gone.
+    /// Called when a watcher is dropped.
     pub fn unwatch(&mut self, xid: Xid) {
         if self.watchers.get(&xid).is_some_and(|watchers| watchers.receiver_count() == 0) {
             self.watchers.remove(&xid);
@@ -179,7 +179,7 @@ impl Leader {
         Seen { waiters, proxies, tasks: memory.jobs.table.len() }
     }
 
-    /// State and waiters, for a list of locks.
+    /// Reads the state together with the waiter counts, for the list of locks.
     pub fn look<T>(&self, look: impl FnOnce(&State, Waiting<'_>) -> T) -> T {
         self.with(|state, memory| look(state, Waiting(&memory.waiters, &memory.checks)))
     }
@@ -191,7 +191,7 @@ impl Leader {
         memory.proxies.sessions.values().map(|s| (s.name.clone(), names(s))).collect()
     }
 
-    /// Why phase two of a branch waits, if it was put off, or if nobody reaches its database.
+    /// Why a branch's phase two is delayed: its task was postponed, or no proxy serves its database.
     pub fn put_off(&self, xid: Xid, branch: BranchId) -> Option<String> {
         let memory = self.memory();
         let job = memory.jobs.table.get(&(xid, branch))?;

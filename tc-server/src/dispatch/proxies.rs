@@ -1,4 +1,4 @@
-//! Connected proxies, the primaries they see, and the hints they gave.
+//! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
 use crate::state::{Branch, Transaction};
 use atone_protocol::messages::ToProxy;
@@ -9,20 +9,20 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Longer than a stream lasts in which nothing moves: what a proxy that hung had said before it is not read later than this.
+/// Longer than a silent stream survives, so a message from a frozen proxy is never older than this.
 const OLD_NEWS: Duration = Duration::from_secs(15);
-/// Tasks a proxy may have at once; under what its client queues.
+/// Maximum outstanding tasks per proxy. Below the capacity of the client's task queue.
 pub(super) const OUTSTANDING: usize = 256;
 
-/// Names a stream.
+/// Identifies a proxy's stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub(super) u64);
 
 pub(super) struct Session {
     pub name: String,
-    /// For whose transactions it speaks.
+    /// The tenant of this stream.
     tenant: Arc<str>,
-    /// By name.
+    /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
     pub outbox: mpsc::Sender<ToProxy>,
     pub outstanding: BTreeSet<TaskId>,
@@ -31,27 +31,27 @@ pub(super) struct Session {
 /// A database that a proxy serves.
 #[derive(Debug, Clone)]
 pub(super) struct Served {
-    /// Which one, of all that may bear the name.
+    /// The identity of the database.
     pub lineage: Option<Lineage>,
-    /// Where the proxy reaches it, for people.
+    /// Its address, for messages.
     pub address: String,
-    /// The primary that this proxy has named last.
+    /// The primary that this proxy reported last.
     sight: String,
 }
 
-/// Where a branch ran, and who may be told to do something there.
+/// The database and tenant of a branch, which determine the proxies that may run its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Home {
     /// The resource's name.
     pub resource: String,
-    /// Which database of that name, if that is known.
+    /// The identity of the database, if known.
     pub lineage: Option<Lineage>,
-    /// Whose the transaction is. What another tenant's proxy says of it would be believed.
+    /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
 }
 
 impl Home {
-    /// Of a branch of this transaction.
+    /// The target for a branch of this transaction.
     pub fn of(tx: &Transaction, branch: &Branch) -> Self {
         let (resource, tenant) = (branch.resource.clone(), tx.tenant.clone());
         Self { resource, lineage: branch.lineage, tenant }
@@ -59,7 +59,8 @@ impl Home {
 }
 
 impl Session {
-    /// It reaches the database where a branch ran, and is of the same tenant. What is nobody's anybody may finish.
+    /// Whether it serves the branch's database for the same tenant. Any proxy may finish a transaction
+    /// without a tenant.
     fn serves(&self, home: &Home) -> bool {
         let served = self.resources.get(&home.resource);
         served.is_some_and(|served| home.lineage.is_none() || served.lineage == home.lineage)
@@ -71,14 +72,16 @@ impl Session {
 pub(super) struct Proxies {
     next: u64,
     pub sessions: BTreeMap<SessionId, Session>,
-    /// The primary of each resource as last seen, and since when it is thought to be that; kept after its proxies are gone.
+    /// The last reported primary of each resource, and since when. Kept after its proxies disconnect.
     primaries: BTreeMap<String, (String, Instant)>,
-    /// "This branch is locally committed", and where: always on what is the primary of that resource now.
+    /// Branches reported as locally committed, with their resource. Always valid for the resource's current
+    /// primary.
     hints: BTreeMap<(Xid, BranchId), String>,
 }
 
 impl Proxies {
-    /// Err: it serves another database under a name that a connected proxy serves; what its operator is to do.
+    /// Adds a proxy. Fails, with advice for the operator, if a connected proxy serves a different database
+    /// under the same name.
     pub fn connect(
         &mut self,
         (name, tenant): (String, Arc<str>),
@@ -100,7 +103,8 @@ impl Proxies {
         Ok(id)
     }
 
-    /// Branches on two databases under one name could not be told apart by what a primary says.
+    /// Detects two databases under one name. By their primaries alone, they would look like one database
+    /// failing over.
     fn is_another(&self, proxy: &str, tenant: &str, new: &Resource) -> Option<String> {
         let (lineage, name, address) = (new.lineage?, &new.name, &new.address);
         let other = self.sessions.values().find_map(|session| {
@@ -111,23 +115,23 @@ impl Proxies {
         let (other, Served { lineage: known, address: place, .. }) = other?;
         if *other.tenant != *tenant {
             return Some(format!(
-                "'{name}' is the name of another tenant's database already: set database.name to another one, and the same \
-                 in the database: UPDATE atone.resource SET name = '<the new name>'"
+                "resource name '{name}' is in use by another tenant: choose another database.name, and \
+                 run in the database: UPDATE atone.resource SET name = '<the new name>'"
             ));
         }
         let other = &other.name;
         let known = known.map_or_else(String::new, |known| known.to_string());
         Some(format!(
-            "'{name}' of proxy {proxy} at {address} (identity {lineage}) is not the database that proxy {other} serves \
-             under this name at {place} (identity {known}): these are two servers; give one another name. Set \
-             database.name in the configuration of its proxies, and the same name in it: UPDATE atone.resource SET name \
-             = '<the new name>'. If it has replaced the other for good, or is the same whose \
-             atone.lineage was made anew, stop proxy {other} first"
+            "duplicate resource name '{name}': proxy {proxy} serves it at {address} (lineage {lineage}), \
+             but proxy {other} serves a different database under this name at {place} (lineage {known}). \
+             Rename one of them: change database.name in its proxies, and run in it: UPDATE \
+             atone.resource SET name = '<the new name>'. If the new database replaces the old one, or its \
+             atone.lineage was recreated, stop proxy {other} first"
         ))
     }
 
-    /// A connected proxy has looked. Who says what he has said before may have said it before a failover that others have told
-    /// of: he hung, and is read only now. Only a change in his own view is news.
+    /// Handles a reported primary. Only a change in the proxy's own view counts at once. A repeated report
+    /// may come from a frozen proxy and predate a failover that other proxies have reported.
     pub fn sees(&mut self, id: SessionId, resource: &str, primary: &str) {
         let session = self.sessions.get_mut(&id);
         let Some(served) = session.and_then(|session| session.resources.get_mut(resource)) else { return };
@@ -139,9 +143,9 @@ impl Proxies {
         }
     }
 
-    /// The database has told a proxy who its primary is. Hints of another primary count no more from here on, not even
-    /// when that one comes back: it may have been made anew from the one between.
-    /// A proxy that has not reached its database lately names none, which says nothing.
+    /// Sets a resource's primary. A change drops its branch reports for good, even if the old primary
+    /// returns: it may have been rebuilt from the one in between. An empty name, from a proxy without a
+    /// recent probe, is ignored.
     fn see(&mut self, resource: &str, primary: &str) {
         let known = self.primaries.get(resource).map(|(known, _)| known.as_str());
         if !primary.is_empty() && known != Some(primary) {
@@ -150,7 +154,7 @@ impl Proxies {
                     resource,
                     old,
                     new = primary,
-                    "the primary has changed; its branches are asked again"
+                    "the primary has changed; its undecided branches will be checked again"
                 );
             }
             self.primaries.insert(resource.to_owned(), (primary.to_owned(), Instant::now()));
@@ -158,24 +162,24 @@ impl Proxies {
         }
     }
 
-    /// Is this the primary now? Only a look can tell: while nobody has looked since the start, nothing is.
+    /// Whether this is the current primary. False until this leader has had a report for the resource.
     pub fn is_primary(&self, resource: &str, primary: &str) -> bool {
         self.primaries.get(resource).is_some_and(|(now, _)| now == primary)
     }
 
-    /// A branch is locally committed on `primary`.
+    /// Records that a branch is locally committed on `primary`.
     pub fn hint(&mut self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.is_primary(resource, primary) {
             self.hints.insert((xid, branch), resource.to_owned());
         }
     }
 
-    /// The branch is known to be locally committed, on what is still the primary.
+    /// Whether the branch is known to be locally committed on the current primary.
     pub fn is_settled(&self, xid: Xid, branch: BranchId, resource: &str) -> bool {
         self.hints.get(&(xid, branch)).is_some_and(|place| place == resource)
     }
 
-    /// The transaction is decided: its hints have served.
+    /// Drops the branch reports of a decided transaction.
     pub fn drop_hints(&mut self, xid: Xid) {
         let first = (xid, BranchId::new(0));
         let last = (xid, BranchId::new(u64::MAX));
@@ -185,8 +189,8 @@ impl Proxies {
         }
     }
 
-    /// The proxy to give a task on a database: the least busy, rather not `last`, which had it before; each in turn, since one may have
-    /// sessions of its own in the way.
+    /// Chooses the proxy for a task: the least busy one, avoiding `last`, which had it before. Retries rotate
+    /// through the proxies, because a session on any one of them may be blocking the task.
     pub fn choose(&self, home: &Home, last: Option<SessionId>) -> Option<SessionId> {
         self.sessions
             .iter()
@@ -198,12 +202,12 @@ impl Proxies {
             .map(|(id, _)| *id)
     }
 
-    /// Somebody is connected who reaches the database where a branch ran.
+    /// Whether a connected proxy serves the branch's database.
     pub fn reach(&self, home: &Home) -> bool {
         self.sessions.values().any(|session| session.serves(home))
     }
 
-    /// Why nobody is, and what a person can do.
+    /// Why no proxy serves it, with advice for the operator.
     pub fn unreached(&self, home: &Home) -> Option<String> {
         if self.reach(home) {
             return None;
@@ -212,20 +216,21 @@ impl Proxies {
         let of_tenant =
             |session: &Session| session.resources.contains_key(resource) && *session.tenant == **tenant;
         if !tenant.is_empty() && !self.sessions.values().any(of_tenant) {
-            return Some(format!("no proxy of tenant '{tenant}' that reaches it is connected"));
+            return Some(format!("no proxy of tenant '{tenant}' is connected for this database"));
         }
         let named = self.sessions.values().find_map(|s| Some((&s.name, s.resources.get(resource)?)));
         let (Some((proxy, served)), Some(lineage)) = (named, lineage) else {
-            return Some("no proxy that reaches it is connected".to_owned());
+            return Some("no proxy is connected for this database".to_owned());
         };
         let (address, now) = (&served.address, served.lineage.map_or_else(String::new, |l| l.to_string()));
         Some(format!(
-            "it ran on another server that was called '{resource}' (identity {lineage}) than the one that proxy {proxy} \
-             serves at {address} (identity {now}), and waits for it. When no transaction is open on the one at {address}, \
-             give that another name (database.name, and UPDATE atone.resource SET name = …), and connect a proxy to the \
-             other under the name '{resource}'. If the \
-             server at {address} is that server, restored from a backup of before: UPDATE atone.lineage SET lineage = \
-             '{lineage}' there, and restart its proxies. If it is gone for good: atone tx resolve --gone"
+            "the branch ran on another database named '{resource}' (lineage {lineage}) than the one that \
+             proxy {proxy} serves at {address} (lineage {now}). If the original still exists: wait until \
+             no transaction is open at {address}, rename that database (database.name and UPDATE \
+             atone.resource SET name = …), and connect a proxy to the original as '{resource}'. If \
+             {address} is the original, restored from an older backup: run UPDATE atone.lineage SET \
+             lineage = '{lineage}' there and restart its proxies. If the original is permanently lost: \
+             atone tx resolve --gone"
         ))
     }
 }
@@ -234,7 +239,7 @@ impl Proxies {
 mod tests {
     use super::*;
 
-    /// Two proxies; the first hangs while the database fails over, and what it had said before is read afterwards.
+    /// One of two proxies freezes during a failover, and its earlier report is read afterwards.
     #[tokio::test(start_paused = true)]
     async fn old_news_make_no_former_primary_the_primary_again() {
         let mut proxies = Proxies::default();
@@ -250,11 +255,11 @@ mod tests {
         proxies.sees(hangs, "db", "first");
         proxies.hint(xid, branch, "db", "first");
         assert!(!proxies.is_settled(xid, branch, "db") && proxies.is_primary("db", "second"));
-        // Who has seen the second knows that the first is back.
+        // A proxy that has seen the second primary can report that the first is back.
         proxies.sees(other, "db", "first");
         assert!(proxies.is_primary("db", "first"));
         proxies.sees(hangs, "db", "third");
-        // That one has gone without another word, and was wrong.
+        // That report was wrong, and its proxy never corrects it.
         proxies.sees(other, "db", "first");
         assert!(proxies.is_primary("db", "third"));
         tokio::time::advance(OLD_NEWS + Duration::from_millis(1)).await;

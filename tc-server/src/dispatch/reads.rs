@@ -1,9 +1,11 @@
-//! Readers who hold back what they have read until nobody who wrote those tables is undecided.
+//! Read-committed checks. A proxy buffers a result until no transaction that wrote those tables is undecided.
 //!
-//! Locks are taken before a local commit and freed by the decision to commit, or when the undo is done. So whatever a read saw
-//! of an undecided transaction was locked then. Either it is locked still when the reader asks: whoever holds a key of the
-//! tables at that moment is waited for, and nobody who comes later. Or it was freed in between: by a commit, and then what was
-//! read is committed; or by an undo, which `State::undone` has counted since, and then it must be read again.
+//! Locks are taken before a local commit. They are released by the commit decision, or when the undo is done.
+//! So any undecided row that a read saw was locked at that time, and at the check one of three cases holds:
+//!
+//! * The lock is still held. The check waits for the holders of that moment, and not for later ones.
+//! * A commit released it, so the row is committed.
+//! * An undo released it. `State::undone` has counted that, and the read must be repeated.
 
 use super::Leader;
 use super::deadlock::Reading;
@@ -17,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Tables in one question.
+/// Maximum tables in one check.
 const MAX_TABLES: usize = 10_000;
 
-/// All readers who wait, by those they wait for.
+/// All waiting readers, by the transactions they wait for.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
     next: u64,
@@ -33,7 +35,7 @@ impl Readers {
         self.count
     }
 
-    /// Something has happened to a transaction.
+    /// Wakes the readers that wait for a transaction.
     pub fn tell(&self, xid: Xid) {
         self.by_xid.get(&xid).into_iter().flat_map(BTreeMap::values).for_each(|turn| turn.call());
     }
@@ -61,15 +63,15 @@ impl Readers {
     }
 }
 
-/// A reader who waits; given up with the asker.
+/// A waiting reader. Dropping it ends the wait.
 struct Standing {
     leader: Arc<Leader>,
     id: u64,
     who: Option<Who>,
     turn: Arc<Turn>,
-    /// All who were undecided when he asked.
+    /// The transactions that were undecided when the check arrived.
     behind: BTreeSet<Xid>,
-    /// The same, and his own transaction.
+    /// The same, plus the reader's own transaction.
     heard: BTreeSet<Xid>,
 }
 
@@ -83,7 +85,7 @@ impl Drop for Standing {
     }
 }
 
-/// The first key that a transaction holds alone of what was read, if it may still be undone.
+/// The first exclusive key of `tx` in the tables that were read, if `tx` may still be undone.
 fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
     if matches!(tx.decision, Some(Decision::Commit)) {
         return None;
@@ -96,14 +98,14 @@ fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
     })
 }
 
-/// All who hold keys of what was read, but the reader.
+/// The other transactions that hold keys in the tables that were read.
 fn undecided(state: &State, check: &CheckRead) -> BTreeSet<Xid> {
     let open = state.active().chain(state.unfinished());
     let others = open.filter(|(xid, _)| Some(*xid) != check.xid);
     others.filter(|(_, tx)| obstacle(tx, check).is_some()).map(|(xid, _)| xid).collect()
 }
 
-/// The reader's own transaction is decided: what it read of itself may be undone.
+/// Refuses if the reader's own transaction is decided, because its own changes may have been undone.
 fn over(state: &State, check: &CheckRead) -> Option<Answer> {
     let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
     let (status, reason) = (own.status(), own.reason().to_owned());
@@ -114,7 +116,7 @@ fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal 
     conflict(&Lock { resource: check.resource.clone(), key: key.to_lock_key() }, xid, status)
 }
 
-/// Those of `behind` who are not decided yet. Err: the reader must not wait.
+/// The transactions in `behind` that are still undecided. Fails if the reader must not wait.
 fn remaining(
     state: &State,
     check: &CheckRead,
@@ -127,7 +129,7 @@ fn remaining(
         let Some(key) = obstacle(tx, check) else { continue };
         let waits = match tx.status() {
             TxStatus::Active => true,
-            // Its undo may stand behind the reader's own row locks.
+            // Its undo may be waiting for the reader's row locks.
             TxStatus::RollingBack => !check.holds_rows,
             TxStatus::Blocked | TxStatus::Committed | TxStatus::RolledBack => false,
         };
@@ -144,7 +146,7 @@ impl Leader {
         UndoMark { run: self.run, count: state.undone().count() }
     }
 
-    /// What was read may not be there any more.
+    /// Whether one of the tables may have been undone since the reader's mark.
     fn undone_since(&self, state: &State, check: &CheckRead) -> bool {
         let tables = (!check.everything).then_some(check.tables.as_slice());
         let known = check.since.filter(|since| since.run == self.run);
@@ -155,10 +157,10 @@ impl Leader {
         Answer::ReadChecked { mark: self.mark(state), again: self.undone_since(state, check) }
     }
 
-    /// May a reader have what he has read? Asked of the leader's log.
+    /// Checks a read, by a linearizable read of the state.
     pub(super) async fn check_read(self: &Arc<Self>, check: CheckRead) -> Answer {
         if check.tables.len() > MAX_TABLES {
-            let why = format!("{} tables in one check are over the most, {MAX_TABLES}", check.tables.len());
+            let why = format!("{} tables in one check exceed the limit of {MAX_TABLES}", check.tables.len());
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
@@ -189,14 +191,14 @@ impl Leader {
         }
     }
 
-    /// Err: there is nobody to wait for, or no use in it.
+    /// Starts the wait. The error is the final answer when waiting is unnecessary or pointless.
     fn begin_to_wait(self: &Arc<Self>, check: &CheckRead) -> Result<Standing, Box<Answer>> {
         self.with(|state, memory| {
             if let Some(over) = over(state, check) {
                 return Err(Box::new(over));
             }
             let answer = self.checked(state, check);
-            // To be read again in any case: those who are undecided now may be decided by then.
+            // The read must be repeated anyway, and the undecided transactions may be decided by then.
             if matches!(answer, Answer::ReadChecked { again: true, .. }) {
                 return Err(Box::new(answer));
             }

@@ -1,4 +1,4 @@
-//! What a proxy or a person may ask, and how it is answered: from applied entries only.
+//! Handlers for the requests of proxies and operators. Answers come only from applied entries.
 
 use super::Leader;
 use super::checks::Waiting;
@@ -14,14 +14,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The longest anybody waits for a lock.
+/// The maximum lock wait.
 pub(super) const MAX_LOCK_WAIT: Duration = Duration::from_secs(3);
-/// The longest anybody waits for a rollback to finish.
+/// The maximum wait for a rollback to finish.
 const MAX_ROLLBACK_WAIT: Duration = Duration::from_secs(60);
-/// Keys in one branch.
+/// Maximum keys in one branch.
 const MAX_KEYS: usize = 100_000;
 
-/// Asks on behalf of one stream or one person.
+/// A shared handle on the leader.
 pub type Caller = Arc<Leader>;
 
 pub(super) fn unavailable(error: ProposeError) -> Answer {
@@ -37,12 +37,12 @@ pub(super) fn plain(reply: Reply) -> Answer {
         Reply::Registered(sequence) => Answer::Registered(sequence),
         Reply::Status(status, reason) => Answer::Status(status, reason),
         Reply::Refused(refusal) => Answer::Refused(refusal),
-        Reply::BranchesChanged => Answer::Unavailable("branches keep joining while it commits".to_owned()),
+        Reply::BranchesChanged => Answer::Unavailable("branches kept registering during the commit".to_owned()),
         Reply::Deposed => Answer::NotLeader(String::new()),
     }
 }
 
-/// A registered interest in a transaction; gone with the asker.
+/// A subscription to the changes of a transaction. Dropping it unsubscribes.
 pub(super) struct Watch {
     leader: Arc<Leader>,
     xid: Xid,
@@ -55,7 +55,7 @@ impl Watch {
         Self { leader: Arc::clone(leader), xid, changes }
     }
 
-    /// Something has happened to the transaction since the last call.
+    /// Waits until the transaction has changed since the last call.
     pub(super) async fn changed(&mut self) {
         if let Some(changes) = &mut self.changes {
             let _ = changes.changed().await;
@@ -70,7 +70,7 @@ impl Drop for Watch {
     }
 }
 
-/// A place in the queue for locks; given up with the asker.
+/// A position in the lock queue. Dropping it leaves the queue.
 struct Ticket {
     leader: Arc<Leader>,
     place: Place,
@@ -84,7 +84,7 @@ impl Drop for Ticket {
     }
 }
 
-/// Waits for one key; given up with the asker.
+/// A check that waits for one key. Dropping it ends the wait.
 struct Standing {
     leader: Arc<Leader>,
     waiting: Waiting,
@@ -93,7 +93,7 @@ struct Standing {
     since: Instant,
 }
 
-/// Checks have numbers of their own; among those who wait for what they have read these are theirs.
+/// Checks and readers number themselves separately. This bit keeps their ids apart in the wait-for graph.
 const OF_CHECKS: u64 = 1 << 63;
 
 impl Drop for Standing {
@@ -114,7 +114,8 @@ impl Drop for Standing {
 }
 
 impl Leader {
-    /// Answers a request. Dropping the future gives up waiting; what was proposed is applied all the same.
+    /// Answers a request. Dropping the future ends any wait, but an entry that was already proposed is still
+    /// applied.
     pub async fn answer(self: &Arc<Self>, request: Request) -> Answer {
         match request {
             Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, "").await,
@@ -128,7 +129,7 @@ impl Leader {
             Request::CheckRead(check) => self.check_read(check).await,
             Request::Failed { xid, branch } => {
                 let answer = self.propose(Entry::Failed { xid, branch }).await;
-                // What its other sessions wait for is of no use.
+                // The transaction is now rollback-only, so fail the lock waits of its other sessions.
                 self.with(|state, memory| {
                     let reason = state.transaction(xid).and_then(|tx| tx.rollback_only.clone());
                     if let Some(reason) = reason {
@@ -151,19 +152,20 @@ impl Leader {
         let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
             0 => DEFAULT_TIMEOUT_MS,
             ms if ms > MAX_TIMEOUT_MS => {
-                let why = format!("a timeout of {ms} ms is over the most, which is {MAX_TIMEOUT_MS} ms");
+                let why = format!("timeout of {ms} ms exceeds the limit of {MAX_TIMEOUT_MS} ms");
                 return Answer::Refused(Refusal::Invalid(why));
             }
             ms => ms,
         };
         if name.len() > 256 {
-            return Answer::Refused(Refusal::Invalid("a name of over 256 bytes".to_owned()));
+            return Answer::Refused(Refusal::Invalid("the transaction name exceeds 256 bytes".to_owned()));
         }
         let tenant = tenant.to_owned();
         self.propose(Entry::BeginFor { xid, name, timeout_ms, tenant }).await
     }
 
-    /// Where a transaction stands. Final outcomes never change; anything else is asked of the leader's log.
+    /// The status of a transaction. A final outcome never changes; any other status needs a linearizable
+    /// read.
     pub async fn status_of(&self, xid: Xid) -> Answer {
         let look = || self.node.read(|state| state.status(xid));
         if let Some((status @ (TxStatus::Committed | TxStatus::RolledBack), reason)) = look() {
@@ -182,7 +184,7 @@ impl Leader {
         let Register { xid, branch, resource, lineage, keys, shared, wait, session } = register;
         let count = keys.len() + shared.len();
         if count > MAX_KEYS {
-            let why = format!("{count} locks in one branch are over the most, which is {MAX_KEYS}");
+            let why = format!("{count} locks in one branch exceed the limit of {MAX_KEYS}");
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + wait.min(MAX_LOCK_WAIT);
@@ -196,7 +198,7 @@ impl Leader {
             (None, (resource, keys, shared)) => Entry::RegisterShared { xid, branch, resource, keys, shared },
         };
         let queued = self.memory().waiters.len() > 0;
-        // A fence that is renewed must not stand behind those whom it keeps waiting.
+        // The renewal of a fence must not queue behind the requests that the fence blocks.
         let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
         let behind = (queued && !renews).then(wants).filter(|wants: &Vec<Want>| {
             self.with(|state, memory| memory.waiters.must_queue(xid, wants, state))
@@ -220,7 +222,8 @@ impl Leader {
         loop {
             let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;
             let Some(key) = new_fence(&answer, &wants) else { return answer };
-            // It queues as if it wanted the fence's key alone, and so later fences queue behind it.
+            // Queue as if for an exclusive lock on the fence's key, so that later fences queue behind this
+            // request.
             wants.push(Want { lock: Lock { resource: resource.clone(), key: key.clone() }, shared: false });
         }
     }
@@ -234,7 +237,7 @@ impl Leader {
         deadline: Instant,
     ) -> Answer {
         let joined = self.with(|state, memory| {
-            // Decided while we were asking: nobody will call us.
+            // Decided in the meantime: nothing would wake this request.
             if let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_some()) {
                 let (status, reason) = (tx.status(), tx.reason().to_owned());
                 return Err(Box::new(Refusal::Finished { status, reason }));
@@ -271,13 +274,12 @@ impl Leader {
         }
     }
 
-    /// Waits until nobody else holds any of these keys, nor any key of these tables or of the resource, nor alone what may be
-    /// referred to. Asked of the leader's log, by somebody who holds the rows' locks in the database: nobody can come to hold a
-    /// key of theirs afterwards.
+    /// Waits until no other transaction holds a conflicting lock, by linearizable reads. The caller holds the
+    /// row locks in the database, so no transaction can lock those keys afterwards.
     async fn check(self: &Arc<Self>, check: Check) -> Answer {
         let count = check.keys.len() + check.shared.len();
         if count > MAX_KEYS {
-            let why = format!("{count} keys in one check are over the most, which is {MAX_KEYS}");
+            let why = format!("{count} keys in one check exceed the limit of {MAX_KEYS}");
             return Answer::Refused(Refusal::Invalid(why));
         }
         let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
@@ -337,7 +339,7 @@ impl Leader {
                 },
                 Err(refusal) => return Answer::Refused(*refusal),
             };
-            // Otherwise it is free, or the time is up: looked at once more.
+            // Otherwise the key is free or the time is up. Check once more.
             if let Ok(Some(refusal)) = tokio::time::timeout_at(deadline, standing.waiting.turn.called()).await
             {
                 return Answer::Refused(refusal);
@@ -345,7 +347,7 @@ impl Leader {
         }
     }
 
-    /// Decides to roll back, sets blocked branches going again, and waits for the end.
+    /// Decides to roll back, retries any blocked branches, and waits for the undo.
     pub async fn rollback(self: &Arc<Self>, xid: Xid, reason: String, wait: Duration) -> Answer {
         let mut watch = Watch::new(self, xid);
         let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
@@ -379,7 +381,7 @@ impl Leader {
     }
 }
 
-/// The fence that a request has met, if it does not wait for that yet.
+/// The fence that refused a request, unless the request already waits for it.
 fn new_fence<'a>(answer: &'a Answer, wants: &[Want]) -> Option<&'a LockKey> {
     let Answer::Refused(Refusal::Conflict { key, .. }) = answer else { return None };
     (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
@@ -393,8 +395,8 @@ fn wants(resource: &str, keys: &[LockKey], shared: &[LockKey]) -> impl Iterator<
     keys.iter().map(move |key| want(key, false)).chain(shared.iter().map(move |key| want(key, true)))
 }
 
-/// A key that another transaction holds, and which one: if there is any, one that is being rolled back, since its undo may need row
-/// locks of the asker's.
+/// A conflicting key and its holder. Prefers a holder that is rolling back, because its undo may need the
+/// caller's row locks.
 pub(super) fn obstacle(state: &State, check: &Check) -> Option<(Want, Xid)> {
     let first = first_obstacle(state, check)?;
     let is_undone = |xid: Xid| state.transaction(xid).is_some_and(|tx| tx.status() != TxStatus::Active);
@@ -428,7 +430,7 @@ pub(super) fn obstacle(state: &State, check: &Check) -> Option<(Want, Xid)> {
     by_key.or_else(by_table).or(Some(first))
 }
 
-/// The first key that another transaction holds, and which one.
+/// The first conflicting key and its holder.
 fn first_obstacle(state: &State, check: &Check) -> Option<(Want, Xid)> {
     let against =
         |key: &LockKey, shared| state.locks().hold(&check.resource, key)?.against(check.xid, shared).next();
@@ -451,7 +453,7 @@ fn first_obstacle(state: &State, check: &Check) -> Option<(Want, Xid)> {
     })
 }
 
-/// Reasons come from outside and are kept for an hour.
+/// Truncates a reason, which comes from a client and is retained for an hour.
 pub(super) fn clip(mut reason: String) -> String {
     if reason.len() > 1024 {
         let end = (0..=1024).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A person ends a blocked branch.
+//! Handles an operator's resolution of a blocked branch.
 
 use super::Leader;
 use super::proxies::Home;
@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How it went so far.
+/// The state after a resolution.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
-    /// Where the transaction stands.
+    /// The transaction's status.
     pub status: TxStatus,
-    /// Where the branch stands.
+    /// The branch's status.
     pub branch: BranchStatus,
     /// Why it is blocked again; empty otherwise.
     pub reason: String,
 }
 
 impl Leader {
-    /// Notes the decision and waits until the branch is done, blocked again, or the time is up. The error is no
-    /// success.
+    /// Logs the resolution and waits until the branch is done or blocked again, or the time is up. The error
+    /// is the refusal.
     pub async fn resolve(
         self: &Arc<Self>,
         (xid, branch): (Xid, BranchId),
@@ -58,7 +58,7 @@ impl Leader {
         }
     }
 
-    /// Why a branch's database is not gone: a proxy reaches it.
+    /// The reason to refuse `--gone`, if a proxy serves the branch's database.
     fn is_there(&self, xid: Xid, branch: BranchId) -> Option<String> {
         self.with(|state, memory| {
             let tx = state.transaction(xid)?;
@@ -66,8 +66,8 @@ impl Leader {
             let resource = &home.resource;
             memory.proxies.reach(&home).then(|| {
                 format!(
-                    "the database of branch {branch} is not gone: a proxy is connected that reaches '{resource}'. If the \
-                     branch is blocked, end it with --retry, --restore or --keep-current"
+                    "the database of branch {branch} is not gone: a connected proxy serves '{resource}'. \
+                     If the branch is blocked, use --retry, --restore or --keep-current"
                 )
             })
         })

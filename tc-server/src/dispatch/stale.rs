@@ -1,4 +1,4 @@
-//! A planted bug (`atone_protocol::planted`): whether locks are free is answered from a copy of the state that may be old.
+//! A planted bug (`atone_protocol::planted`): lock checks are answered from a stale copy of the state.
 
 use super::requests::obstacle;
 use crate::state::State;
@@ -11,7 +11,7 @@ use std::time::Instant;
 
 static COPY: Mutex<Option<(Instant, State)>> = Mutex::new(None);
 
-/// Was all of this free when the copy was made?
+/// Whether all keys were free when the copy was made.
 pub(super) fn was_free(state: &State, check: &Check) -> bool {
     if !planted(Bug::StaleLockRead) {
         return false;

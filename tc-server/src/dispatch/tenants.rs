@@ -1,5 +1,5 @@
-//! Several who share the coordinator and must not meet: a transaction is there for the tenant who began it. To another it
-//! is one that never was, whatever he asks or says of it.
+//! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
+//! unknown.
 
 use super::Leader;
 use atone_protocol::messages::{Answer, FromProxy, Request};
@@ -7,7 +7,7 @@ use atone_protocol::{Refusal, Xid};
 use std::sync::Arc;
 
 impl Leader {
-    /// Answers a request of a tenant.
+    /// Answers a tenant's request.
     pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
         match request {
             request if self.is_foreign(tenant, asked_about(&request)) => Answer::Refused(Refusal::Unknown),
@@ -16,17 +16,18 @@ impl Leader {
         }
     }
 
-    /// Is this said of a transaction that the tenant cannot know of?
+    /// Whether this message concerns another tenant's transaction.
     pub fn is_foreign_to(&self, tenant: &str, said: &FromProxy) -> bool {
         self.is_foreign(tenant, told_of(said))
     }
 
-    /// Whose a transaction is never changes, and whoever leads knows all that have begun.
+    /// A local read is enough: a transaction's tenant never changes, and the leader knows every begun
+    /// transaction.
     fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
         let Some(xid) = xid else { return false };
         self.node.read(|state| match state.transaction(xid) {
             Some(tx) => tx.tenant != tenant,
-            // Only the outcome is left, and not whose it was.
+            // Only the outcome is retained, without the tenant.
             None => !tenant.is_empty() && state.status(xid).is_some(),
         })
     }
@@ -45,7 +46,7 @@ fn asked_about(request: &Request) -> Option<Xid> {
     }
 }
 
-/// A task is given only to proxies of the tenant whose transaction it is of (`proxies`), and reported under its own id.
+/// Task reports need no check: a task goes only to proxies of its tenant (`proxies`), and its id is random.
 fn told_of(said: &FromProxy) -> Option<Xid> {
     match said {
         FromProxy::Request(_, request) => asked_about(request),

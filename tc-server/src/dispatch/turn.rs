@@ -1,4 +1,4 @@
-//! What somebody waits for, and how he learns that it is his turn, or that it never will be.
+//! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
 
 use crate::state::Lock;
 use atone_protocol::{Refusal, TxStatus, Xid};
@@ -6,26 +6,26 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use tokio::sync::Notify;
 
-/// A lock, and whether others may have it at the same time.
+/// A requested lock and its mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Want {
     pub lock: Lock,
     pub shared: bool,
 }
 
-/// Who holds what, as those who wait must know it.
+/// The view of the lock table that waiters need.
 pub(super) trait Table {
-    /// Those who keep `xid` (or one without a transaction) from it, and where they stand.
+    /// The holders that conflict with this request by `xid` (`None`: a local transaction), with their status.
     fn others(&self, want: &Want, xid: Option<Xid>) -> Vec<(Xid, TxStatus)>;
 
-    /// Does `xid` hold it already, in any way?
+    /// Whether `xid` already holds the lock in either mode.
     fn holds(&self, lock: &Lock, xid: Xid) -> bool;
 }
 
-/// Who holds what.
+/// A borrowed lock table.
 pub(super) type Held<'a> = &'a dyn Table;
 
-/// A connection to a database, by the database's own number.
+/// A connection to a database, identified by the database's connection id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Connection {
     pub resource: String,
@@ -33,18 +33,18 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// None: its number is not known.
+    /// `None` if the id is unknown (0).
     pub fn new(resource: &str, number: u64) -> Option<Self> {
         (number != 0).then(|| Self { resource: resource.to_owned(), number })
     }
 }
 
-/// One who waits, or is waited for.
+/// A node of the wait-for graph.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Who {
     /// A global transaction, with all its sessions.
     Global(Xid),
-    /// A session that is in none.
+    /// A session outside any global transaction.
     Local(Connection),
 }
 
@@ -57,7 +57,7 @@ impl fmt::Display for Who {
     }
 }
 
-/// Somebody's turn.
+/// Wakes or fails one waiter.
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     called: Notify,
@@ -65,13 +65,13 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Waits for the call: `None` means try again.
+    /// Waits to be woken. `None` means try again.
     pub async fn called(&self) -> Option<Refusal> {
         self.called.notified().await;
         self.verdict.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Try again.
+    /// Wakes the waiter to try again.
     pub fn call(&self) {
         self.called.notify_one();
     }
@@ -86,7 +86,7 @@ pub(super) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Ref
     Refusal::Conflict { key: lock.key.clone(), holder, holder_status, deadlock: Vec::new() }
 }
 
-/// A conflict that closed a circle says who waits for whom.
+/// Adds the wait-for cycle to a conflict.
 pub(super) fn with_circle(refusal: Refusal, circle: &[Who]) -> Refusal {
     match refusal {
         Refusal::Conflict { key, holder, holder_status, .. } => {

@@ -1,7 +1,7 @@
-//! The queue for held locks, pure: in order of arrival, woken when a key is freed, never polling.
+//! The lock queue: first in, first out, and woken on release instead of polling. Pure.
 //!
-//! A waiter keeps its place until it has the keys, fails or leaves; whoever comes later for one of its keys waits
-//! behind it, except for keys his own transaction holds already, and keys that both only share.
+//! A waiter keeps its position until it gets its keys, fails or leaves. A later request for one of those keys
+//! waits behind it, unless its transaction already holds the key or both requests are shared.
 
 use super::deadlock::Graph;
 use super::turn::{Connection, Held, Turn, Want, Who, conflict, with_circle};
@@ -10,7 +10,7 @@ use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// All waiters of a coordinator; one more is answered with the conflict at once.
+/// Maximum waiters. A further request gets its conflict at once.
 pub(super) const MAX_WAITERS: usize = 4096;
 
 #[derive(Debug)]
@@ -21,19 +21,19 @@ pub(super) struct Waiter {
     turn: Arc<Turn>,
 }
 
-/// The queue.
+/// The lock queue.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     next: u64,
     pub by_id: BTreeMap<u64, Waiter>,
-    /// Places in order of arrival, and whether each only wants to share.
+    /// Queue positions in order of arrival, each with whether the request is shared.
     by_lock: BTreeMap<Lock, BTreeMap<u64, bool>>,
     pub by_xid: BTreeMap<Xid, BTreeSet<u64>>,
-    /// Who else waits, and cannot be seen from the queue.
+    /// The waits outside this queue.
     pub graph: Graph,
 }
 
-/// A place in the queue.
+/// A position in the queue.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     pub id: u64,
@@ -45,7 +45,7 @@ impl Waiters {
         self.by_id.len()
     }
 
-    /// How many wait for a key.
+    /// The number of waiters for a key.
     pub fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
         if self.by_lock.is_empty() {
             return 0;
@@ -53,7 +53,7 @@ impl Waiters {
         self.by_lock.get(&Lock { resource: resource.to_owned(), key: key.clone() }).map_or(0, BTreeMap::len)
     }
 
-    /// What keeps `xid` from these locks now: another holder, or somebody who came before place `before`.
+    /// What keeps `xid` from these locks now: another holder, or a waiter ahead of position `before`.
     pub fn obstacle(&self, xid: Xid, wants: &[Want], before: u64, held: Held<'_>) -> Option<Refusal> {
         wants.iter().find_map(|want| {
             let holder = held.others(want, Some(xid)).into_iter().next();
@@ -66,21 +66,21 @@ impl Waiters {
         })
     }
 
-    /// Somebody is queued already for a key that `xid` does not hold.
+    /// Whether another transaction is already queued for a key that `xid` does not hold.
     pub fn must_queue(&self, xid: Xid, wants: &[Want], held: Held<'_>) -> bool {
         let behind = |want: &Want| self.older(want, xid, u64::MAX).is_some() && !held.holds(&want.lock, xid);
         !self.by_lock.is_empty() && wants.iter().any(behind)
     }
 
-    /// The nearest waiter of another transaction that came before place `before` and cannot have it at the same time.
+    /// The nearest conflicting waiter of another transaction ahead of position `before`.
     fn older(&self, want: &Want, xid: Xid, before: u64) -> Option<Xid> {
         let places = self.by_lock.get(&want.lock)?.range(..before).rev();
         let against = places.filter(|(_, shared)| !(want.shared && **shared));
         against.map(|(id, _)| self.by_id[id].xid).find(|other| *other != xid)
     }
 
-    /// Queues. Fails at once when the queue is full, a key's holder is decided already, or waiting on would close a
-    /// circle in which `xid` is the one to yield.
+    /// Joins the queue. Fails at once if the queue is full or a holder is already decided. If the wait closes
+    /// a cycle and `xid` is the victim, its wakeup carries the refusal.
     pub fn join(
         &mut self,
         xid: Xid,
@@ -99,7 +99,7 @@ impl Waiters {
         }
         if self.by_id.len() >= MAX_WAITERS {
             let full =
-                || Refusal::Invalid(format!("{MAX_WAITERS} requests wait for locks already; try again"));
+                || Refusal::Invalid(format!("the lock queue is full ({MAX_WAITERS} waiters); try again"));
             let refusal = self.obstacle(xid, &wants, u64::MAX, held).unwrap_or_else(full);
             return Err(Box::new(refusal));
         }
@@ -115,20 +115,20 @@ impl Waiters {
         let turn = Arc::new(Turn::default());
         self.by_id.insert(id, Waiter { xid, wants, connection, turn: Arc::clone(&turn) });
         self.by_xid.entry(xid).or_default().insert(id);
-        // Nobody can wait for one who holds nothing and stands last everywhere.
+        // A transaction that holds nothing and is last in every queue cannot be in a cycle.
         let alone = self.by_xid.get(&xid).is_some_and(|places| places.len() == 1);
         if holds_locks || !alone || self.graph.somebody_is_stuck() {
             self.break_circles_of(&Who::Global(xid), held);
         }
-        // If it had to yield on the way, its turn says so.
+        // If it became a deadlock victim above, its wakeup already carries the refusal.
         if self.by_id.get(&id).is_some_and(|w| self.obstacle(xid, &w.wants, id, held).is_none()) {
             turn.call();
         }
         Ok(Place { id, turn })
     }
 
-    /// `xid` has got keys without queueing. One that it shared and holds alone now keeps others who share it waiting; and
-    /// requests of its own need not stand behind others for what it has.
+    /// Called when `xid` got keys without queueing. An upgrade from shared to exclusive can add edges to the
+    /// graph, and its own queued requests no longer need to wait for these keys.
     pub fn granted(&mut self, xid: Xid, held: Held<'_>) {
         if self.by_xid.contains_key(&xid) || self.graph.somebody_is_stuck() {
             self.break_circles_of(&Who::Global(xid), held);
@@ -145,7 +145,7 @@ impl Waiters {
         }
     }
 
-    /// Leaves, and calls those who were only waiting behind it.
+    /// Leaves the queue, and wakes the waiters that were only waiting behind it.
     pub fn leave(&mut self, id: u64, held: Held<'_>) {
         let Some(waiter) = self.by_id.remove(&id) else { return };
         if let Some(places) = self.by_xid.get_mut(&waiter.xid) {
@@ -169,8 +169,7 @@ impl Waiters {
         self.break_circles(id, &waiter, held);
     }
 
-    /// Leaving makes new edges: whoever stood right behind now stands behind another, and if it left with its keys,
-    /// those who wait for them wait for a holder.
+    /// Leaving adds edges: the next waiter is now behind another one, or behind the leaver as a holder.
     fn break_circles(&mut self, left: u64, waiter: &Waiter, held: Held<'_>) {
         let mut suspects = BTreeSet::from([waiter.xid]);
         for want in &waiter.wants {
@@ -179,7 +178,7 @@ impl Waiters {
                 let xid = self.by_id[id].xid;
                 if xid != waiter.xid {
                     suspects.insert(xid);
-                    // Those behind him stand behind him as before.
+                    // The waiters behind this one keep their edges.
                     if !shared {
                         break;
                     }
@@ -193,7 +192,7 @@ impl Waiters {
         }
     }
 
-    /// As long as somebody waits in a circle with `who`, one of them yields.
+    /// Fails victims until no cycle passes through `who`.
     pub fn break_circles_of(&mut self, who: &Who, held: Held<'_>) {
         while let Some((victim, circle)) = self.yielding(who, held) {
             if self.graph.fail_readers(&victim, &circle) {
@@ -211,12 +210,12 @@ impl Waiters {
         }
     }
 
-    /// Keys are free, or their queues have moved: calls whoever is next, if nothing else keeps him. Each is looked at once, however many
-    /// of these keys he wants.
+    /// Wakes the next waiters for these keys, unless something else blocks them. Each waiter is examined
+    /// once, however many of the keys it wants.
     pub fn call_next<'l>(&self, locks: impl IntoIterator<Item = &'l Lock>, held: Held<'_>) {
         let mut next = BTreeSet::new();
         for lock in locks {
-            // Behind the first who wants it alone, only those of his own transaction may go along, and those who hold it.
+            // Behind the first exclusive request, only its own transaction and current holders may proceed.
             let mut first = None;
             for (id, shared) in self.by_lock.get(lock).into_iter().flatten() {
                 let waiter = &self.by_id[id];
@@ -236,7 +235,7 @@ impl Waiters {
         }
     }
 
-    /// `xid` is decided, or can only be rolled back: its own waiters fail with `own`.
+    /// Fails the waiters of `xid`, which is decided or rollback-only, with `own`.
     pub fn decided(&mut self, xid: Xid, own: &Refusal) {
         for id in self.by_xid.get(&xid).into_iter().flatten() {
             self.by_id[id].turn.fail(own.clone());
@@ -244,7 +243,8 @@ impl Waiters {
         self.graph.fail_lockers(xid, own);
     }
 
-    /// `xid` is being rolled back: those who wait for what it holds fail, so that no row lock of theirs delays the undo.
+    /// Fails the waiters for locks of `xid`, which is rolling back, so that their row locks do not delay the
+    /// undo.
     pub fn rolls_back(&self, xid: Xid, holds: &[Want]) {
         for Want { lock, shared } in holds {
             for (id, shares) in self.by_lock.get(lock).into_iter().flatten() {
@@ -258,7 +258,7 @@ impl Waiters {
 
     fn yield_all_of(&mut self, xid: Xid, circle: &[Who], held: Held<'_>) {
         for id in self.by_xid.get(&xid).cloned().unwrap_or_default() {
-            // One that left may have made others leave, and one that was called is about to have its keys.
+            // An earlier removal may have removed this one too. One that was woken is about to get its keys.
             let Some(waiter) = self.by_id.get(&id) else { continue };
             if let Some(obstacle) = self.obstacle(xid, &waiter.wants, id, held) {
                 waiter.turn.fail(with_circle(obstacle, circle));
@@ -267,13 +267,13 @@ impl Waiters {
         }
     }
 
-    /// It waits here for others, and not only to hear that it has its keys.
+    /// Whether `xid` is blocked in the queue, as opposed to woken and about to get its keys.
     pub(super) fn is_kept_waiting(&self, xid: Xid, held: Held<'_>) -> bool {
         let mut places = self.by_xid.get(&xid).into_iter().flatten().map(|id| (id, &self.by_id[id]));
         places.any(|(id, waiter)| self.obstacle(xid, &waiter.wants, *id, held).is_some())
     }
 
-    /// Whom a transaction waits for in the queue: holders, and the nearest of those in front of it.
+    /// The transactions that `xid` waits for in the queue: holders and the nearest waiters ahead.
     pub(super) fn queued_behind(&self, xid: Xid, held: Held<'_>) -> BTreeSet<Xid> {
         let mut found = BTreeSet::new();
         for id in self.by_xid.get(&xid).into_iter().flatten() {
@@ -287,8 +287,8 @@ impl Waiters {
         found
     }
 
-    /// Those in front of place `before` that it cannot have the lock beside: up to the nearest who wants it alone, since he
-    /// waits for the rest himself.
+    /// The conflicting waiters ahead of position `before`, up to the nearest exclusive one, which waits for
+    /// the rest itself.
     fn all_older(&self, want: &Want, xid: Xid, before: u64) -> Vec<Xid> {
         let mut found = Vec::new();
         let places = self.by_lock.get(&want.lock).into_iter().flat_map(|p| p.range(..before).rev());

@@ -1,4 +1,4 @@
-//! A connection that has come in, encrypted or not, as tonic and axum want it.
+//! An accepted connection, with or without TLS, adapted for tonic and axum.
 
 use super::Door;
 use atone_protocol::tls::Peer;
@@ -17,15 +17,15 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tonic::transport::server::Connected;
 
-/// People and monitors who say nothing for so long lose their place. No answer takes longer.
+/// An HTTP connection that sends nothing for this long is closed. No response takes longer.
 const SILENCE: Duration = Duration::from_secs(120);
 
-/// One who has come in.
+/// An accepted connection.
 pub(crate) struct Guest {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     peer: Peer,
     _place: OwnedSemaphorePermit,
-    /// Ends a connection on which nothing is said.
+    /// The idle timer, if there is one.
     silence: Option<Pin<Box<Sleep>>>,
 }
 
@@ -38,7 +38,7 @@ impl Guest {
         Self { stream: Either::Right(Box::new(stream)), peer, _place: place, silence: None }
     }
 
-    /// He may not stay for nothing.
+    /// Enables the idle timeout.
     pub(super) fn visiting(self) -> Self {
         Self { silence: Some(Box::pin(sleep(SILENCE))), ..self }
     }
@@ -71,7 +71,7 @@ impl Listener for Door {
     }
 }
 
-/// From where a request of HTTP comes.
+/// The client address of an HTTP request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct From(pub(crate) SocketAddr);
 
@@ -92,7 +92,7 @@ impl AsyncRead for Guest {
             self.heard();
             return read;
         }
-        // As if he had gone.
+        // An idle timeout looks like end of file.
         match &mut self.silence {
             Some(silence) => silence.as_mut().poll(cx).map(Ok),
             None => Poll::Pending,

@@ -1,17 +1,18 @@
-//! What is said, in the clear, to one who does not speak TLS where it is spoken: without it he would see a connection that
-//! breaks, and no reason.
+//! The plaintext error for a client that connects to a TLS port without TLS. Otherwise it would see only a
+//! broken connection.
 
 use super::For;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// What he may have sent before he hears us.
+/// Maximum bytes read from the client before closing.
 const HEARD: u64 = 64 << 10;
 
-const PEERS: &str = "this coordinator speaks TLS: the proxy needs [coordinator_tls], a node [tls]";
-const PEOPLE: &str = "this port speaks TLS: use https:// (atone: --server https://… --authority FILE)";
+const PEERS: &str = "this coordinator requires TLS: a proxy needs [coordinator_tls], a node [tls]";
+const PEOPLE: &str = "this port requires TLS: use https:// (atone: --server https://… --authority FILE)";
 
-/// Says it and waits until he has closed: to close before he has been read would take back what was said.
+/// Sends the error and waits for the client to close. Closing with unread input would reset the connection
+/// and discard the error.
 pub(super) async fn answer(socket: &mut TcpStream, guests: For) -> std::io::Result<()> {
     let answer = match guests {
         For::Peers => go_away(PEERS),

@@ -1,7 +1,7 @@
-//! One task that puts all waiting entries into one Raft command, and one command at a time into Raft.
+//! Group commit: one task combines all waiting entries into one Raft command, with one command in flight.
 //!
-//! openraft 0.9 syncs once per proposal and gains nothing from several under way, so this is where group commit
-//! happens. Effects are handed over before any of the command's askers is answered.
+//! openraft 0.9 syncs once per proposal and gains nothing from several in flight. Effects reach the leader
+//! before any caller gets its reply.
 
 use super::TypeConfig;
 use super::node::overthrown;
@@ -15,18 +15,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// Proposals that may wait.
+/// Capacity of the proposal queue.
 const QUEUE: usize = 16_384;
-/// Entries in one command.
+/// Maximum entries in one command.
 const BATCH: usize = 1_024;
-/// Keys in one command, about: a command should stay a few MB.
+/// Approximate maximum keys in one command, which keeps it to a few MB.
 const BATCH_KEYS: usize = 32_768;
 
-/// Why a proposal has no reply. Its outcome is unknown unless another node leads.
+/// Why a proposal has no reply. It may still have been applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another node leads, or none (empty).
-    #[error("this node does not lead; '{0}' may")]
+    /// This node is not the leader. Holds the leader's address, or is empty.
+    #[error("this node is not the leader; try '{0}'")]
     NotLeader(String),
     /// This node has stopped.
     #[error("this coordinator has stopped: {0}")]
@@ -35,10 +35,10 @@ pub enum ProposeError {
 
 pub(super) struct Proposal {
     term: u64,
-    /// Closed when the leader who has decided it is in office no more.
+    /// Closed when the proposing leader loses leadership.
     office: watch::Receiver<()>,
     entries: Vec<Entry>,
-    /// With the place of their command in the log.
+    /// Receives the command's log index and the replies.
     replies: oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>,
 }
 
@@ -53,12 +53,12 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// In which term it proposes.
+    /// The term it proposes in.
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// The last place in the log for which it has had replies.
+    /// The highest log index for which it has received replies.
     pub fn answered(&self) -> u64 {
         self.answered.load(Ordering::Relaxed)
     }
@@ -90,18 +90,18 @@ impl Proposer {
     /// Proposes one entry and waits until it is applied.
     pub async fn propose(&self, entry: Entry) -> Result<Reply, ProposeError> {
         let reply = self.propose_all(vec![entry]).await?.pop();
-        reply.ok_or_else(|| ProposeError::Stopped("an entry was not answered".to_owned()))
+        reply.ok_or_else(|| ProposeError::Stopped("an entry got no reply".to_owned()))
     }
 }
 
-/// The other end of a [`Proposer`].
+/// The receiving end of all [`Proposer`]s.
 pub(super) struct Batcher {
     pub raft: Raft<TypeConfig>,
     pub clock: Arc<Clock>,
     pub absorb: Box<dyn Fn(Effects) + Send + Sync>,
-    /// One command at a time, or none while the lead is handed over.
+    /// Held while a command is in flight, and during a leadership transfer.
     pub floor: Arc<Semaphore>,
-    /// Committed so far.
+    /// The number of commands committed so far.
     pub commands: Arc<AtomicU64>,
     queue: mpsc::Receiver<Proposal>,
 }
@@ -121,7 +121,8 @@ impl Batcher {
     pub(super) async fn run(mut self) {
         let mut crowd = 0;
         while let Some(first) = self.queue.recv().await {
-            // Several askers were answered together: let all of them come back before the next command leaves.
+            // Several callers got their replies together. Yield, so that their next proposals join this
+            // batch.
             if crowd > 1 {
                 tokio::task::yield_now().await;
             }
@@ -155,8 +156,8 @@ impl Batcher {
         batch
     }
 
-    /// All of a command was decided under one term: that of the latest proposal. What is older comes from a leader that has
-    /// been deposed since.
+    /// A command belongs to one term: that of its latest proposal. Proposals of older terms come from a
+    /// deposed leader and are refused.
     async fn write(&mut self, batch: Vec<Proposal>) {
         let term = batch.iter().map(|proposal| proposal.term).max().unwrap_or_default();
         let mut entries = vec![Entry::Led { term }];
@@ -176,7 +177,7 @@ impl Batcher {
                 Ok(response) => self.applied(response.data.0).map(|replies| (response.log_id.index, replies)),
                 Err(error) => Err(understand(error)),
             },
-            // Whoever leads now is asked again, and knows what became of it.
+            // The caller retries with the new leader, which knows the outcome.
             () = overthrown(&self.raft, term) => Err(deposed()),
         };
         match replies {
@@ -194,7 +195,7 @@ impl Batcher {
         }
     }
 
-    /// Tells the leader's memory before anybody is answered.
+    /// Passes the effects to the leader before any caller gets its reply.
     fn applied(&self, applied: Vec<(Reply, Effects)>) -> Result<Vec<Reply>, ProposeError> {
         self.commands.fetch_add(1, Ordering::Relaxed);
         let (replies, effects): (Vec<_>, Vec<_>) = applied.into_iter().unzip();

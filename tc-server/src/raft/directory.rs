@@ -1,4 +1,4 @@
-//! A node's data directory: locked for one process, and whose it is.
+//! A node's data directory, its process lock and its identity.
 
 use super::identity::{Identity, IdentityError};
 use std::fs::{self, File, TryLockError};
@@ -7,33 +7,33 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// A process that is ending, or that another was just started from, may hold the lock for a moment.
+/// An exiting process, or a child between fork and exec, may hold the lock briefly.
 const PATIENCE: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(20);
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // The sentences are the documentation.
+#[allow(missing_docs)] // The messages document the variants.
 pub enum DirectoryError {
-    #[error("data_dir {}: {source}; create it, or let this user write there", path.display())]
+    #[error("data_dir {}: {source}; create it, or make it writable for this user", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("data_dir {} is in use by another process; stop it, or give this one a directory of its own", .0.display())]
+    #[error("data_dir {} is in use by another process; stop it, or use another directory", .0.display())]
     InUse(PathBuf),
     #[error("data_dir: {0}")]
     Identity(#[from] IdentityError),
 }
 
-/// A directory that no other process uses, for as long as this lives.
+/// A data directory, locked against other processes while this value lives.
 pub struct Directory {
     path: PathBuf,
     lock: File,
 }
 
 impl Directory {
-    /// Locks it, and makes it if there is none.
+    /// Creates the directory if necessary, and locks it.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let failed = |source| DirectoryError::Io { path: path.to_owned(), source };
-        // The log tells keys of rows.
+        // Mode 0700, because the log contains row keys.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
         let file = File::options().create(true).truncate(false).write(true).open(path.join("lock"));
         let lock = file.map_err(failed)?;
@@ -48,7 +48,8 @@ impl Directory {
         }
     }
 
-    /// Whether a process uses it. Nothing is made there: whoever asks may be another user than the one who serves.
+    /// Whether a process has locked it. Creates nothing: the caller may run as another user than the
+    /// coordinator.
     pub fn is_used(path: &Path) -> Result<bool, DirectoryError> {
         let failed = |source| DirectoryError::Io { path: path.to_owned(), source };
         match File::open(path.join("lock")).map(|lock| lock.try_lock()) {
@@ -60,36 +61,36 @@ impl Directory {
         }
     }
 
-    /// Whose it is, if it is anybody's, without locking it.
+    /// Reads the identity, if any, without locking the directory.
     pub fn whose(path: &Path) -> Result<Option<Identity>, DirectoryError> {
         Ok(Identity::load(path)?)
     }
 
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whose it is, if it is anybody's.
+    /// The stored identity, if any.
     pub fn identity(&self) -> Result<Option<Identity>, DirectoryError> {
         Ok(Identity::load(&self.path)?)
     }
 
-    /// Makes it this node's.
+    /// Stores this identity.
     pub fn become_node(&self, identity: &Identity) -> Result<(), DirectoryError> {
         Ok(identity.store(&self.path)?)
     }
 
-    /// Something was logged here, perhaps by a release that knew no identities.
+    /// Whether it holds a log or snapshot, possibly from a release without identity files.
     pub fn has_log(&self) -> bool {
         let mut files = fs::read_dir(self.path.join("log")).into_iter().flatten();
         files.next().is_some() || self.path.join("snapshot").exists()
     }
 
-    /// Lets others use it.
+    /// Releases the lock.
     pub fn release(&self) {
         if let Err(error) = self.lock.unlock() {
-            tracing::error!("data_dir stays locked until this process ends: {error}");
+            tracing::error!("cannot unlock data_dir before the process exits: {error}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! When a node stands for election: nobody has led it for a while, each time another one.
+//! The election timer, which replaces openraft's.
 //!
-//! openraft has a clock for this, which is off. It draws its lot once per process, so that two nodes stand together again and
-//! again, looks at the time only every one and a half heartbeats, and after an election that a node lost by a shorter log lets
-//! it wait twice as long in some later one, where it may be the only one that can win: a leader's death stalled commits for up
-//! to four seconds.
+//! openraft picks its random timeout once per process, so the same two nodes keep splitting the vote. It
+//! checks the time only every 1.5 heartbeats. And a node that once lost because of a shorter log waits twice
+//! as long in a later election, even if no other node can win. With it, a leader's crash stalled commits for
+//! up to four seconds.
 
 use super::letter::Ask;
 use super::node::{Metrics, Node, has_others};
@@ -13,36 +13,37 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a node that has heard a leader votes for no other.
+/// After a message from a leader, a node refuses other candidates for this long.
 pub(super) const LEASE: Duration = Duration::from_millis(700);
-/// Silence is counted in steps, not by the clock: a node that hung hears first what it has missed.
+/// Time is counted in steps rather than read from a clock, so a node that was frozen first handles the
+/// messages it missed.
 const STEP: Duration = Duration::from_millis(50);
-/// Steps of a lease.
+/// The lease, in steps.
 const LEASED: u64 = LEASE.as_millis() as u64 / STEP.as_millis() as u64;
-/// The lease of the others must have run out, and one sign of life may be lost.
+/// In steps. The other nodes' leases must have expired, and one heartbeat may be lost.
 const PATIENCE: RangeInclusive<u64> = LEASED + 4..=LEASED + 11;
-/// After an election that nobody has won; doubled each time, since the disks may be slower than that.
+/// Steps after an election without a winner. Doubled each time, because disks may be slower than this.
 const AGAIN: RangeInclusive<u64> = 4..=8;
-/// The same of who has turned somebody down for his shorter log: to win he needs a later term than the other, of which he hears only
-/// by losing to it.
+/// The same for a node that rejected a candidate with a shorter log. To win, it needs a later term than that
+/// candidate, and it learns that term only by losing once.
 const FITTER: RangeInclusive<u64> = 1..=2;
 const DOUBLED: u32 = 3;
-/// Entries that a node may have but not have applied, and be as good a leader as any: what is just under way.
+/// Unapplied entries that do not count as lag, because they may just be in flight.
 const FRESH: u64 = 64;
-/// What one with more waits longer, so that each of the others stands before it.
+/// Extra steps for a lagging node, so that every other node starts an election first.
 const MODESTY: u64 = 8;
 
-/// What was heard from others since that was last asked.
+/// Messages received since the timer last checked.
 #[derive(Default)]
 pub(super) struct Ear {
-    /// A leader, or who may become one.
+    /// From a leader, or from a candidate that got our vote.
     leader: AtomicBool,
-    /// Somebody who cannot win, since his log is shorter than ours.
+    /// From a candidate that we rejected because its log is shorter.
     loser: AtomicBool,
 }
 
 impl Ear {
-    /// Whom this node has voted for, or not.
+    /// Records this node's reply to a vote request.
     pub(super) fn hear(&self, asked: &VoteRequest<u64>, said: &VoteResponse<u64>) {
         let heard = if said.vote_granted { &self.leader } else { &self.loser };
         if said.vote_granted || said.last_log_id > asked.last_log_id {
@@ -51,34 +52,34 @@ impl Ear {
     }
 }
 
-/// Was it, since the last time?
+/// Reads and clears a signal.
 fn heard(what: &AtomicBool) -> bool {
     what.swap(false, Ordering::Relaxed)
 }
 
-/// Has it more of the log to apply than what is just under way?
+/// Whether more entries are unapplied than can be in flight.
 pub(super) fn lags(metrics: &Metrics) -> bool {
     let applied = metrics.last_applied.map_or(0, |id| id.index);
     metrics.last_log_index.unwrap_or_default() > applied + FRESH
 }
 
-/// Nobody leads before he has applied his log, which takes seconds for a node that was just started on a long one.
+/// A leader must apply its whole log before it serves, which takes seconds after a restart with a long log.
 fn modesty(metrics: &Metrics) -> u64 {
     if lags(metrics) { MODESTY } else { 0 }
 }
 
-/// What a node sees of its cluster.
+/// What a node sees of its cluster during one step.
 enum Sight {
-    /// It leads, is led, or has no vote.
+    /// It is the leader, has heard from one, or is not a voter.
     Order,
-    /// Nobody leads, as far as it knows.
+    /// It has not heard from a leader.
     Silence,
-    /// It is the only one that can lead.
+    /// It is the only voter.
     Alone,
 }
 
 impl Node {
-    /// Stands for election whenever that is due, for ever. `chance` gives numbers of any size.
+    /// Starts an election whenever one is due, forever. `rng` returns uniform random numbers.
     pub async fn stand_for_election(&self, chance: &(dyn Fn() -> u64 + Send + Sync)) {
         let draw = |lots: RangeInclusive<u64>| lots.start() + chance() % (lots.end() - lots.start() + 1);
         let (mut silent, mut due, mut lost, mut fitter) = (0, draw(PATIENCE), 0, false);
@@ -96,7 +97,7 @@ impl Node {
                 (due, fitter) = (silent, true);
             }
             if silent >= due {
-                // An error means that Raft has ended, which others tell.
+                // An error means that Raft has stopped, which is reported elsewhere.
                 let _ = self.raft.trigger().elect().await;
                 due = silent + (draw(if fitter { FITTER } else { AGAIN }) << lost);
                 lost = (lost + 1).min(DOUBLED);
@@ -115,14 +116,14 @@ impl Node {
         }
     }
 
-    /// Some questions show that somebody leads.
+    /// Resets the timer if the request comes from a leader.
     pub(super) fn listen(&self, ask: &Ask) {
         let vote = match ask {
             Ask::Append(entries) => entries.vote,
             Ask::Snapshot(piece) => piece.vote,
             _ => return,
         };
-        // A former leader is nobody.
+        // Ignore a leader of an earlier term.
         if vote >= self.metrics().borrow().vote {
             self.ear.leader.store(true, Ordering::Relaxed);
         }

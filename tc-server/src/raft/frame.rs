@@ -1,14 +1,14 @@
-//! Frames of the log, pure. All that one write makes durable is one frame, so that a torn write is always the last.
+//! The frame format of the log. Pure. Each write is exactly one frame, so only the last frame can be torn.
 //!
-//! `magic 4 | length 4 | crc32 4 | sequence 8 | records`, little-endian; the checksum covers length, sequence and
-//! records. Sequence numbers run through all segments without a gap.
+//! `magic 4 | length 4 | crc32 4 | sequence 8 | records`, little-endian. The checksum covers length, sequence
+//! and records. Sequence numbers continue across segments without gaps.
 
 use super::Record;
 
-/// Bytes before the records.
+/// The size of a frame's header.
 pub(super) const HEAD: usize = 20;
 const MAGIC: [u8; 4] = [0xA7, b'O', b'N', 0x1E];
-/// No frame is longer; a larger length is damage.
+/// The maximum frame length. A larger value means corruption.
 const MAX: usize = 1 << 30;
 
 /// Appends a frame to `out`.
@@ -22,7 +22,7 @@ pub(super) fn encode(sequence: u64, records: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(records);
 }
 
-/// Appends a record to the records of a frame to be.
+/// Appends a record to the body of a frame.
 pub(super) fn encode_record(record: &Record, out: Vec<u8>) -> Result<Vec<u8>, postcard::Error> {
     postcard::to_extend(record, out)
 }
@@ -35,7 +35,7 @@ fn checksum(length: &[u8], number: &[u8], records: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// A frame that is whole.
+/// An intact frame.
 struct Frame<'a> {
     sequence: u64,
     records: &'a [u8],
@@ -60,26 +60,26 @@ fn decode(bytes: &[u8]) -> Option<Frame<'_>> {
 /// Why a log cannot be read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// Damaged here, with whole frames behind it: not the trace of a torn write.
+    /// Corruption at this offset. Intact frames follow, so it is not a torn write.
     Middle(usize),
-    /// A frame that is whole but does not decode: written by another version.
+    /// An intact frame that does not decode, so another version wrote it.
     Unreadable(usize),
 }
 
 /// The frames of a segment's body.
 pub(super) struct Frames {
     pub records: Vec<Record>,
-    /// Where the last frame begins.
+    /// The offset of the last frame.
     pub last: usize,
-    /// Where the next frame belongs.
+    /// The offset for the next frame.
     pub end: usize,
     /// The sequence number of the next frame.
     pub next: u64,
-    /// There were bytes behind the end that are no frame: a torn write.
+    /// Bytes that are not a frame follow the end: a torn write.
     pub torn: bool,
 }
 
-/// Reads frames from `next` on until the zeros, the end, or a torn write.
+/// Reads frames, starting with sequence number `next`, up to the zero fill, the end or a torn write.
 pub(super) fn read(bytes: &[u8], mut next: u64) -> Result<Frames, Damage> {
     let mut records = Vec::new();
     let (mut last, mut end) = (0, 0);
@@ -101,7 +101,7 @@ pub(super) fn read(bytes: &[u8], mut next: u64) -> Result<Frames, Damage> {
     Ok(Frames { records, last, end, next, torn })
 }
 
-/// Whether a whole frame, this one or a later one, is somewhere in `bytes`.
+/// Whether `bytes` contains an intact frame with sequence number `next` or later.
 fn followed(bytes: &[u8], next: u64) -> bool {
     bytes
         .windows(MAGIC.len())
@@ -137,7 +137,7 @@ mod tests {
             let mut bytes = original[..cut.index(original.len() + 1)].to_vec();
             bytes.extend(std::iter::repeat_n(0, zeros));
             let read = read(&bytes, 7).unwrap();
-            // A frame that ends in zeros may be whole again.
+            // The zero fill can complete a frame that ends in zeros.
             let whole = ends.iter().filter(|end| bytes.starts_with(&original[..**end])).count();
             prop_assert_eq!(read.next, 7 + whole as u64);
             prop_assert_eq!(read.records.len() as u64, sizes[..whole].iter().sum::<u64>());

@@ -1,7 +1,7 @@
-//! `data_dir/node`: to which cluster this directory belongs, and which of its nodes it is.
+//! `data_dir/node`: the cluster id and node id of this directory.
 //!
-//! A directory has one identity for ever. A node that has lost its directory, or was removed, comes back as a new one:
-//! under its old number it could vote twice, or deny what it has acknowledged.
+//! The identity never changes. A node that lost its directory, or was removed, rejoins with a new id: under
+//! its old one it could vote twice, or forget entries it had acknowledged.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -9,13 +9,13 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Names a cluster: random, drawn when it is founded.
+/// A random id, generated when the cluster is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct ClusterId(u64);
 
 impl ClusterId {
-    /// A new cluster's.
+    /// The id for a new cluster.
     pub(crate) fn random() -> Self {
         Self(rand::random())
     }
@@ -37,22 +37,22 @@ impl TryFrom<String> for ClusterId {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        u64::from_str_radix(&text, 16).map(Self).map_err(|_| format!("'{text}' is no cluster's name"))
+        u64::from_str_radix(&text, 16).map(Self).map_err(|_| format!("'{text}' is not a cluster id"))
     }
 }
 
-/// Who a directory is.
+/// The identity of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Of which cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// Which of its nodes.
+    /// The node id.
     pub node: u64,
-    /// It begins the cluster by itself; any other node waits to hear from the leader.
+    /// This node bootstraps the cluster. Any other node waits for the leader.
     #[serde(default)]
     pub founder: bool,
-    /// It was removed from the cluster, and can be nobody any more.
+    /// The node was removed from the cluster, and the directory cannot be used again.
     #[serde(default)]
     pub removed: bool,
 }
@@ -60,18 +60,18 @@ pub struct Identity {
 /// Why an identity cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The disk said no.
+    /// An I/O error.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The cause.
         source: io::Error,
     },
-    /// Not what was written.
-    #[error("{}: {why}; restore the file, or empty the data directory and add the node anew", path.display())]
+    /// The file is corrupt.
+    #[error("{}: {why}; restore the file, or empty the data directory and add the node again", path.display())]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
         /// What is wrong.
         why: String,
@@ -83,7 +83,7 @@ fn path(directory: &Path) -> PathBuf {
 }
 
 impl Identity {
-    /// Whose the directory is, if it is anybody's.
+    /// Reads the identity, if the directory has one.
     pub(super) fn load(directory: &Path) -> Result<Option<Self>, IdentityError> {
         let path = path(directory);
         match fs::read_to_string(&path) {
@@ -96,7 +96,7 @@ impl Identity {
         }
     }
 
-    /// Makes the directory its own; durable when it returns.
+    /// Writes the identity atomically and durably.
     pub(super) fn store(&self, directory: &Path) -> Result<(), IdentityError> {
         let failed = |source| IdentityError::Io { path: path(directory), source };
         let text = toml::to_string(self).map_err(|error| failed(io::Error::other(error)))?;
@@ -125,6 +125,6 @@ mod tests {
         assert_eq!(Identity::load(directory.path()).unwrap(), Some(identity));
         fs::write(path(directory.path()), "cluster = \"xyz\"\nnode = 3\n").unwrap();
         let error = Identity::load(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("'xyz' is no cluster's name") && error.contains("/node:"), "{error}");
+        assert!(error.contains("'xyz' is not a cluster id") && error.contains("/node:"), "{error}");
     }
 }

@@ -1,6 +1,7 @@
-//! What nodes of a cluster say to each other, and its bytes: a version, then postcard.
+//! Messages between the nodes of a cluster, encoded as a version byte and postcard. The order of fields and
+//! variants must not change.
 //!
-//! How the bytes travel is `peers`' business, and what follows from them `Node::answer`'s.
+//! `peers` transports them, and `Node::answer` and `cluster` handle them.
 
 use super::TypeConfig;
 use super::identity::ClusterId;
@@ -13,44 +14,45 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Of this form. Nodes of one cluster must share it: a later release reads this one, and writes it until all are new.
+/// The format version. A later release must keep writing this one until all nodes are upgraded.
 pub const VERSION: u8 = 1;
 
-/// A question, and between whom. A node that has lost its directory, or an address that another has now, is no addressee.
+/// An addressed request. The address lets a wiped node, or another node at the same network address, reject
+/// it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Letter {
-    /// The cluster of who asks.
+    /// The sender's cluster.
     pub cluster: ClusterId,
-    /// Who asks.
+    /// The sender's node id.
     pub from: u64,
-    /// Who is asked.
+    /// The recipient's node id.
     pub to: u64,
-    /// What is asked.
+    /// The request.
     pub ask: Ask,
 }
 
-/// What one node asks another.
+/// A request from one node to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Ask {
-    /// Raft's: entries, or none as a sign of life.
+    /// Raft's AppendEntries. Without entries it is a heartbeat.
     Append(AppendEntriesRequest<TypeConfig>),
-    /// Raft's: an election.
+    /// Raft's RequestVote.
     Vote(VoteRequest<u64>),
-    /// Raft's: a piece of a snapshot.
+    /// A chunk of Raft's InstallSnapshot.
     Snapshot(InstallSnapshotRequest<TypeConfig>),
-    /// Who is there? `cluster`, `from` and `to` may be anything.
+    /// Asks a node to describe itself. `cluster`, `from` and `to` are ignored.
     Describe,
-    /// Become this node of this cluster. Only a node that belongs to none does.
+    /// Tells a node without an identity to become node `to` of `cluster`.
     Join,
-    /// You were removed.
+    /// Tells a node that it was removed.
     Leave,
-    /// Stand for election now.
+    /// Tells a node to start an election now, for a leadership transfer.
     Lead,
-    /// How far each node's log is known to reach.
+    /// The last committed index that each node has acknowledged.
     Reached(BTreeMap<u64, u64>),
 }
 
-/// The answer.
+/// The reply to a [`PeerRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Said {
     /// To `Append`.
@@ -61,45 +63,46 @@ pub enum Said {
     Snapshot(Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>),
     /// To `Describe`.
     Node(Description),
-    /// Done.
+    /// The request succeeded.
     Done,
-    /// Nothing was done, and why.
+    /// The request was refused for this reason, and nothing was done.
     No(String),
 }
 
 /// A node as it describes itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
-    /// Its cluster and number; none while it waits for one.
+    /// Its cluster id and node id; `None` while it waits to join.
     pub belongs: Option<(ClusterId, u64)>,
-    /// Where people reach it.
+    /// Its HTTP address.
     pub http: String,
-    /// Its release.
+    /// Its software version.
     pub release: String,
     /// The last entry it has applied.
     pub applied: u64,
-    /// How far each node's log is known to reach.
+    /// The last committed index that it knows each node to have acknowledged.
     pub reached: BTreeMap<u64, u64>,
 }
 
-/// Why bytes are no letter.
+/// Why a peer message cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LetterError {
-    /// Of another release.
-    #[error("it speaks version {0} between nodes, this one {VERSION}: run releases that follow each other")]
+    /// It has another format version.
+    #[error("the peer uses peer protocol version {0}, this node {VERSION}: upgrade one release at a time")]
     Version(u8),
-    /// Damaged.
-    #[error("a message between nodes that does not decode")]
+    /// It is malformed.
+    #[error("malformed peer message")]
     Damaged,
 }
 
-/// As bytes.
+/// Encodes a request or reply.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    // Only a type without a length could fail, and there is none: nothing is said then, which is no letter.
+    // Only a type of unknown length can fail, and these messages have none. An empty result would fail to
+    // decode.
     postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
 }
 
-/// From bytes; total.
+/// Decodes a request or reply. Never panics.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LetterError> {
     match bytes.split_first() {
         Some((&VERSION, body)) => postcard::from_bytes(body).map_err(|_| LetterError::Damaged),
@@ -127,7 +130,7 @@ mod tests {
         assert_eq!(decode::<Letter>(&[VERSION, 1]).unwrap_err(), LetterError::Damaged);
     }
 
-    /// While a cluster is upgraded, nodes of this release and of the next one talk to each other.
+    /// During a rolling upgrade, nodes of two releases exchange these bytes.
     #[test]
     fn letters_keep_their_bytes() {
         let cluster = ClusterId::try_from("0000000000000abc".to_owned()).unwrap();

@@ -1,4 +1,4 @@
-//! openraft's view of the log: entries behind the snapshot are also in memory, as the writer makes them durable.
+//! openraft's log storage. Unpurged entries are kept in memory, and the writer makes them durable.
 
 use super::frame::encode_record;
 use super::recover::Recovered;
@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Bytes of entries that are sent to a follower at once, about: an answer must come before the next heartbeat is due.
+/// Approximate maximum bytes sent to a follower at once. Its reply must arrive before the next heartbeat is
+/// due.
 const MESSAGE: usize = 1 << 20;
 
 struct Memory {
@@ -24,7 +25,7 @@ struct Memory {
     entries: BTreeMap<u64, Kept>,
 }
 
-/// An entry in its stored form, which is a fraction of its size in memory.
+/// An entry in encoded form, which is much smaller than the decoded one.
 #[derive(Clone)]
 struct Kept {
     id: LogId<u64>,
@@ -35,7 +36,7 @@ impl Kept {
     fn entry(&self) -> io::Result<Entry<TypeConfig>> {
         match postcard::from_bytes(&self.record) {
             Ok(Record::Append(entry)) => Ok(entry),
-            Ok(_) | Err(_) => Err(io::Error::other("an entry of the log does not decode")),
+            Ok(_) | Err(_) => Err(io::Error::other("cannot decode a log entry")),
         }
     }
 }
@@ -45,7 +46,7 @@ impl Kept {
 pub(super) struct LogStore {
     memory: Arc<Mutex<Memory>>,
     jobs: mpsc::Sender<Job>,
-    /// Bytes of entries that no snapshot covers: about what a node that starts has to apply.
+    /// Bytes of entries that no snapshot covers: roughly what a restart must apply.
     pub written: Arc<AtomicU64>,
     /// The last entry that the state has applied.
     pub applied: Arc<AtomicU64>,
@@ -81,7 +82,7 @@ impl LogStore {
         Ok(Self { memory, jobs, written, applied, covered, directory: directory.into() })
     }
 
-    /// The newest entry behind which there are as many bytes as are to be kept.
+    /// The newest entry that can be purged while `kept` bytes of later entries remain.
     pub(super) fn surplus(&self, kept: usize) -> Option<u64> {
         let memory = self.memory();
         let mut bytes = 0;
@@ -93,7 +94,7 @@ impl LogStore {
         beyond.map(|(index, _)| *index)
     }
 
-    /// Returns when all that was queued is durable and nothing will be written any more.
+    /// Stops the writer, and returns once everything queued is durable.
     pub(super) async fn close(&self) {
         let (done, stopped) = oneshot::channel();
         let stop = Job { records: Vec::new(), max_index: 0, vote: None, purge: None, done: Done::Stop(done) };
@@ -108,19 +109,19 @@ impl LogStore {
 
     async fn queue(&self, job: Job) -> io::Result<()> {
         self.written.fetch_add(job.records.len() as u64, Ordering::Relaxed);
-        self.jobs.send(job).await.map_err(|_| io::Error::other("the log's writer has ended"))
+        self.jobs.send(job).await.map_err(|_| io::Error::other("the log writer has stopped"))
     }
 
     async fn durable(&self, record: Record) -> Result<()> {
         let (job, durable) = Job::of(&record).map_err(failed)?;
         self.queue(job).await.map_err(failed)?;
-        let ended = |_| io::Error::other("the log's writer has ended");
+        let ended = |_| io::Error::other("the log writer has stopped");
         durable.await.map_err(ended).and_then(|written| written).map_err(failed)
     }
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
-    /// Not more than fits into a message to a follower, but one at least.
+    /// Returns as many entries as fit into one message, and at least one.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<TypeConfig>>> {
         let fitting = {
             let memory = self.memory();
@@ -134,7 +135,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Some((first, _)) if *first == start => {
                     memory.entries.range(start..end).take_while(fits).count() as u64
                 }
-                // Purged in the meantime: a later entry must not be taken for this one. openraft asks again.
+                // Purged meanwhile. Return nothing rather than a later entry; openraft retries.
                 _ => 0,
             }
         };
@@ -197,7 +198,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, from: LogId<u64>) -> Result<()> {
-        // Committed entries are never taken back. A leader that does so has lost its log, or this node has had another one.
+        // Raft never truncates committed entries. If it tries, one of the two nodes has lost its log.
         if from.index <= self.applied.load(Ordering::Relaxed) {
             let why = format!(
                 "the leader's log does not have entry {}, which this node has applied: one of the two data directories was \
@@ -210,9 +211,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.durable(Record::Truncate(from.index)).await
     }
 
-    /// Raft does not wait until a snapshot that it has got is on disk: a crash would leave neither that nor the log.
+    /// openraft purges without waiting for a received snapshot to reach the disk. Wait here, or a crash would
+    /// leave neither snapshot nor log.
     async fn purge(&mut self, upto: LogId<u64>) -> Result<()> {
-        let lost = |_| failed(io::Error::other("the snapshot that came could not be stored"));
+        let lost = |_| failed(io::Error::other("the received snapshot could not be stored"));
         self.covered.clone().wait_for(|covered| *covered >= upto.index).await.map_err(lost)?;
         {
             let mut memory = self.memory();
@@ -230,7 +232,7 @@ mod tests {
     use std::path::Path;
     use std::sync::atomic::Ordering;
 
-    /// What a snapshot covers stays a while for others, and is no reason for the next one.
+    /// Entries that a snapshot covers are kept for followers, but do not count toward the next snapshot.
     #[test]
     fn a_node_that_starts_counts_only_what_it_has_to_apply() {
         let written = |covered| {

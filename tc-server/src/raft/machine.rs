@@ -1,4 +1,4 @@
-//! openraft's view of the state: it applies commands, and makes and installs snapshots.
+//! openraft's state machine: applies commands, and builds and installs snapshots.
 
 use super::snapshot::{self, Image};
 use super::writer::{Disk, aside};
@@ -22,18 +22,18 @@ type Membership = StoredMembership<u64, BasicNode>;
 pub(super) struct Machine {
     state: Arc<RwLock<State>>,
     applied: Option<LogId<u64>>,
-    /// For the log, which must not take back what is applied.
+    /// The applied index, for the log, which must not truncate applied entries.
     told: Arc<AtomicU64>,
-    /// For the log, which must not let go of what no snapshot on disk covers.
+    /// The index of the snapshot on disk, for the log, which must not purge beyond it.
     covered: Arc<watch::Sender<u64>>,
     membership: Membership,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
-    /// Held while a snapshot is made, which goes on when Raft has ended.
+    /// Held while a snapshot is built, which can outlast Raft's shutdown.
     making: Arc<Mutex<()>>,
 }
 
-/// A snapshot to be: the state as it was when the builder was made.
+/// Builds a snapshot from a copy of the state.
 pub(super) struct Builder {
     image: Image,
     covered: Arc<watch::Sender<u64>>,
@@ -46,13 +46,13 @@ fn failed(error: impl std::error::Error + 'static) -> StorageError<u64> {
     StorageError::IO { source: StorageIOError::write_snapshot(None, AnyError::new(&error)) }
 }
 
-/// A snapshot is on disk.
+/// Announces that a snapshot is on disk.
 fn covers(covered: &watch::Sender<u64>, meta: &SnapshotMeta<u64, BasicNode>) {
     covered.send_replace(meta.last_log_id.map_or(0, |id| id.index));
 }
 
 impl Machine {
-    /// Begins with `image`, or with nothing.
+    /// Starts from `image`, or from the empty state.
     pub(super) fn new(
         image: Option<Image>,
         directory: PathBuf,
@@ -68,7 +68,7 @@ impl Machine {
         (Self { state: shared, applied, told, covered, membership, directory, disk, making }, state)
     }
 
-    /// Free when no snapshot is being made.
+    /// A lock that is held while a snapshot is built.
     pub(super) fn making(&self) -> Arc<Mutex<()>> {
         Arc::clone(&self.making)
     }
@@ -117,7 +117,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        // There is never another; should there be, nothing is to wait for it here.
+        // openraft builds one snapshot at a time. Even if it did not, this must not block.
         let making = Arc::clone(&self.making).try_lock_owned().ok();
         Builder {
             image: self.image(),
@@ -139,7 +139,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<()> {
         let bytes = snapshot.into_inner();
         let image = Image::decode(&bytes).map_err(failed)?;
-        // One of our own that is being written is older, and must not take its place.
+        // A local snapshot that is being written is older, and must not replace this one.
         let making = self.making.lock().await;
         snapshot::store(&self.directory, &bytes).map_err(failed)?;
         drop(making);
@@ -154,7 +154,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>> {
-        // As it lies there: the node that gets it reads older versions too. Entries wait to be applied meanwhile.
+        // Sent as stored, because the receiver reads older versions too. Applying entries pauses meanwhile.
         let directory = self.directory.clone();
         let stored = aside(&*self.disk, move || snapshot::stored(&directory)).await.map_err(failed)?;
         let Some((meta, bytes)) = stored.map_err(failed)? else { return Ok(None) };
@@ -187,7 +187,7 @@ mod tests {
 
     type Work = Box<dyn FnOnce() + Send>;
 
-    /// A disk that does nothing before it is told to.
+    /// A disk that queues work until the test runs it.
     #[derive(Default)]
     struct Idle(Mutex<Vec<Work>>);
 
@@ -215,7 +215,7 @@ mod tests {
                 break work;
             }
         };
-        // Raft has ended, and nobody waits for it any more.
+        // As if Raft had stopped and dropped the future.
         building.abort();
         assert!(making.try_lock().is_err());
         work();

@@ -1,7 +1,7 @@
-//! How nodes come into the cluster, leave it, and hand over the lead. All of it is asked of the leader.
+//! Membership changes and leadership transfer. They run on the leader.
 //!
-//! A new node catches up before it has a vote, so that adding one never costs the majority. Each step can be asked for
-//! again after a crash: what was done already is found done.
+//! A new node catches up as a learner before it becomes a voter, so adding a node never costs the majority.
+//! Every step is idempotent and can be repeated after a crash.
 
 use super::batcher::{ProposeError, Proposer};
 use super::letter::{Ask, Description, Letter, Said};
@@ -14,67 +14,67 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long another node may take for a question.
+/// Timeout of a request to another node.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How long a new node may take to catch up before the asker is told to ask again.
+/// How long a new node may take to catch up before the caller is told to retry.
 const CATCH_UP: Duration = Duration::from_secs(60);
-/// How long the next leader may take to be elected. Until then nothing is committed.
+/// Timeout of a leadership transfer. Nothing commits during it.
 const HAND_OVER: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What a member may do.
+/// A member's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// It counts for majorities.
     Voter,
-    /// It only follows: it is being added.
+    /// It replicates the log without voting, while it is being added.
     Learner,
 }
 
-/// A node of the cluster as the one that is asked sees it.
+/// A member of the cluster, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// Its node id.
     pub node: u64,
-    /// Where other nodes and proxies reach it.
+    /// Its gRPC address.
     pub address: String,
-    /// What it may do.
+    /// Its role.
     pub role: Role,
-    /// Whether it leads.
+    /// Whether it is the leader.
     pub leads: bool,
-    /// Entries that it has not acknowledged yet; only the leader knows.
+    /// The entries it has not acknowledged yet. Known only on the leader.
     pub behind: Option<u64>,
 }
 
-/// Why the members stay as they are.
+/// Why a membership change or leadership transfer failed.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // The sentences are the documentation.
+#[allow(missing_docs)] // The messages document the variants.
 pub enum ChangeError {
     #[error(transparent)]
     Peer(#[from] PeerError),
-    #[error("the node at {address} is node {node} of this cluster already")]
+    #[error("the node at {address} is already node {node} of this cluster")]
     Already { address: String, node: u64 },
     #[error(
-        "the node at {0} belongs to another cluster. If nothing there is needed: stop it, empty its data_dir, set join = true \
-         in its configuration, and start it again"
+        "the node at {0} belongs to another cluster. If its data is not needed: stop it, empty its \
+         data_dir, set join = true in its configuration, and start it again"
     )]
     Elsewhere(String),
     #[error("the node at {0} runs release {1}, this one {2}: install the same release first")]
     Release(String, String, &'static str),
-    #[error("node {0} still catches up: it follows, but has no vote yet; ask again")]
+    #[error("node {0} is still catching up as a learner; repeat the command")]
     CatchingUp(u64),
     #[error("there is no node {0} in this cluster")]
     Unknown(u64),
-    #[error("node {0} is the last that has a vote: a cluster cannot be without")]
+    #[error("node {0} is the last voter and cannot be removed")]
     Last(u64),
     #[error(
-        "without node {0} only {1} of {2} nodes answer, which is no majority: nothing could be committed any more. Start or \
-         remove the others first"
+        "removing node {0} would lose the quorum: only {1} of the {2} remaining nodes respond. Start or \
+         remove the unreachable nodes first"
     )]
     NoMajority(u64, usize, usize),
-    #[error("node {0} leads already")]
+    #[error("node {0} is already the leader")]
     Leads(u64),
-    #[error("node {0} did not take over within {1} s; node {2} leads on")]
+    #[error("leadership transfer to node {0} timed out after {1} s; node {2} is still the leader")]
     NotTaken(u64, u64, u64),
     #[error("{0}")]
     Raft(String),
@@ -108,7 +108,7 @@ fn members(metrics: &Metrics) -> Vec<Member> {
 }
 
 impl Node {
-    /// All nodes, by number.
+    /// All members, ordered by id.
     pub fn members(&self) -> Vec<Member> {
         members(&self.metrics().borrow())
     }
@@ -122,11 +122,11 @@ impl Node {
         self.peers.ask(address, &letter, ANSWER).await
     }
 
-    /// Who is at this address?
+    /// Asks the node at this address to describe itself.
     pub async fn describe(&self, address: &str) -> Result<Description, PeerError> {
         match self.ask(address, 0, Ask::Describe).await? {
             Said::Node(description) => Ok(description),
-            _ => Err(PeerError::Refused(format!("{address} gave an answer of another kind"))),
+            _ => Err(PeerError::Refused(format!("unexpected reply from {address}"))),
         }
     }
 
@@ -136,13 +136,15 @@ impl Node {
             biased;
             changed = self.raft.change_membership(change, retain) => changed.map(drop).map_err(raft),
             () = overthrown(&self.raft, term) => {
-                Err(ChangeError::Raft("this node leads no more; ask again".to_owned()))
+                Err(ChangeError::Raft("leadership lost; try again".to_owned()))
             }
         }
     }
 
-    /// Ends what a former leader has begun, and says where this one is reached now. Where others are, whoever has added this node knows that
-    /// better than it does, unless its operator has `said` so.
+    /// Completes a membership change that a former leader began, and updates this node's own address.
+    ///
+    /// With other voters, the address it was added by is more reliable than its listen address. That is
+    /// replaced only if `advertised` is set.
     pub async fn tidy_members(&self, address: &str, said: bool) -> Result<(), ChangeError> {
         let me = self.identity.node;
         let knows = said || !has_others(&self.metrics().borrow());
@@ -157,7 +159,7 @@ impl Node {
         Ok(())
     }
 
-    /// Takes the node at `address` into the cluster; its number.
+    /// Adds the node at `address` and returns its id.
     pub async fn add(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let there = self.describe(address).await?;
         let release = env!("CARGO_PKG_VERSION");
@@ -173,7 +175,7 @@ impl Node {
             Some(member) if member.address == address && member.role == Role::Voter => {
                 return Err(ChangeError::Already { address: address.to_owned(), node });
             }
-            // It has moved: its directory says who it is.
+            // The node has a new address. Its data directory identifies it.
             Some(member) if member.address != address => {
                 let moved = BTreeMap::from([(node, BasicNode::new(address))]);
                 self.change(ChangeMembers::SetNodes(moved), true).await?;
@@ -186,22 +188,22 @@ impl Node {
             Err(_) => return Err(ChangeError::CatchingUp(node)),
         }
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([node])), true).await?;
-        tracing::info!(node, address, "a node has joined the cluster");
+        tracing::info!(node, address, "node added to the cluster");
         Ok(node)
     }
 
-    /// Gives a node that belongs to no cluster a number in this one.
+    /// Assigns an id in this cluster to a node without an identity.
     async fn invite(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let above = self.members().last().map_or(0, |member| member.node);
         let node = match proposer.propose(Entry::Number { above }).await? {
             Reply::Registered(node) => node,
-            reply => return Err(ChangeError::Raft(format!("no number for a new node: {reply:?}"))),
+            reply => return Err(ChangeError::Raft(format!("cannot allocate a node id: {reply:?}"))),
         };
         self.ask(address, node, Ask::Join).await?;
         Ok(node)
     }
 
-    /// Takes a node out of the cluster, and tells it, if it can be reached.
+    /// Removes a node, and notifies it if it is reachable.
     pub async fn remove(&self, node: u64) -> Result<(), ChangeError> {
         let gone = self.member(node).ok_or(ChangeError::Unknown(node))?;
         let one = BTreeSet::from([node]);
@@ -211,11 +213,11 @@ impl Node {
         } else {
             self.change(ChangeMembers::RemoveNodes(one), false).await?;
         }
-        tracing::info!(node, address = gone.address, "a node was removed from the cluster");
+        tracing::info!(node, address = gone.address, "node removed from the cluster");
         if node != self.identity.node
             && let Err(error) = self.ask(&gone.address, node, Ask::Leave).await
         {
-            tracing::warn!(node, "the removed node was not told: {error}");
+            tracing::warn!(node, "cannot notify the removed node: {error}");
         }
         Ok(())
     }
@@ -238,15 +240,15 @@ impl Node {
         }
     }
 
-    /// The voter that has most of the log, other than this one.
+    /// The other voter with the longest log.
     pub fn heir(&self) -> Option<u64> {
         let others = self.members().into_iter().filter(|member| member.node != self.identity.node);
         let voters = others.filter(|member| member.role == Role::Voter && member.behind.is_some());
         voters.min_by_key(|member| member.behind).map(|member| member.node)
     }
 
-    /// Hands the lead over to another voter. Proposals wait meanwhile, and the lease of the others runs out, without which
-    /// they would vote for nobody.
+    /// Transfers leadership to another voter. openraft 0.9 has no such operation, so proposals and heartbeats
+    /// stop until the followers' leases expire and they can vote for the successor.
     pub async fn hand_over(&self, to: u64) -> Result<(), ChangeError> {
         let heir = self.member(to).filter(|member| member.role == Role::Voter);
         let heir = heir.ok_or(ChangeError::Unknown(to))?;
@@ -255,14 +257,14 @@ impl Node {
         }
         self.describe(&heir.address).await?;
         let Ok(Ok(_quiet)) = tokio::time::timeout(HAND_OVER, self.floor.acquire()).await else {
-            return Err(ChangeError::Raft("what is under way does not end; try again".to_owned()));
+            return Err(ChangeError::Raft("timed out waiting for pending proposals; try again".to_owned()));
         };
         self.raft.runtime_config().heartbeat(false);
         let deadline = Instant::now() + HAND_OVER;
         let mut taken = false;
         while !taken && Instant::now() < deadline {
             if self.member(to).is_some_and(|member| member.behind == Some(0)) {
-                // Too early for some, perhaps: it is asked again.
+                // Some leases may not have expired yet, so this is repeated.
                 let _ = self.ask(&heir.address, to, Ask::Lead).await;
             }
             tokio::time::sleep(AGAIN).await;
@@ -275,7 +277,7 @@ impl Node {
         }
     }
 
-    /// How far the log of each node is known to reach; none where this node does not lead.
+    /// The last committed index that each node has acknowledged; `None` unless this node is the leader.
     pub fn reached(&self) -> Option<BTreeMap<u64, u64>> {
         let metrics = self.metrics();
         let metrics = metrics.borrow();

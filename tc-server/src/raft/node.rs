@@ -1,6 +1,6 @@
-//! One running Raft node: what it is asked by others, what its leader may ask of it, and its end.
+//! A running Raft node: startup, leadership checks, peer requests, compaction and shutdown.
 //!
-//! Who leads and what follows from it is `cluster`'s business; how members come and go is in `members`.
+//! `cluster` reacts to changes of leader, and `members` changes the membership.
 
 use super::TypeConfig;
 use super::batcher::{Batcher, Proposal, Proposer};
@@ -29,25 +29,25 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-/// A leader that has not heard from a majority for so long leads nobody: they may have another one by now.
+/// A leader that has not heard from a majority for this long may have been replaced.
 const ALONE: Duration = Duration::from_millis(900);
 const FORBEARANCE: Duration = Duration::from_millis(400);
 const LOOK: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How a node is run.
+/// The settings of a node.
 pub struct Options {
-    /// Whose directory it is.
+    /// The directory's identity.
     pub identity: Identity,
-    /// A snapshot is made after this many bytes of log.
+    /// Bytes of log after which a snapshot is taken.
     pub snapshot_after: u64,
-    /// Where it runs.
+    /// Its clock, disk, peers and random numbers.
     pub outside: Arc<Outside>,
 }
 
-/// Why a node does not start, or cannot go on.
+/// Why a node cannot start or continue.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs)] // The sentences are the documentation.
+#[allow(missing_docs)] // The messages document the variants.
 pub enum NodeError {
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -55,21 +55,21 @@ pub enum NodeError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("data_dir {}: the log begins behind entry {log}, but the snapshot ends before it. {mend}", path.display(), mend = ANEW)]
+    #[error("data_dir {}: the log starts after entry {log}, but the snapshot ends before it. {mend}", path.display(), mend = ANEW)]
     Gap { path: PathBuf, log: u64 },
-    #[error("{}: the first files of the log are missing. {mend}", .0.display(), mend = ANEW)]
+    #[error("{}: the first log segments are missing. {mend}", .0.display(), mend = ANEW)]
     Incomplete(PathBuf),
-    #[error("data_dir {} belongs to node {stored}, not to node {node_id}; mend node_id or data_dir", path.display())]
+    #[error("data_dir {} belongs to node {stored}, not to node {node_id}; fix node_id or data_dir", path.display())]
     OtherNode { path: PathBuf, stored: String, node_id: u64 },
     #[error(
-        "this data directory is older than node {node} was: it ends at entry {here} of the log, and the node had acknowledged \
-         entry {reached}. It was restored from a backup, or its disk has lost what was written. It must not take part as \
-         node {node} any more: atone cluster remove {node}, empty the data directory, and add it as a new node"
+        "stale data directory: its log ends at entry {here}, but node {node} had acknowledged entry \
+         {reached}. It was restored from a backup, or its disk lost writes. It must not rejoin as node \
+         {node}: run atone cluster remove {node}, empty the data directory, and add it as a new node"
     )]
     Restored { node: u64, here: u64, reached: u64 },
-    #[error("{}: this node was removed from its cluster; empty the directory to use it as a new one", .0.display())]
+    #[error("{}: this node was removed from its cluster; empty the directory to use it as a new node", .0.display())]
     Removed(PathBuf),
-    #[error("Raft does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
@@ -77,43 +77,43 @@ pub(super) type Metrics = RaftMetrics<u64, BasicNode>;
 
 /// A running node.
 pub struct Node {
-    /// To read what is applied.
+    /// The applied state.
     pub state: Arc<RwLock<State>>,
-    /// How long things take here.
+    /// This node's Prometheus metrics.
     pub(crate) metrics: Arc<NodeMetrics>,
     pub(super) identity: Identity,
     pub(super) raft: Raft<TypeConfig>,
     pub(super) peers: Arc<Peers>,
-    /// One command at a time, or none while the lead is handed over.
+    /// Held while a command is in flight, and during a leadership transfer.
     pub(super) floor: Arc<Semaphore>,
     pub(super) ear: Ear,
     proposals: mpsc::Sender<Proposal>,
     commands: Arc<AtomicU64>,
     log: LogStore,
-    /// Free when no snapshot is being made.
+    /// Held while a snapshot is built.
     making: Arc<Mutex<()>>,
     snapshot_after: u64,
 }
 
-/// Bytes of log that are kept behind the snapshot for followers that are a little behind, or that are just being added.
+/// Bytes of log kept before the snapshot point, for lagging followers and new nodes.
 const KEPT: usize = 64 << 20;
-/// The same where there is nobody who could need it.
+/// The same on a single-node cluster.
 const KEPT_ALONE: usize = 1 << 20;
 
-/// Who stands for election, and when, is `elections`' business. openraft sends a sign of life every one and a half heartbeats,
-/// and gives up on an answer to entries after one.
+/// Elections are timed by `elections`. openraft sends a heartbeat every 1.5 intervals, and times out
+/// AppendEntries after one.
 fn config() -> openraft::Config {
     let lease = LEASE.as_millis() as u64;
     openraft::Config {
         cluster_name: "atone".to_owned(),
         heartbeat_interval: 250,
         enable_elect: false,
-        // The lease is the longer one.
+        // openraft uses the maximum as the lease.
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         install_snapshot_timeout: 60_000,
         max_payload_entries: 64,
-        // By bytes, not by entries: `compact` does both.
+        // `compact` triggers snapshots and purges by bytes, not by entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
@@ -123,8 +123,8 @@ fn config() -> openraft::Config {
 }
 
 impl Node {
-    /// Runs what was read from `directory`. The future is the batcher, to be driven by the caller; `absorb` learns what
-    /// applied entries mean.
+    /// Starts a node on the data loaded from `directory`. The caller must run the returned future, which is
+    /// the batcher. `absorb` receives the effects of applied entries.
     pub async fn start(
         mut prepared: Prepared,
         directory: &Directory,
@@ -140,7 +140,7 @@ impl Node {
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
         outside.disk.write(writer).map_err(failed)?;
         let covered = prepared.image.as_ref().and_then(|image| image.meta.last_log_id);
-        // The machine's end of it goes with the machine: if that fails, the log learns of it.
+        // The state machine owns the sender, so the log notices if the state machine fails.
         let (covers, covered) = watch::channel(covered.map_or(0, |id| id.index));
         let log =
             LogStore::new(prepared.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
@@ -176,7 +176,7 @@ impl Node {
         Ok((node, batcher.run()))
     }
 
-    /// Forms a cluster of this node alone, if its log is empty.
+    /// Bootstraps a single-node cluster, if the log is empty.
     pub async fn found(&self, address: &str) -> Result<(), NodeError> {
         let begun = self.raft.is_initialized().await.map_err(|error| NodeError::Raft(error.to_string()))?;
         if begun {
@@ -189,23 +189,22 @@ impl Node {
         }
     }
 
-    /// Whose directory it runs on.
+    /// This node's identity.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Its cluster.
+    /// The cluster id.
     pub fn cluster(&self) -> ClusterId {
         self.identity.cluster
     }
 
-    /// Looks at the applied state.
+    /// Reads the applied state.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// To change the state as the leader of this term.
-    /// Closing `office` makes void whatever it has not proposed by then.
+    /// A proposer for this term. Closing `leadership` cancels whatever it has queued but not yet proposed.
     pub fn proposer(&self, term: u64, office: watch::Receiver<()>) -> Proposer {
         Proposer::new(term, office, self.proposals.clone(), Arc::clone(&self.metrics))
     }
@@ -215,7 +214,7 @@ impl Node {
         self.commands.load(Ordering::Relaxed)
     }
 
-    /// The last entry that is applied here.
+    /// The index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.log.applied.load(Ordering::Relaxed)
     }
@@ -226,12 +225,12 @@ impl Node {
         applied.filter(|last| last.leader_id.term == term).map(|last| last.index)
     }
 
-    /// Raft's own view.
+    /// openraft's metrics.
     pub(super) fn metrics(&self) -> watch::Receiver<Metrics> {
         self.raft.metrics()
     }
 
-    /// Who leads, as this node knows it, and at which address.
+    /// The leader's id and address, as far as this node knows.
     pub fn leader(&self) -> Option<(u64, String)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -240,11 +239,12 @@ impl Node {
         Some((leader, node.addr.clone()))
     }
 
-    /// Waits until this node leads, has a majority behind it and has applied all of its log; its term.
+    /// Waits until this node is the leader, is confirmed by a majority and has applied its whole log. Returns
+    /// the term.
     ///
-    /// All, not only what a linearizable read waits for: a lone leader that is started again goes on in its old term, in which
-    /// openraft knows of no later entry than the term's first and the snapshot's. What is applied behind its back would have
-    /// no effect on its memory.
+    /// A linearizable read is not enough. A restarted single node continues in its old term, where openraft
+    /// waits only for the term's first entry and the snapshot. Entries applied later would never reach the
+    /// leader's memory, so a rollback among them would never resume.
     pub async fn elected(&self) -> u64 {
         let mut metrics = self.raft.metrics();
         loop {
@@ -259,8 +259,8 @@ impl Node {
             {
                 return term;
             }
-            // A linearizable read that fails tells of nothing that will happen, and is news itself: without a pause nothing else
-            // would be done while the others refuse to be reached.
+            // A failed linearizable read itself changes the metrics. Without a pause this would spin while
+            // the peers are unreachable.
             tokio::time::sleep(PAUSE).await;
             let _ = tokio::time::timeout(LOOK, metrics.changed()).await;
         }
@@ -272,8 +272,8 @@ impl Node {
         now.last_applied.map(|id| id.index) >= now.last_log_index
     }
 
-    /// Waits until this node leads no more in this term, has lost the majority, or hangs: Raft waits for the disk, and says
-    /// nothing new while it does.
+    /// Waits until this node is no longer the leader of this term, has lost the majority, or is stuck on its
+    /// disk. In the last case Raft's metrics stop changing.
     pub async fn deposed(&self, term: u64) {
         let mut metrics = self.raft.metrics();
         let mut alone_since = None;
@@ -283,7 +283,7 @@ impl Node {
             if silent && has_others(&now) {
                 return;
             }
-            // Not at once: a new voter has not answered yet when it begins to count.
+            // Not at once: a new voter counts before its first reply arrives.
             let since = alone(&now).then(|| *alone_since.get_or_insert_with(Instant::now));
             if since.is_some_and(|since| since.elapsed() > FORBEARANCE) {
                 return;
@@ -294,7 +294,7 @@ impl Node {
         }
     }
 
-    /// Does it believe that it leads in this term?
+    /// Whether this node believes that it leads in this term.
     pub fn leads(&self, term: u64) -> bool {
         let metrics = self.raft.metrics();
         let now = metrics.borrow();
@@ -306,7 +306,7 @@ impl Node {
         self.raft.ensure_linearizable().await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Answers another node.
+    /// Handles a Raft request from another node.
     pub async fn answer(&self, ask: Ask) -> Said {
         self.listen(&ask);
         match ask {
@@ -321,28 +321,28 @@ impl Node {
                 Ok(()) => Said::Done,
                 Err(error) => Said::No(error.to_string()),
             },
-            Ask::Describe | Ask::Join | Ask::Leave | Ask::Reached(_) => Said::No("not Raft's".to_owned()),
+            Ask::Describe | Ask::Join | Ask::Leave | Ask::Reached(_) => Said::No("not a Raft request".to_owned()),
         }
     }
 
-    /// Waits until this node must stop, and says why.
+    /// Waits for a fatal error and returns it.
     pub async fn failed(&self) -> String {
         let mut metrics = self.raft.metrics();
         match metrics.wait_for(|metrics| metrics.running_state.is_err()).await {
             Ok(now) => now.running_state.as_ref().err().map(ToString::to_string).unwrap_or_default(),
-            Err(_) => "Raft has ended".to_owned(),
+            Err(_) => "Raft has stopped".to_owned(),
         }
     }
 
-    /// Makes a snapshot if there is much log, and lets go of what it covers. A large state is not written again before a quarter as
-    /// much log has come.
+    /// Takes a snapshot when the log has grown enough, and purges the entries it covers. A large state is not
+    /// written again until the log has grown by a quarter of its size.
     pub async fn compact(&self) {
         let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 4);
-        // One of a node that has just started would not cover what it still applies.
+        // Right after a restart, a snapshot would not cover the entries still being applied.
         if self.log.written.load(Ordering::Relaxed) >= due && !lags(&self.raft.metrics().borrow()) {
             self.log.written.store(0, Ordering::Relaxed);
             if let Err(error) = self.raft.trigger().snapshot().await {
-                tracing::error!("no snapshot: {error}");
+                tracing::error!("cannot start a snapshot: {error}");
             }
         }
         let (covered, kept) = {
@@ -357,7 +357,7 @@ impl Node {
             && let Some(surplus) = self.log.surplus(if kept { KEPT } else { KEPT_ALONE })
             && let Err(error) = self.raft.trigger().purge_log(surplus.min(covered.index)).await
         {
-            tracing::error!("the log is not shortened: {error}");
+            tracing::error!("cannot purge the log: {error}");
         }
     }
 
@@ -367,12 +367,12 @@ impl Node {
             tracing::error!("Raft did not stop cleanly: {error}");
         }
         self.log.close().await;
-        // Whoever has the directory next is not to find another snapshot than the one he has read.
+        // The snapshot must not change after the next process has read it.
         drop(self.making.lock().await);
     }
 }
 
-/// A leader from whom the others may have turned away. One that is the only voter has nobody to hear from.
+/// Whether this leader has lost contact with the majority. A sole voter never has.
 fn alone(metrics: &Metrics) -> bool {
     let heard = metrics.millis_since_quorum_ack.map(Duration::from_millis);
     has_others(metrics) && heard.is_none_or(|heard| heard > ALONE)
@@ -382,8 +382,8 @@ pub(super) fn has_others(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().voter_ids().any(|id| id != metrics.id)
 }
 
-/// Waits until this node leads no more in this term. What is under way then may never be answered: openraft forgets who
-/// waits for an entry that a snapshot has overtaken.
+/// Waits until this node is no longer the leader of this term. Pending writes may then never get a reply:
+/// openraft forgets callers whose entries a snapshot has overtaken.
 pub(super) async fn overthrown(raft: &Raft<TypeConfig>, term: u64) {
     let mut metrics = raft.metrics();
     let _ = metrics.wait_for(|now| now.state != ServerState::Leader || now.current_term != term).await;

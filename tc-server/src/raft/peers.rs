@@ -1,7 +1,6 @@
-//! The other nodes of the cluster: openraft's network, and whatever else one asks them, by gRPC.
+//! The gRPC transport to the other nodes, for openraft and for Atone's own peer requests.
 //!
-//! Connections are made when they are needed and kept. Nothing is tried again here: openraft does that, and others ask
-//! again by themselves.
+//! Connections are opened on demand and kept. Nothing is retried here; the callers do that.
 
 use super::TypeConfig;
 use super::identity::Identity;
@@ -24,44 +23,44 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
-/// The largest message: a piece of a snapshot, or entries of which each is a few MB at most.
+/// The maximum size of a peer message: a snapshot chunk, or entries of a few MB each.
 pub const MAX_LETTER: usize = 64 << 20;
 const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// How long an answer to entries may take over all the times they are asked about.
+/// The total timeout of AppendEntries, across openraft's retries.
 const SLOW: Duration = Duration::from_secs(5);
 
-/// Why a node was not asked, or did not do it.
+/// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// It cannot be reached.
+    /// The node is unreachable.
     #[error("{address}: {why}")]
     Unreachable {
-        /// Where.
+        /// Its address.
         address: String,
-        /// What was said.
+        /// The cause.
         why: String,
     },
-    /// It said no.
+    /// The node refused the request.
     #[error("{0}")]
     Refused(String),
 }
 
-/// The answer to a letter, or why there is none.
+/// An encoded reply, or a transport error.
 type Reply = BoxFuture<'static, Result<Vec<u8>, String>>;
 
 /// The other nodes, by address.
 pub struct Peers {
-    /// Takes a letter to an address.
+    /// Sends an encoded message to an address.
     post: Box<dyn Fn(String, Vec<u8>) -> Reply + Send + Sync>,
-    /// Nodes that Raft does not reach, and why: told when it begins and when it ends.
+    /// The unreachable nodes and their last error, so that only changes are logged.
     lost: Mutex<BTreeMap<u64, String>>,
 }
 
 /// Connections to other nodes, by address.
 #[derive(Default)]
 struct Connections {
-    /// This node's certificate, which the others ask for.
+    /// This node's certificate.
     tls: Option<Arc<Tls>>,
     clients: Mutex<BTreeMap<String, PeersClient<Channel>>>,
 }
@@ -95,7 +94,7 @@ impl Connections {
 }
 
 impl Peers {
-    /// Reached by gRPC; none yet. This is the certificate that they ask for.
+    /// Peers reached over gRPC, authenticating with `tls` if given.
     pub fn new(tls: Option<Arc<Tls>>) -> Self {
         let connections = Arc::new(Connections { tls, ..Connections::default() });
         Self::by(move |address, body| {
@@ -104,35 +103,35 @@ impl Peers {
         })
     }
 
-    /// Reached by this post.
+    /// Peers reached through a custom transport.
     pub fn by(post: impl Fn(String, Vec<u8>) -> Reply + Send + Sync + 'static) -> Self {
         Self { post: Box::new(post), lost: Mutex::default() }
     }
 
-    /// Tells people when a node is lost and when it is back, not every question that it does not answer.
+    /// Logs when a node becomes unreachable or reachable, not every failed request.
     fn note(&self, node: u64, address: &str, trouble: Option<String>) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         match trouble {
             Some(why) if lost.get(&node) != Some(&why) => {
-                tracing::warn!(node, address, "a node of the cluster is not reached: {why}");
+                tracing::warn!(node, address, "node is unreachable: {why}");
                 lost.insert(node, why);
             }
             Some(_) => {}
             None => {
                 if lost.remove(&node).is_some() {
-                    tracing::info!(node, address, "the node is back");
+                    tracing::info!(node, address, "node is reachable again");
                 }
             }
         }
     }
 
-    /// Asks whoever is at `address`.
+    /// Sends a request to the node at `address`.
     pub async fn ask(&self, address: &str, letter: &Letter, limit: Duration) -> Result<Said, PeerError> {
         let failed = |why: String| PeerError::Unreachable { address: address.to_owned(), why };
         let answer = (self.post)(address.to_owned(), encode(letter));
         let answer = match tokio::time::timeout(limit, answer).await {
             Ok(answer) => answer.map_err(failed)?,
-            Err(_) => return Err(failed("it does not answer".to_owned())),
+            Err(_) => return Err(failed("request timed out".to_owned())),
         };
         match decode(&answer).map_err(|error| failed(error.to_string()))? {
             Said::No(why) => Err(PeerError::Refused(why)),
@@ -153,18 +152,18 @@ pub(super) struct Peer {
     peers: Arc<Peers>,
     node: u64,
     address: String,
-    /// Entries on their way.
+    /// The AppendEntries request in flight.
     sent: Option<Sent>,
 }
 
-/// From behind which entry to which.
+/// The previous and the last log id of a request.
 type Range = (Option<LogId<u64>>, Option<LogId<u64>>);
 
-/// openraft gives up on an answer after one heartbeat and sends the same entries again. Large ones on a slow network, or
-/// for a slow disk, would never get through: the second time their first answer is waited for.
+/// openraft times out AppendEntries after one heartbeat interval and sends the same entries again. Large
+/// requests on a slow network or disk would never succeed, so a retry waits for the first reply instead.
 struct Sent {
     entries: Range,
-    /// Never locked: it makes what must be `Sync` so.
+    /// Never locked. The mutex only makes the future `Sync`.
     answer: Mutex<BoxFuture<'static, Result<Said, PeerError>>>,
 }
 
@@ -185,7 +184,7 @@ impl Peer {
         said.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Sends entries, or goes on to wait for the answer if they are on their way.
+    /// Sends entries, or resumes waiting if the same ones are in flight.
     async fn send(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<Said, PeerError> {
         let entries = (rpc.prev_log_id, rpc.entries.last().map(|entry| entry.log_id));
         if self.sent.as_ref().is_none_or(|sent| sent.entries != entries) {
@@ -195,7 +194,7 @@ impl Peer {
             self.sent = Some(Sent { entries, answer: Mutex::new(answer) });
         }
         let said = match &mut self.sent {
-            // It stays where it is when openraft drops this call.
+            // Awaited in place, so that it survives when openraft drops this call.
             Some(sent) => sent.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await,
             None => Err(PeerError::Refused("nothing was sent".to_owned())),
         };
@@ -203,14 +202,14 @@ impl Peer {
         said
     }
 
-    /// What the node's own Raft said, or that it answered something else.
+    /// Converts the remote Raft's result. `None` stands for a reply of the wrong kind.
     #[allow(clippy::result_large_err)] // openraft's type.
     fn told<T, E: Error>(&self, told: Option<Result<T, E>>) -> Result<T, Failed<E>> {
         match told {
             Some(told) => told.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error))),
             None => {
                 let strange =
-                    PeerError::Refused(format!("node {} gave an answer of another kind", self.node));
+                    PeerError::Refused(format!("unexpected reply from node {}", self.node));
                 Err(RPCError::Unreachable(Unreachable::new(&strange)))
             }
         }
@@ -255,7 +254,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         self.told(if let Said::Vote(told) = said { Some(told) } else { None })
     }
 
-    /// A node that was away for a moment should not be left behind for half a second.
+    /// Shorter than openraft's half second, so that a node catches up quickly after a brief outage.
     fn backoff(&self) -> openraft::network::Backoff {
         openraft::network::Backoff::new(std::iter::repeat(Duration::from_millis(150)))
     }

@@ -1,4 +1,5 @@
-//! What a directory holds, read and checked before anybody hears of it, and whether the cluster still knows it so.
+//! Loads and validates a data directory before the node starts, and checks with its peers that it has lost no
+//! acknowledged entry.
 
 use super::directory::Directory;
 use super::identity::Identity;
@@ -13,7 +14,7 @@ use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Other nodes are asked again after this, for ever: without them there is nothing to do.
+/// Peers are polled at this interval without a limit: without a majority the node could do nothing anyway.
 const AGAIN: Duration = Duration::from_millis(200);
 const ANSWER: Duration = Duration::from_secs(1);
 
@@ -25,7 +26,7 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Reads all of it; damage is told here.
+    /// Reads both, and reports corruption.
     pub fn read(directory: &Directory) -> Result<Self, NodeError> {
         let path = directory.path();
         let image = snapshot::load(path)?;
@@ -44,7 +45,7 @@ impl Prepared {
         Ok(Self { image, recovered, segments })
     }
 
-    /// The addresses of the voters by their numbers, as the log has them last.
+    /// The voters' addresses by node id, from the latest membership.
     pub fn voters(&self) -> BTreeMap<u64, String> {
         let logged = self.recovered.entries.values().rev().find_map(|entry| match &entry.payload {
             EntryPayload::Membership(membership) => Some(membership),
@@ -57,10 +58,10 @@ impl Prepared {
         nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Forgets that this node has won its last election, if others can lead; that it has voted for itself stays.
+    /// Forgets that this node won its last election, if there are other voters. Its vote for itself stays.
     ///
-    /// It would else go on in its old term, and its signs of life keep the others from electing one of them, while it applies its
-    /// log and answers nobody.
+    /// Otherwise it would continue in its old term. Its heartbeats would prevent an election while it applies
+    /// its log and serves no requests.
     pub(super) fn resign(&mut self, me: u64) {
         let voters = self.voters();
         if let Some(vote) = &mut self.recovered.vote
@@ -72,15 +73,15 @@ impl Prepared {
         }
     }
 
-    /// The last entry that is here, in the log or in the snapshot.
+    /// The last index in the log or the snapshot.
     fn last(&self) -> u64 {
         let logged = self.recovered.entries.keys().next_back().copied();
         let kept = self.image.as_ref().and_then(|image| image.meta.last_log_id).map(|id| id.index);
         logged.max(kept).unwrap_or_default()
     }
 
-    /// Returns when as many others as make a majority with this node know of nothing that it has acknowledged and does
-    /// not have any more; or when a leader has said how far all nodes had come, since all others may be new by now.
+    /// Waits until enough peers for a majority confirm that this node has every entry it acknowledged. A
+    /// report from the leader is also enough, because all the old peers may have been replaced.
     pub async fn admitted(&self, me: Identity, peers: &Peers, told: &Reached) -> Result<(), NodeError> {
         let (here, mut others) = (self.last(), self.voters());
         let majority = others.len() / 2 + 1;
@@ -96,7 +97,7 @@ impl Prepared {
                 if let Ok(Said::Node(there)) = peers.ask(address, &letter, ANSWER).await {
                     let of_ours = there.belongs.is_some_and(|(cluster, _)| cluster == me.cluster);
                     judge(me, here, there.reached.get(&me.node).filter(|_| of_ours))?;
-                    // Whoever has the address now and is another knows nothing of this node.
+                    // A different node at that address knows nothing about this one.
                     if there.belongs == Some((me.cluster, *node)) {
                         answered.insert(*node);
                     }
@@ -115,7 +116,7 @@ impl Prepared {
     }
 }
 
-/// `reached` is what somebody knows of this node, which has the log until `here`.
+/// Fails if this node's log ends at `here` but a peer knows that it acknowledged more.
 fn judge(me: Identity, here: u64, reached: Option<&u64>) -> Result<(), NodeError> {
     match reached {
         Some(reached) if *reached > here => {

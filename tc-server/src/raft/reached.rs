@@ -1,9 +1,8 @@
-//! How far each node's log is known to reach: the memory of its peers, by which a node whose directory was restored from
-//! an old backup is found out.
+//! The log index that each node has acknowledged, used to detect a node restored from an old backup.
 //!
-//! Such a node denies entries that it has acknowledged, and with it a majority could forget what clients were told. Only
-//! committed entries count, since others may be taken back. The leader knows; it tells the others every second, and
-//! each keeps it in `data_dir/reached`, so that it outlives a stop of all nodes.
+//! Such a node lacks entries it acknowledged, so a majority that includes it could lose committed decisions.
+//! Only committed entries count, because others may be truncated. The leader sends the indexes every second,
+//! and each node keeps them in `data_dir/reached`, so that they survive a restart of all nodes.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,25 +15,25 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub struct Reached {
     path: PathBuf,
     memory: Mutex<Memory>,
-    /// A leader has told of all nodes since this process began.
+    /// A leader has sent the indexes since this process started.
     heard: AtomicBool,
 }
 
 #[derive(Default)]
 struct Memory {
     known: BTreeMap<u64, u64>,
-    /// Something is new since it was stored.
+    /// `known` has changed since it was stored.
     fresh: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {
-    /// TOML has no numbers for keys.
+    /// Keyed by string, because TOML has no integer keys.
     reached: BTreeMap<String, u64>,
 }
 
 impl Reached {
-    /// What was known when the process ended. It is a help and no more: without it there is nothing to compare with.
+    /// Loads the stored indexes. Best effort: without the file there is nothing to compare with.
     pub fn load(directory: &Path) -> Self {
         let path = directory.join("reached");
         let text = fs::read_to_string(&path).unwrap_or_default();
@@ -48,23 +47,23 @@ impl Reached {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All that is known.
+    /// All known indexes.
     pub fn known(&self) -> BTreeMap<u64, u64> {
         self.memory().known.clone()
     }
 
-    /// The leader knows this.
+    /// Merges the indexes that the leader sent.
     pub fn hear(&self, told: &BTreeMap<u64, u64>) {
         self.learn(told);
         self.heard.store(true, Ordering::Release);
     }
 
-    /// Whether a leader has told of all nodes since this process began.
+    /// Whether a leader has sent the indexes since this process started.
     pub fn heard(&self) -> bool {
         self.heard.load(Ordering::Acquire)
     }
 
-    /// Somebody knows this. Is it news?
+    /// Merges indexes, and returns whether any increased.
     pub fn learn(&self, told: &BTreeMap<u64, u64>) -> bool {
         let mut memory = self.memory();
         let mut news = false;
@@ -79,7 +78,7 @@ impl Reached {
         news
     }
 
-    /// Stores what is new. After a crash there is the old file or the new one.
+    /// Replaces the file atomically, if anything has changed.
     pub fn store(&self) {
         let reached = {
             let mut memory = self.memory();
@@ -91,7 +90,7 @@ impl Reached {
         let fresh = self.path.with_extension("tmp");
         let text = toml::to_string(&Stored { reached }).unwrap_or_default();
         if let Err(error) = fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &self.path)) {
-            tracing::warn!("{}: {error}; what is known of other nodes is not stored", self.path.display());
+            tracing::warn!("{}: cannot store the acknowledged log indexes: {error}", self.path.display());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reading the log's files at start: what they say, what is a torn tail, and what is damage.
+//! Log recovery at startup: reads the segments, and tells a torn tail from corruption.
 
 use super::frame::{self, Damage};
 use super::{Record, TypeConfig};
@@ -9,69 +9,70 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// Version 1 has no resolutions among its entries, version 2 no branch that says on which database of its resource's name it
-/// ran; all else is the same; in version 3 no transaction
-/// says whose it is, and no command who led.
+/// The log format. Version 2 added resolutions, version 3 the lineage of branches, and version 4 tenants and
+/// `Entry::Led`.
 const VERSION: u8 = 4;
 const MAGIC: &[u8; 7] = b"ATONELG";
 const HEAD: usize = 20;
 
-/// What to do with a data directory from which something is missing. Two processes with one node's directory would vote as one node.
-pub(super) const ANEW: &str = "Take this node out of its cluster (atone cluster remove), empty the data directory, and take it in as a new \
-    one (atone cluster add); never use a copy of another node's directory. A coordinator that is alone needs its newest data";
+/// Advice for a damaged data directory. A copy of another node's directory would make two processes vote as
+/// one node.
+pub(super) const ANEW: &str = "Remove this node from its cluster (atone cluster remove), empty the data directory, and add it as a \
+     new node (atone cluster add); never use a copy of another node's directory. A single-node \
+     coordinator needs its newest data";
 
 /// Why the log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk said no.
+    /// An I/O error.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The cause.
         source: io::Error,
     },
-    /// Something that was durable is missing or changed.
+    /// Durable data is missing or corrupt.
     #[error(
         "the log {} is damaged at byte {at}: {what}. {mend}",
         path.display(),
         mend = ANEW
     )]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Where.
+        /// The byte offset.
         at: u64,
         /// What is wrong.
         what: &'static str,
     },
     /// Written by a newer Atone.
-    #[error("the log {} has format version {version}, this Atone reads up to {VERSION}", path.display())]
+    #[error("the log {} has format version {version}; this release reads up to version {VERSION}", path.display())]
     Version {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What it says.
+        /// Its format version.
         version: u8,
     },
 }
 
-/// What the files said.
+/// The contents of the log.
 #[derive(Debug, Default)]
 pub struct Recovered {
     /// The latest vote.
     pub vote: Option<Vote<u64>>,
     /// Entries up to this one are in a snapshot.
     pub purged: Option<LogId<u64>>,
-    /// The entries behind it, without a gap.
+    /// The entries after `purged`, without gaps.
     pub entries: BTreeMap<u64, Entry<TypeConfig>>,
 }
 
-/// A segment that is not written to any more.
+/// A closed segment.
 #[derive(Debug)]
 pub(super) struct Old {
     pub path: PathBuf,
     pub max_index: u64,
-    /// It has the version that is written now.
+    /// It has the current format version.
     pub current: bool,
 }
 
@@ -117,7 +118,8 @@ impl Recovered {
     }
 }
 
-/// What all segments of a directory say, each segment with where its last frame is, and the number of the next one.
+/// Reads all segments. Returns the log, each segment with the byte range of its last frame, and the next
+/// sequence number.
 #[allow(clippy::type_complexity)]
 pub(super) fn recover(
     directory: &Path,
@@ -130,7 +132,7 @@ pub(super) fn recover(
         let newest = place + 1 == files.len();
         let damaged = |at, what| LogError::Damaged { path: path.clone(), at, what };
         if next.is_some_and(|next| next != *first) {
-            return Err(damaged(0, "the segment before it is missing or cut"));
+            return Err(damaged(0, "the previous segment is missing or truncated"));
         }
         let bytes = fs::read(path).map_err(io_at(path))?;
         let version = bytes.first().copied().filter(|version| (1..=VERSION).contains(version));
@@ -138,7 +140,7 @@ pub(super) fn recover(
         if !read {
             let body = bytes.get(HEAD..).unwrap_or_default();
             match bytes.first() {
-                // Its creation was torn: no frame of it was ever acknowledged.
+                // The crash happened while it was created, so none of its frames was acknowledged.
                 _ if newest && frame::read(body, *first).is_ok_and(|f| f.end == 0) && !is_head(&bytes) => {
                     fs::remove_file(path).map_err(io_at(path))?;
                     continue;
@@ -146,19 +148,19 @@ pub(super) fn recover(
                 Some(version) if !(1..=VERSION).contains(version) && is_head(&bytes) => {
                     return Err(LogError::Version { path: path.clone(), version: *version });
                 }
-                Some(_) | None => return Err(damaged(0, "its head is unreadable")),
+                Some(_) | None => return Err(damaged(0, "invalid segment header")),
             }
         }
         let frames = frame::read(&bytes[HEAD..], *first).map_err(|damage| match damage {
-            Damage::Middle(at) => damaged((HEAD + at) as u64, "later writes are there, this one is not"),
-            Damage::Unreadable(at) => damaged((HEAD + at) as u64, "a record of an unknown kind"),
+            Damage::Middle(at) => damaged((HEAD + at) as u64, "a corrupt frame is followed by intact ones"),
+            Damage::Unreadable(at) => damaged((HEAD + at) as u64, "unknown record type"),
         })?;
         if frames.torn && !newest {
-            return Err(damaged((HEAD + frames.end) as u64, "it is cut, and a later segment exists"));
+            return Err(damaged((HEAD + frames.end) as u64, "the segment is truncated, but a later one exists"));
         }
         let end = (HEAD + frames.end) as u64;
         if frames.torn {
-            tracing::warn!(path = %path.display(), end, "cut a torn write off the log; it was never answered");
+            tracing::warn!(path = %path.display(), end, "discarded a torn, unacknowledged write at the end of the log");
         }
         let mut max_index = 0;
         for record in frames.records {
@@ -171,13 +173,13 @@ pub(super) fn recover(
     if let (Some(purged), Some((first, _))) = (recovered.purged, recovered.entries.first_key_value())
         && *first > purged.index + 1
     {
-        let what = "entries behind the snapshot are missing";
+        let what = "entries after the snapshot are missing";
         return Err(LogError::Damaged { path: directory.to_owned(), at: 0, what });
     }
     Ok((recovered, old, next))
 }
 
-/// A head that is whole, whatever its version.
+/// Whether the header is intact, whatever its version.
 fn is_head(bytes: &[u8]) -> bool {
     bytes.len() >= HEAD
         && &bytes[1..8] == MAGIC
@@ -193,7 +195,7 @@ fn list(directory: &Path) -> Result<Vec<(u64, PathBuf)>, LogError> {
             Some(first) if path.extension().is_some_and(|extension| extension == "log") => {
                 files.push((first, path));
             }
-            Some(_) | None => tracing::warn!(path = %path.display(), "not a segment of the log; left alone"),
+            Some(_) | None => tracing::warn!(path = %path.display(), "ignoring a file that is not a log segment"),
         }
     }
     files.sort();

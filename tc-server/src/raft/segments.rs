@@ -1,8 +1,10 @@
-//! The log's files: `log/<first frame>.log`, each zero-filled ahead of the frames, the newest one written to.
+//! The log's segment files, `log/<first frame>.log`. The newest is appended to, and is zero-filled ahead of
+//! its frames.
 //!
-//! A segment opens with `version 2 | "ATONELG" | first frame 8 | crc32 4`, then a frame that repeats vote and purge
-//! point, so that older segments can go whole. At start a torn tail of the newest segment is cut; any other damage
-//! stops the node, because what was answered might be missing.
+//! A segment starts with `version 1 | "ATONELG" 7 | first frame 8 | crc32 4` (sizes in bytes). Its first
+//! frame repeats the vote and the purge point, so that older segments can be deleted whole. At startup a torn
+//! tail of the newest segment is cut off. Any other damage stops the node, because acknowledged entries may
+//! be missing.
 
 use super::recover::{LogError, Old, Recovered, head, io_at, recover};
 use super::{Record, frame};
@@ -14,12 +16,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// A new segment is begun past this size.
+/// A new segment starts once the current one exceeds this size.
 const SEGMENT: u64 = 64 << 20;
-/// Zeros written ahead at once: appending into written space costs no metadata write per sync.
+/// Bytes of zeros written ahead at once. A sync within written space needs no metadata update.
 const AHEAD: u64 = 4 << 20;
 
-/// The open log. Only the writer's thread has it.
+/// The open log, owned by the writer thread.
 #[derive(Debug)]
 pub struct Segments {
     directory: PathBuf,
@@ -31,7 +33,7 @@ pub struct Segments {
     next: u64,
     /// The largest index in the open segment.
     max_index: u64,
-    /// To repeat at the head of a new segment.
+    /// Repeated at the start of each new segment.
     vote: Option<Vote<u64>>,
     purged: Option<LogId<u64>>,
     buffer: Vec<u8>,
@@ -50,7 +52,7 @@ impl Segments {
                 let old = old.into_iter().map(|(old, _)| old).collect();
                 let file =
                     OpenOptions::new().read(true).write(true).open(&last.path).map_err(io_at(&last.path))?;
-                // The tail must be zeros before anything is written behind the end.
+                // Cut off the tail, so that only zeros can follow new frames.
                 let tidy = file.set_len(end).and_then(|()| write_again(&file, frame));
                 tidy.and_then(|()| file.sync_all()).map_err(io_at(&last.path))?;
                 let (directory, path) = (directory.to_owned(), last.path);
@@ -73,7 +75,7 @@ impl Segments {
             }
             None => Self::create(directory, Vec::new(), 1, vote, purged).map_err(io_at(directory))?,
         };
-        // An older Atone must not meet what it cannot read in a file that it thinks it can.
+        // New records go into a segment with the new version, so that an older release rejects it cleanly.
         if outdated {
             let path = segments.path.clone();
             segments.rotate().map_err(io_at(&path))?;
@@ -141,7 +143,7 @@ impl Segments {
         self.vote = Some(vote);
     }
 
-    /// After the purge point is durable: segments wholly before it go.
+    /// Deletes the segments that lie wholly before the purge point. Call it once that point is durable.
     pub fn purge(&mut self, upto: LogId<u64>) -> io::Result<()> {
         self.purged = Some(upto);
         let gone = self.old.iter().take_while(|old| old.max_index <= upto.index).count();
@@ -161,8 +163,8 @@ impl Segments {
     }
 }
 
-/// The last thing that was written may be in memory and not on disk: behind an fsync that failed Linux takes it for clean, and shows it to
-/// whoever reads.
+/// Rewrites the last frame, which may be in the page cache but not on disk. After a failed fsync, Linux marks
+/// the pages clean and still returns them to readers.
 fn write_again(file: &File, frame: Range<u64>) -> io::Result<()> {
     let mut bytes = vec![0; (frame.end - frame.start) as usize];
     file.read_exact_at(&mut bytes, frame.start)?;

@@ -1,5 +1,5 @@
-//! The snapshot file: `version 4 | "ATONESN" | crc32 4 | length 8 | image`, replaced atomically. The checksum is that of version
-//! and image; before version 3 that of the image alone.
+//! The snapshot file, replaced atomically: `version 1 | "ATONESN" 7 | crc32 4 | length 8 | image` (sizes in
+//! bytes). The checksum covers version and image; before version 3, only the image.
 
 use crate::raft::recover::ANEW;
 use crate::state::{State, StateV1, StateV2, StateV3};
@@ -10,9 +10,8 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Version 1 has no shared locks and no branch that a person has resolved, and stores the table of locks beside the
-/// branches. In version 2 no branch says on which database of its resource's name it ran,
-/// in version 3 no transaction whose it is.
+/// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
+/// Version 3 added the lineage of branches, and version 4 tenants.
 const VERSION: u8 = 4;
 const MAGIC: &[u8; 7] = b"ATONESN";
 const HEAD: usize = 20;
@@ -20,13 +19,13 @@ const HEAD: usize = 20;
 /// The state as of a log entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Image {
-    /// Up to which entry, and who the members were.
+    /// The last included entry and the membership.
     pub meta: SnapshotMeta<u64, BasicNode>,
     /// The state.
     pub state: State,
 }
 
-/// The same in an earlier version.
+/// An image in an older format.
 #[derive(Deserialize)]
 struct Old<S> {
     meta: SnapshotMeta<u64, BasicNode>,
@@ -42,26 +41,26 @@ impl<S: Into<State>> From<Old<S>> for Image {
 /// Why a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The disk said no.
+    /// An I/O error.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The cause.
         source: io::Error,
     },
-    /// Not what was written.
+    /// The snapshot is corrupt.
     #[error("the snapshot is damaged: {0}. {mend}", mend = ANEW)]
     Damaged(&'static str),
     /// Written by a newer Atone.
-    #[error("the snapshot has format version {0}, this Atone reads up to {VERSION}")]
+    #[error("the snapshot has format version {0}; this release reads up to version {VERSION}")]
     Version(u8),
 }
 
 impl Image {
-    /// As bytes.
+    /// Encodes in the current format.
     pub fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
-        // Measured before, since a buffer that grows would need twice as much.
+        // Compute the size first: a growing buffer would need twice the memory.
         let size = postcard::serialize_with_flavor::<Self, Size, usize>(self, Size::default())?;
         let mut bytes = Vec::with_capacity(HEAD + size);
         bytes.resize(HEAD, 0);
@@ -75,7 +74,7 @@ impl Image {
         Ok(bytes)
     }
 
-    /// From bytes; total.
+    /// Decodes any known format. Never panics.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let body = body(bytes)?;
         let image = match bytes[0] {
@@ -84,31 +83,31 @@ impl Image {
             3 => postcard::from_bytes(body).map(|old: Old<StateV3>| old.into()),
             _ => postcard::from_bytes(body),
         };
-        image.map_err(|_| SnapshotError::Damaged("it does not decode"))
+        image.map_err(|_| SnapshotError::Damaged("it cannot be decoded"))
     }
 }
 
-/// What is behind the head, if all of it is whole.
+/// Validates the header and checksum, and returns the body.
 fn body(bytes: &[u8]) -> Result<&[u8], SnapshotError> {
     let Some((head, body)) = bytes.split_at_checked(HEAD) else {
-        return Err(SnapshotError::Damaged("it is cut in its head"));
+        return Err(SnapshotError::Damaged("its header is truncated"));
     };
     if &head[1..8] != MAGIC {
-        return Err(SnapshotError::Damaged("it is no snapshot"));
+        return Err(SnapshotError::Damaged("it is not a snapshot file"));
     }
     if !(1..=VERSION).contains(&head[0]) {
         return Err(SnapshotError::Version(head[0]));
     }
     if (body.len() as u64).to_le_bytes() != head[12..] {
-        return Err(SnapshotError::Damaged("it is cut"));
+        return Err(SnapshotError::Damaged("it is truncated"));
     }
     if checksum(head[0], body).to_le_bytes() != head[8..12] {
-        return Err(SnapshotError::Damaged("its checksum is wrong"));
+        return Err(SnapshotError::Damaged("checksum mismatch"));
     }
     Ok(body)
 }
 
-/// A version that became another would be read as that.
+/// Covers the version, so that a corrupted version byte does not select another format.
 fn checksum(version: u8, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     if version >= 3 {
@@ -122,7 +121,7 @@ fn path(directory: &Path) -> PathBuf {
     directory.join("snapshot")
 }
 
-/// Replaces the snapshot: after a crash at any point there is the old one or the new one, whole.
+/// Replaces the snapshot atomically: a crash leaves the old one or the new one.
 pub(super) fn store(directory: &Path, bytes: &[u8]) -> io::Result<()> {
     let fresh = unfinished(directory);
     let write = || {
@@ -131,7 +130,7 @@ pub(super) fn store(directory: &Path, bytes: &[u8]) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&fresh, path(directory))
     };
-    // What did not fit must not take the room that is left.
+    // If the disk is full, the partial file must not keep the remaining space.
     write().inspect_err(|_| drop(fs::remove_file(&fresh)))?;
     File::open(directory)?.sync_all()
 }
@@ -140,7 +139,7 @@ fn unfinished(directory: &Path) -> PathBuf {
     directory.join("snapshot.tmp")
 }
 
-/// The snapshot, if there is one; what a crash has left of another is removed.
+/// Loads the snapshot, if any, and removes a partial one left by a crash.
 pub(super) fn load(directory: &Path) -> Result<Option<Image>, SnapshotError> {
     let path = path(directory);
     let _ = fs::remove_file(unfinished(directory));
@@ -151,10 +150,10 @@ pub(super) fn load(directory: &Path) -> Result<Option<Image>, SnapshotError> {
     }
 }
 
-/// Up to which entry a snapshot goes, and its bytes.
+/// A snapshot's metadata and its encoded bytes.
 type Stored = (SnapshotMeta<u64, BasicNode>, Vec<u8>);
 
-/// The snapshot, if there is one, without looking into its state.
+/// Reads the snapshot, if any, without decoding its state.
 pub(super) fn stored(directory: &Path) -> Result<Option<Stored>, SnapshotError> {
     let path = path(directory);
     let bytes = match fs::read(&path) {
@@ -162,13 +161,13 @@ pub(super) fn stored(directory: &Path) -> Result<Option<Stored>, SnapshotError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(SnapshotError::Io { path, source }),
     };
-    // It stands first in every version.
+    // The metadata comes first in every version.
     let (meta, _) =
-        postcard::take_from_bytes(body(&bytes)?).map_err(|_| SnapshotError::Damaged("it does not decode"))?;
+        postcard::take_from_bytes(body(&bytes)?).map_err(|_| SnapshotError::Damaged("it cannot be decoded"))?;
     Ok(Some((meta, bytes)))
 }
 
-/// Its bytes, 0 for none.
+/// The size of the snapshot file, or 0.
 pub(super) fn size(directory: &Path) -> u64 {
     fs::metadata(path(directory)).map_or(0, |file| file.len())
 }

@@ -1,7 +1,7 @@
-//! Who writes the log: one thread, which gathers what has arrived, syncs once, and tells everybody.
+//! The log writer: one thread that batches queued records, syncs once and notifies their senders.
 //!
-//! Votes, entries, truncations and purges go through its one queue, so that they are durable in the order they were
-//! decided. After an error nothing is written any more and everything fails: the node stops.
+//! Votes, entries, truncations and purges share one queue, so they become durable in order. After an error
+//! nothing more is written, every job fails, and the node stops.
 
 use super::frame;
 use super::segments::Segments;
@@ -11,20 +11,20 @@ use openraft::{LogId, Vote};
 use std::io;
 use tokio::sync::{mpsc, oneshot};
 
-/// Jobs that may wait; openraft itself has few under way.
+/// Capacity of the job queue. openraft has only a few jobs in flight.
 const QUEUE: usize = 1024;
-/// Bytes gathered into one frame, about.
+/// Approximate maximum bytes in one frame.
 const GATHER: usize = 4 << 20;
 
 pub(super) enum Done {
     Entries(LogFlushed<TypeConfig>),
     Other(oneshot::Sender<io::Result<()>>),
-    /// Nothing is written after this: somebody else may open the files.
+    /// Stops the writer and closes the files.
     Stop(oneshot::Sender<()>),
 }
 
 pub(super) struct Job {
-    /// Encoded.
+    /// The encoded records.
     pub records: Vec<u8>,
     /// The largest index among them, 0 for none.
     pub max_index: u64,
@@ -43,16 +43,16 @@ impl Job {
     }
 }
 
-/// Where the log and snapshots are written, and by whom.
+/// Runs blocking disk work. The simulation substitutes its own.
 pub trait Disk: Send + Sync {
     /// Runs the log's writer until it has nothing more to write.
     fn write(&self, writer: Writer) -> io::Result<()>;
 
-    /// Does something that keeps its thread waiting.
+    /// Runs blocking work off the async threads.
     fn aside(&self, work: Box<dyn FnOnce() + Send>);
 }
 
-/// A real disk: a thread of its own for the log, others for whatever takes long.
+/// The real implementation: a dedicated thread for the log, and tokio's blocking pool for the rest.
 pub struct Threads;
 
 impl Disk for Threads {
@@ -72,44 +72,44 @@ impl Disk for Threads {
     }
 }
 
-/// Has something done aside, and waits for it.
+/// Runs blocking work on `disk` and awaits its result.
 pub(super) async fn aside<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     disk.aside(Box::new(move || drop(done.send(work()))));
-    result.await.map_err(|_| io::Error::other("it was given up"))
+    result.await.map_err(|_| io::Error::other("the disk task was cancelled"))
 }
 
-/// What is written and synced at once.
+/// The records of one write and sync.
 pub struct Batch {
     records: Vec<u8>,
     jobs: Vec<Job>,
 }
 
-/// Writes the log: whoever runs it waits for a batch, writes it, and waits for the next.
+/// Writes the log. Its owner alternates between waiting for a batch and writing it.
 pub struct Writer {
     segments: Option<Segments>,
     queue: mpsc::Receiver<Job>,
-    /// Why nothing is written any more.
+    /// The error that stopped all writing.
     broken: Option<(io::ErrorKind, String)>,
 }
 
 impl Writer {
-    /// A writer, and where its jobs are queued.
+    /// A writer and the sender for its jobs.
     pub(super) fn new(segments: Segments) -> (Self, mpsc::Sender<Job>) {
         let (jobs, queue) = mpsc::channel(QUEUE);
         (Self { segments: Some(segments), queue, broken: None }, jobs)
     }
 
-    /// Waits on this thread for something to write; None when nothing ever comes again.
+    /// Blocks until there is a batch; `None` when all senders are gone.
     fn wait(&mut self) -> Option<Batch> {
         let first = self.queue.blocking_recv()?;
         Some(self.gather(first))
     }
 
-    /// The same, for who shares his thread.
+    /// Awaits the next batch; `None` when all senders are gone.
     pub async fn next(&mut self) -> Option<Batch> {
         let first = self.queue.recv().await?;
         Some(self.gather(first))
@@ -127,7 +127,8 @@ impl Writer {
         Batch { records, jobs }
     }
 
-    /// Syncs a batch and tells everybody. False: it was told to stop, and somebody else may open the files.
+    /// Writes and syncs a batch, and notifies its senders. Returns false once it has stopped and closed the
+    /// files.
     pub fn write(&mut self, batch: Batch) -> bool {
         if let Some(segments) = self.segments.as_mut().filter(|_| self.broken.is_none())
             && let Err(error) = write(segments, &batch.records, &batch.jobs)
@@ -137,14 +138,14 @@ impl Writer {
         self.tell(batch)
     }
 
-    /// The disk has failed instead.
+    /// Fails a batch with a simulated disk error.
     pub fn fail(&mut self, batch: Batch, error: &io::Error) -> bool {
         self.break_down(error);
         self.tell(batch)
     }
 
     fn break_down(&mut self, error: &io::Error) {
-        tracing::error!("the log cannot be written, this node stops: {error}");
+        tracing::error!("cannot write the Raft log; stopping this node: {error}");
         self.broken = Some((error.kind(), error.to_string()));
     }
 

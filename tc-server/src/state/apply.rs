@@ -1,4 +1,5 @@
-//! The one door, and what begins and ends a transaction by time. Order of arms is the order of a transaction's life.
+//! Applying log entries, and the time-driven transitions: begin, timeout and retention. The match arms follow
+//! a transaction's life cycle.
 
 use super::view::past_horizon;
 use super::{
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl State {
-    /// Applies what the leader of `term` has put into the log.
+    /// Applies a command that the leader of `term` appended to the log.
     pub fn command(&mut self, term: u64, command: Command) -> Vec<(Reply, Effects)> {
         let Command { at, entries } = command;
         let deposed = matches!(entries.first(), Some(Entry::Led { term: other }) if *other != term);
@@ -20,7 +21,7 @@ impl State {
         entries.into_iter().map(|entry| self.apply(at, entry)).collect()
     }
 
-    /// Applies one entry as of `at`. Time never runs backwards here, whatever the proposers' clocks do.
+    /// Applies one entry at time `at`. The state's clock never goes back, whatever the proposers' clocks do.
     pub fn apply(&mut self, at: Millis, entry: Entry) -> (Reply, Effects) {
         self.clock = self.clock.max(at);
         let mut effects = Effects::default();
@@ -78,13 +79,13 @@ impl State {
         if self.outcomes.contains_key(&xid) {
             return self.ended(xid);
         }
-        // A forgotten xid must not begin again: its late branches would join a stranger's transaction.
+        // A forgotten xid must not begin again: its late branches would join the new transaction.
         if xid.begun_ms() <= self.forgotten {
-            return invalid("the xid is too old to begin: the asker's clock is far behind the coordinator's");
+            return invalid("the xid is too old to begin: the client's clock is far behind the coordinator's");
         }
         if xid.begun_ms() > self.clock.saturating_add(AHEAD_MS) {
             return invalid(
-                "the xid is from the future: the asker's clock is more than 5 min ahead of the coordinator's",
+                "the xid is from the future: the client's clock is over 5 min ahead of the coordinator's",
             );
         }
         let deadline_at = self.clock.saturating_add(timeout_ms.clamp(1, MAX_TIMEOUT_MS));
@@ -129,8 +130,8 @@ impl State {
         Reply::Done
     }
 
-    /// Rolls an undecided transaction back whose deadline has passed: before anything else is asked of it, so that
-    /// no order of entries lets it live on.
+    /// Rolls back an undecided transaction that is past its deadline. Runs before any other change to the
+    /// transaction, so that no order of entries lets it outlive the deadline.
     fn expire(&mut self, xid: Xid, effects: &mut Effects) {
         let Some(tx) = self.transactions.get(&xid) else { return };
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
@@ -154,7 +155,7 @@ impl State {
         let tx = Arc::make_mut(tx);
         tx.finished_at = Some(self.clock);
         tx.tell(self.clock, EventKind::Finished, None, "");
-        // Past both: asked-for long enough, and so old that no late Register can revive it.
+        // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));
         self.expiries.insert((forget_at, xid));

@@ -1,60 +1,63 @@
-//! What is asked of the state, what it answers, and what its leader must do next.
+//! Log entries, their replies, and their effects on the leader.
+//!
+//! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
 use super::{Key, Keys, Millis};
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, Xid};
 use serde::{Deserialize, Serialize};
 
-/// One Raft log entry: everything the leader's batcher had when it proposed.
+/// The payload of one Raft log entry: one batch of changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Command {
     /// The proposer's time.
     pub at: Millis,
-    /// In this order.
+    /// Applied in this order.
     pub entries: Vec<Entry>,
 }
 
-/// One change. All are idempotent: applying one again answers the same and changes nothing.
+/// One change to the state. Entries are idempotent: applying one again gives the same reply and changes
+/// nothing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Entry {
-    /// A transaction begins.
+    /// Begins a transaction.
     Begin {
-        /// Its name.
+        /// The transaction.
         xid: Xid,
-        /// What people call it.
+        /// A label for operators.
         name: String,
         /// How long it may stay undecided.
         timeout_ms: u64,
     },
-    /// A branch and all its keys, or nothing.
+    /// Registers a branch and locks all its keys, or does nothing.
     Register {
         /// The transaction.
         xid: Xid,
-        /// The attempt.
+        /// The branch.
         branch: BranchId,
-        /// Where.
+        /// The resource name.
         resource: String,
-        /// What it wrote.
+        /// Keys to lock exclusively.
         keys: Vec<LockKey>,
     },
     /// A branch that did not and never will commit locally.
     Failed {
         /// The transaction.
         xid: Xid,
-        /// The attempt.
+        /// The branch.
         branch: BranchId,
     },
-    /// Proposed only when each of exactly these branches is known to be locally committed.
+    /// Commits. Proposed only when exactly these branches are all known to be locally committed.
     Commit {
         /// The transaction.
         xid: Xid,
         /// Every registered branch, in order of id.
         branches: Vec<BranchId>,
     },
-    /// Undo everything.
+    /// Decides to roll back.
     Rollback {
         /// The transaction.
         xid: Xid,
-        /// Why, for people.
+        /// The reason, for display.
         reason: String,
     },
     /// Phase two of these branches is done.
@@ -64,103 +67,103 @@ pub enum Entry {
         /// The branches.
         branches: Vec<BranchId>,
     },
-    /// A branch cannot be undone without a person.
+    /// A branch cannot be undone until an operator resolves it.
     Blocked {
         /// The transaction.
         xid: Xid,
         /// The branch.
         branch: BranchId,
-        /// Why.
+        /// The reason, for display.
         reason: String,
     },
-    /// A person has asked to try the blocked branches again.
+    /// Retries the undo of all blocked branches.
     Retry {
         /// The transaction.
         xid: Xid,
     },
-    /// Time passes: deadlines fall, outcomes are forgotten.
+    /// Advances time: transactions time out and old outcomes are forgotten.
     Tick,
-    /// A person has decided how a blocked branch ends.
+    /// An operator resolves a branch.
     Resolve {
         /// The transaction.
         xid: Xid,
         /// The branch.
         branch: BranchId,
-        /// How it ends.
+        /// The chosen resolution.
         how: Resolution,
-        /// Who decided, as they call themselves.
+        /// The operator's name.
         by: String,
-        /// Why, for people.
+        /// The reason, for display.
         reason: String,
     },
-    /// `Register` with keys that others may hold at the same time, none of them alone.
+    /// `Register` with additional shared locks.
     RegisterShared {
         /// The transaction.
         xid: Xid,
-        /// The attempt.
+        /// The branch.
         branch: BranchId,
-        /// Where.
+        /// The resource name.
         resource: String,
-        /// What it wrote.
+        /// Keys to lock exclusively.
         keys: Vec<LockKey>,
-        /// What must stay as it is.
+        /// Keys to lock in shared mode.
         shared: Vec<LockKey>,
     },
-    /// `RegisterShared` on a database that is known by more than its resource's name.
+    /// `RegisterShared` with the identity of the database.
     RegisterOn {
         /// The transaction.
         xid: Xid,
-        /// The attempt.
+        /// The branch.
         branch: BranchId,
-        /// Where.
+        /// The resource name.
         resource: String,
-        /// On which database of that name.
+        /// The identity of the database.
         lineage: Lineage,
-        /// What it wrote.
+        /// Keys to lock exclusively.
         keys: Vec<LockKey>,
-        /// What must stay as it is.
+        /// Keys to lock in shared mode.
         shared: Vec<LockKey>,
     },
-    /// `Begin` for one of several who share the coordinator and must not meet.
+    /// `Begin` for a tenant.
     BeginFor {
-        /// Its name.
+        /// The transaction.
         xid: Xid,
-        /// What people call it.
+        /// A label for operators.
         name: String,
         /// How long it may stay undecided.
         timeout_ms: u64,
-        /// Whose it is.
+        /// The tenant that owns it.
         tenant: String,
     },
-    /// What follows in this command was decided by the leader of this term, from what it knew then: if another one puts
-    /// it into the log, none of it happens.
+    /// The rest of this command is based on the memory of this term's leader. If the command reaches the log
+    /// in another term, none of it is applied.
     Led {
-        /// The term of Raft.
+        /// The Raft term.
         term: u64,
     },
-    /// A new node of the cluster gets its number, which no node has had before; `Registered` tells it.
+    /// Allocates a node id that was never used. The reply is `Registered` with that id.
     Number {
-        /// The largest number that is taken now.
+        /// The highest id in use.
         above: u64,
     },
 }
 
-/// How a person ends a branch that cannot end by itself.
+/// How an operator ends a branch that cannot finish by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Resolution {
-    /// The undo is tried again, as it was before.
+    /// Tries the normal undo again.
     Retry,
-    /// Its rows become what they were before it, whatever stands there now.
+    /// Writes the before images, overwriting dirty rows.
     Restore,
-    /// Nothing of it is undone.
+    /// Leaves all rows as they are.
     KeepCurrent,
-    /// Its database is gone for good, and nothing can be done there.
+    /// Gives up on the branch, because its database is permanently lost.
     Gone,
 }
 
 impl Resolution {
-    /// The word used in JSON, in the timeline and by the command line.
+    /// The name used in JSON, the timeline and the CLI.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Retry => "retry",
@@ -171,38 +174,38 @@ impl Resolution {
     }
 }
 
-/// The answer to an entry.
+/// The reply to an entry.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Noted, or was so already.
+    /// Applied, now or earlier.
     Done,
-    /// The branch's place in its transaction.
+    /// The branch's sequence number, or the new node id.
     Registered(u64),
-    /// Where the transaction stands, and why.
+    /// The transaction's status and its reason.
     Status(TxStatus, String),
-    /// The registered branches are others than those the commit named: look again.
+    /// The commit named other branches than those registered. The leader must check again.
     BranchesChanged,
-    /// No, and nothing was changed.
+    /// Refused; nothing was changed.
     Refused(Refusal),
-    /// Nothing was changed: whoever asked leads no more.
+    /// Nothing was changed, because the proposer is no longer the leader.
     Deposed,
 }
 
-/// What an applied entry means to the leader's memory.
+/// What the leader must react to after an entry is applied.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Effects {
     /// Transactions decided by this entry.
     pub decided: Vec<Xid>,
-    /// Transactions whose branches moved after the decision.
+    /// Decided transactions in which a branch changed status.
     pub moved: Vec<Xid>,
-    /// Keys that somebody holds no more, or no more alone, by resource.
+    /// Keys that were released or downgraded to shared, by resource.
     pub freed: Vec<(String, Keys)>,
-    /// Transactions of which nothing is known any more.
+    /// Transactions that are no longer retained in full.
     pub forgotten: Vec<Xid>,
 }
 
 impl Effects {
-    /// Adds what a later entry meant.
+    /// Appends the effects of a later entry.
     pub fn merge(&mut self, mut later: Self) {
         self.decided.append(&mut later.decided);
         self.moved.append(&mut later.moved);
@@ -216,7 +219,7 @@ impl Effects {
         }
     }
 
-    /// Nothing to do.
+    /// Whether there are no effects.
     pub fn is_empty(&self) -> bool {
         self.decided.is_empty() && self.moved.is_empty() && self.freed.is_empty() && self.forgotten.is_empty()
     }

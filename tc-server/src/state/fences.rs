@@ -1,14 +1,14 @@
-//! Fences: nobody comes to hold a key of a table around which another transaction has put one.
+//! Fences: a transaction cannot start locking keys in a table that another transaction has fenced.
 //!
-//! Who holds a key within already goes on, so that he can finish: the fence's holder waits for that by a check. From the moment at
-//! which that finds nobody within, nobody is let in.
+//! A transaction that already holds a key inside the fence may continue, so that it can finish. The fence's
+//! holder waits for that with a Check. Once a Check finds no holder inside, none can enter.
 
 use super::{Key, Keys, Locks, Transaction};
 use atone_protocol::{EXISTENCE, FENCE, Xid};
 use std::collections::BTreeSet;
 
 impl Locks {
-    /// A fence that keeps a transaction from these keys, and whose it is.
+    /// A fence that keeps `tx` from these keys, and its holder.
     pub(super) fn fence_against(
         &self,
         tx: &Transaction,

@@ -1,7 +1,7 @@
-//! A lock key as the state keeps it: ten million of them must fit beside each other.
+//! The compact form of a lock key, sized for ten million held locks.
 //!
-//! Table and index are shared by all keys of an index, the rest of a key is one allocation, which the table of locks and
-//! the branches that need the key share.
+//! All keys of an index share the table and index names. The rest of a key is one allocation, shared by the
+//! lock table and the branches.
 
 use atone_protocol::LockKey;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeSeq};
@@ -14,17 +14,17 @@ pub(super) struct Space {
     index: String,
 }
 
-/// What two keys are compared by.
+/// The parts of a key that comparisons use.
 pub(super) trait Identity {
     /// Table, index, value.
     fn identity(&self) -> (&str, &str, &[u8]);
 }
 
-/// A key.
+/// A lock key.
 #[derive(Clone)]
 pub struct Key {
     space: Arc<Space>,
-    /// The length of the value in four bytes, the value, and how people write it.
+    /// The value's length in four bytes, the value, and its display form.
     body: Arc<[u8]>,
 }
 
@@ -45,7 +45,7 @@ impl Key {
         &self.space.index
     }
 
-    /// It locks no row, but keeps others out of a table.
+    /// Whether this is a fence rather than a row lock.
     pub(super) fn is_fence(&self) -> bool {
         atone_protocol::is_fence(self.index(), self.halves().0)
     }
@@ -55,12 +55,12 @@ impl Key {
         rest.split_at_checked(u32::from_le_bytes(*length) as usize).unwrap_or((rest, &[]))
     }
 
-    /// As people write it.
+    /// The value for display.
     pub fn shown(&self) -> &str {
         std::str::from_utf8(self.halves().1).unwrap_or_default()
     }
 
-    /// As everybody else knows it.
+    /// Converts to the protocol's form.
     pub fn to_lock_key(&self) -> LockKey {
         LockKey {
             table: self.table().to_owned(),
@@ -161,12 +161,13 @@ impl<'a> Borrow<dyn Identity + 'a> for Key {
     }
 }
 
-/// Keys of a branch: sorted, each once. They are stored by index, whose name is written once.
+/// The keys of a branch, sorted and unique. They are serialized in groups by index, so that each name is
+/// stored once.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Keys(Vec<Key>);
 
 impl Keys {
-    /// In order.
+    /// Sorts the keys and removes duplicates.
     pub fn new(mut keys: Vec<Key>) -> Self {
         keys.sort_unstable();
         keys.dedup();
@@ -174,12 +175,12 @@ impl Keys {
         Self(keys)
     }
 
-    /// Is it one of them?
+    /// Whether the set contains `key`.
     pub fn has(&self, key: &Key) -> bool {
         self.0.binary_search(key).is_ok()
     }
 
-    /// The first of a table.
+    /// The first key in a table.
     pub fn first_of(&self, table: &str) -> Option<&Key> {
         let at = self.0.partition_point(|key| key.table() < table);
         self.0.get(at).filter(|key| key.table() == table)
@@ -207,7 +208,7 @@ impl IntoIterator for Keys {
     }
 }
 
-/// The keys of one index, on their way out.
+/// Serializes the keys of one index.
 struct Values<'a>(&'a [Key]);
 
 impl Serialize for Values<'_> {

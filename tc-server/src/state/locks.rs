@@ -1,4 +1,5 @@
-//! Global locks: a key of a resource is held by one transaction alone, or shared by several. Who waits is not replicated.
+//! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not
+//! replicated.
 
 use super::Undone;
 use super::key::{Identity, Key, Keys, Space};
@@ -17,16 +18,16 @@ pub struct Lock {
     pub key: LockKey,
 }
 
-/// By whom a key is held: one alone, any of whose branches may use it again, or several, none of which changes it.
+/// The holders of a key. Any branch of a holding transaction may lock the key again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold(Holders);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Holders {
-    /// In halves: a whole one would be aligned so that ten million locks took 80 MB more.
+    /// The xid as two halves: the alignment of a `u128` would add 80 MB for ten million locks.
     Alone([u64; 2]),
-    /// Boxed, since there are many locks and few of these.
-    #[allow(clippy::box_collection)] // It is about the size of the others.
+    /// Boxed to keep the enum small, since shared locks are rare.
+    #[allow(clippy::box_collection)] // The box keeps the enum small.
     Shared(Box<BTreeSet<Xid>>),
 }
 
@@ -40,7 +41,7 @@ impl Hold {
         Self(Holders::Alone([(xid >> 64) as u64, xid as u64]))
     }
 
-    /// All who hold it.
+    /// All holders.
     pub fn holders(&self) -> impl Iterator<Item = Xid> {
         let (one, many) = match &self.0 {
             Holders::Alone(xid) => (Some(whole(*xid)), None),
@@ -49,18 +50,18 @@ impl Hold {
         one.into_iter().chain(many.into_iter().flat_map(|all| all.iter()).copied())
     }
 
-    /// Others may hold it too.
+    /// Whether the lock is shared.
     pub fn is_shared(&self) -> bool {
         matches!(self.0, Holders::Shared(_))
     }
 
-    /// Those who keep `xid` from having it, `shared` or alone.
+    /// The holders that conflict with a shared or exclusive request by `xid`.
     pub fn against(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
         let none = shared && self.is_shared();
         self.holders().filter(move |who| !none && Some(*who) != xid)
     }
 
-    /// It is held by this one.
+    /// Whether `xid` is a holder.
     pub fn is_by(&self, xid: Xid) -> bool {
         match &self.0 {
             Holders::Alone(who) => whole(*who) == xid,
@@ -69,13 +70,13 @@ impl Hold {
     }
 }
 
-/// All locks, by resource and then by key. They follow from the branches, and so are not stored.
+/// All locks, by resource and key. They are derived from the branches and not stored.
 #[derive(Debug, Clone, Default)]
 pub struct Locks {
     resources: BTreeMap<String, BTreeMap<Key, Hold>>,
-    /// Those among them that stand for the existence of a row and are held alone: they are asked for table by table.
+    /// An index of the exclusive existence locks, which are checked by table.
     existence: BTreeMap<String, BTreeSet<Key>>,
-    /// Each table and index of which a key was ever held.
+    /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
     undone: Undone,
 }
@@ -89,12 +90,12 @@ impl Locks {
         self.undone = undone;
     }
 
-    /// One who is rolled back has undone what he did to these.
+    /// Counts a completed undo in the tables of these keys.
     pub(super) fn note_undone(&mut self, resource: &str, keys: &Keys) {
         self.undone.note(resource, keys.iter().map(Key::table));
     }
 
-    /// Who holds a key.
+    /// The holders of a key.
     pub fn hold(&self, resource: &str, key: &LockKey) -> Option<&Hold> {
         self.resources.get(resource)?.get(key as &dyn Identity)
     }
@@ -107,7 +108,7 @@ impl Locks {
         self.resources.get(resource)?.get_key_value(key)
     }
 
-    /// The first key of a table that another transaction holds; fences are none.
+    /// The first key in a table that another transaction holds, ignoring fences.
     pub fn held_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
@@ -117,7 +118,7 @@ impl Locks {
             .find_map(|(key, hold)| Some((key, hold.against(but, false).next()?)))
     }
 
-    /// The first row of a table whose existence another transaction holds alone.
+    /// The first existence lock in a table that another transaction holds exclusively.
     pub fn held_alone_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
@@ -142,12 +143,12 @@ impl Locks {
         self.resources.values().map(BTreeMap::len).sum()
     }
 
-    /// None is held.
+    /// Whether no key is held.
     pub fn is_empty(&self) -> bool {
         self.resources.is_empty()
     }
 
-    /// The first of these keys that another transaction holds in a way that keeps `xid` from it.
+    /// The first of these keys on which another transaction's lock conflicts with `xid`.
     pub(super) fn conflict<'k>(
         &self,
         resource: &str,
@@ -159,7 +160,7 @@ impl Locks {
         keys.iter().find_map(|key| Some((key, held.get(key)?.against(Some(xid), shared).next()?)))
     }
 
-    /// Takes keys that nobody stands in the way of. Afterwards they share their memory with the table.
+    /// Locks keys that have no conflict. Afterwards `keys` shares its allocations with the table.
     pub(super) fn take(&mut self, resource: &str, keys: &mut Keys, shared: bool, xid: Xid) {
         if keys.is_empty() {
             return;
@@ -192,7 +193,7 @@ impl Locks {
         }
     }
 
-    /// `xid` needs the key no more. Did it hold it?
+    /// Releases `xid`'s lock. Returns whether it held one.
     pub(super) fn free(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let Some(locks) = self.resources.get_mut(resource) else { return false };
         let Some(hold) = locks.get_mut(key).filter(|hold| hold.is_by(xid)) else { return false };
@@ -210,7 +211,7 @@ impl Locks {
         true
     }
 
-    /// `xid` changes the key no more, but still needs that nobody else does. Did it hold it alone?
+    /// Downgrades `xid`'s exclusive lock to shared. Returns whether it held one.
     pub(super) fn share(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let hold = self.resources.get_mut(resource).and_then(|locks| locks.get_mut(key));
         let Some(hold) = hold.filter(|hold| hold.is_by(xid) && !hold.is_shared()) else { return false };
@@ -229,7 +230,7 @@ impl Locks {
     }
 }
 
-/// No key of a table stands before this.
+/// A key that sorts before all keys of a table.
 fn first_of(table: &str) -> LockKey {
     LockKey { table: table.to_owned(), index: String::new(), key: Vec::new(), shown: String::new() }
 }

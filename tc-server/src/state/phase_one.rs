@@ -1,4 +1,4 @@
-//! Branches while nothing is decided: registered with all their keys, or failed.
+//! Phase one: registering a branch with its locks, and recording a failed branch.
 
 use super::apply::{finished, invalid};
 use super::{
@@ -36,10 +36,10 @@ impl State {
             return Reply::Refused(Refusal::RollbackOnly { reason: reason.clone() });
         }
         if resource.is_empty() {
-            return invalid("a branch without a resource");
+            return invalid("the branch names no resource");
         }
         if tx.branches.len() >= MAX_BRANCHES {
-            return invalid("the global transaction has 10000 branches, which is the most");
+            return invalid("the global transaction has reached the limit of 10000 branches");
         }
         let mut keys = Keys::new(keys.into_iter().map(Key::from).collect());
         let shared = shared.into_iter().map(Key::from).filter(|key| !keys.has(key));
@@ -82,15 +82,15 @@ impl State {
         match tx.decision {
             None => {}
             Some(Decision::Commit) => return finished(tx),
-            // The guard insert will find out by itself.
+            // The guard insert of the rollback will find that the branch never committed.
             Some(Decision::Rollback(_)) => return Reply::Done,
         }
         let tx = Arc::make_mut(tx);
         let known = tx.branches.contains_key(&branch);
         if !known && tx.branches.len() >= MAX_BRANCHES {
-            return invalid("the global transaction has 10000 branches, which is the most");
+            return invalid("the global transaction has reached the limit of 10000 branches");
         }
-        // Remembered when unknown, so that a Register that comes late is refused.
+        // An unknown branch is recorded too, so that a late Register is refused.
         let failed = tx.branches.entry(branch).or_insert_with(|| Branch {
             resource: String::new(),
             lineage: None,
@@ -117,7 +117,7 @@ impl State {
     }
 }
 
-/// Frees the keys of `branch` that no other unfinished branch of its transaction needs.
+/// Releases the keys of `branch` that no other open branch of its transaction needs.
 pub(super) fn release(
     locks: &mut super::Locks,
     xid: Xid,

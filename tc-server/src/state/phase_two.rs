@@ -1,4 +1,4 @@
-//! The decision, which is made once, and what follows from it.
+//! Phase two: the decision, which never changes, and the completion of branches.
 
 use super::apply::finished;
 use super::phase_one::release;
@@ -30,14 +30,15 @@ impl State {
         tx.tell(self.clock, EventKind::Commit, None, "");
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
-        // Of several local transactions in one database somebody may have seen some and not the others.
+        // With several branches in one database, a reader may have seen some and not others. Count that like
+        // an undo.
         for branch in tx.branches.values() {
             let beside = tx.branches.values().filter(|b| b.resource == branch.resource && !b.keys.is_empty());
             if beside.take(2).count() > 1 {
                 self.locks.note_undone(&branch.resource, &branch.keys);
             }
         }
-        // In the same entry: from here on the rows belong to everybody.
+        // Locks are released in the same entry as the decision.
         for branch in tx.branches.values_mut() {
             let keys = std::mem::take(&mut branch.keys).into_iter();
             let keys = keys.chain(std::mem::take(&mut branch.shared));
@@ -142,7 +143,7 @@ impl State {
         }
     }
 
-    /// The answer to whatever is asked of a transaction that is not there: how it ended, if that is known.
+    /// The reply for a transaction that is not retained in full: its outcome, if that is known.
     pub(super) fn ended(&self, xid: Xid) -> Reply {
         match self.status(xid) {
             Some((status, reason)) => Reply::Refused(Refusal::Finished { status, reason }),

@@ -1,4 +1,4 @@
-//! What a person decides about a blocked branch. The mode stays with the branch until it is done, or blocked again.
+//! An operator's resolution of a blocked branch. It stays in force until the branch is done or blocked again.
 
 use super::apply::invalid;
 use super::phase_one::release;
@@ -44,7 +44,7 @@ impl State {
         self.status_reply(xid)
     }
 
-    /// Its database will never be there again: nothing is asked of it any more.
+    /// Finishes a branch whose database is permanently lost, without a task.
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
         let how = Resolution::Gone;
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
@@ -72,28 +72,29 @@ impl State {
     }
 }
 
-/// What the timeline says.
+/// The timeline text. It is replicated, and `is_resolved_so` parses its first word, so the format must not
+/// change.
 fn story(how: Resolution, by: &str, reason: &str) -> String {
     let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     format!("{} by {by}{because}", how.as_str())
 }
 
-/// The same decision was the last one about this branch: it has come twice.
+/// Whether this repeats the last resolution of the branch.
 fn is_resolved_so(tx: &Transaction, branch: BranchId, how: Resolution) -> bool {
     let about = |kind| kind == EventKind::Resolve || kind == EventKind::Blocked;
     let last = tx.timeline.iter().rev().find(|e| e.branch == Some(branch) && about(e.kind));
     last.is_some_and(|e| e.kind == EventKind::Resolve && e.detail.split(' ').next() == Some(how.as_str()))
 }
 
-/// Why there is nothing to decide about a branch.
+/// Why the branch cannot be resolved.
 fn not_blocked(xid: Xid, branch: BranchId, now: &Branch) -> String {
     let what = match now.status {
-        BranchStatus::Registered => "is not blocked: nothing stands in its way so far",
+        BranchStatus::Registered => "is not blocked",
         BranchStatus::Failed => "never committed locally: there is nothing to undo",
-        BranchStatus::Done => "is done already",
+        BranchStatus::Done => "is already done",
         BranchStatus::Blocked => "is blocked",
-        BranchStatus::Restoring => "is being restored, as somebody decided before",
-        BranchStatus::Keeping => "is being left as it is, as somebody decided before",
+        BranchStatus::Restoring => "is already being resolved with --restore",
+        BranchStatus::Keeping => "is already being resolved with --keep-current",
     };
     format!("branch {branch} of global transaction {xid} {what}")
 }

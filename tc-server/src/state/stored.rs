@@ -1,4 +1,4 @@
-//! The state as snapshots hold it. What follows from the branches (the table of locks) is built anew.
+//! The snapshot formats of the state, current and old. The lock table is rebuilt from the branches.
 
 use super::{Branch, BranchStatus, Decision, Event, Key, Keys, Locks, Millis, State, Totals, Transaction};
 use atone_protocol::{BranchId, LockKey, Xid};
@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What version 4 stores: [`State`] as it is written.
+/// Version 4: the serialized fields of [`State`].
 #[derive(Deserialize)]
 pub(super) struct StateV4 {
     clock: Millis,
@@ -58,7 +58,7 @@ impl From<StateV4> for State {
     }
 }
 
-/// Version 3, in which transactions belong to nobody in particular.
+/// Version 3, without tenants.
 #[derive(Deserialize)]
 pub struct StateV3 {
     clock: Millis,
@@ -88,7 +88,7 @@ impl From<StateV3> for State {
     }
 }
 
-/// Version 2, in which no branch says on which database of its resource's name it ran.
+/// Version 2, without the lineage of branches.
 #[derive(Deserialize)]
 pub struct StateV2 {
     clock: Millis,
@@ -100,7 +100,7 @@ pub struct StateV2 {
     forgotten: Millis,
 }
 
-/// What has not changed of a transaction from version to version.
+/// The fields of a transaction that versions 1 to 3 share.
 #[derive(Deserialize)]
 struct TransactionOf<B> {
     name: String,
@@ -182,7 +182,7 @@ impl From<StateV2> for State {
 pub struct StateV1 {
     clock: Millis,
     transactions: BTreeMap<Xid, TransactionOf<BranchV1>>,
-    /// Who held what: `resource → key → (xid, branch, since)`.
+    /// The lock table: `resource → key → (xid, branch, since)`.
     locks: LocksV1,
     totals: Totals,
     deadlines: BTreeSet<(Millis, Xid)>,

@@ -1,4 +1,4 @@
-//! One global transaction and its branches. How they change is `apply`'s business.
+//! A global transaction and its branches. Only `State::apply` changes them.
 
 use super::{Key, Keys, MAX_EVENTS, Millis};
 use atone_protocol::{BranchId, Lineage, TxStatus};
@@ -8,61 +8,61 @@ use std::collections::BTreeMap;
 /// A global transaction.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// What people call it.
+    /// A label for operators.
     pub name: String,
     /// When its begin was proposed.
     pub begun_at: Millis,
-    /// Undecided at this time, it is rolled back.
+    /// It is rolled back if it is still undecided at this time.
     pub deadline_at: Millis,
-    /// What was decided; never changes once it is there.
+    /// The decision. It never changes once set.
     pub decision: Option<Decision>,
-    /// A branch failed: it can only be rolled back, and why.
+    /// Set, with the reason, when a branch fails. The transaction can then only roll back.
     pub rollback_only: Option<String>,
     /// When the last branch was done after the decision.
     pub finished_at: Option<Millis>,
-    /// By id.
+    /// The branches by id.
     pub branches: BTreeMap<BranchId, Branch>,
-    /// The next branch's sequence number; the first has 1.
+    /// The next branch's sequence number, starting at 1.
     pub next_sequence: u64,
-    /// What happened, in order.
+    /// Its events, oldest first.
     pub timeline: Vec<Event>,
-    /// Whose it is; nobody else is told that it exists. Empty where the coordinator is not shared.
+    /// The owning tenant, or empty. Other tenants cannot see the transaction.
     pub tenant: String,
 }
 
-/// What became of a transaction.
+/// The outcome decided for a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// Every branch stays.
     Commit,
-    /// Every branch is undone, and why.
+    /// Every branch is undone, for this reason.
     Rollback(String),
 }
 
 /// One attempt at a local transaction.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Branch {
-    /// Where; empty for a branch that failed before it was registered.
+    /// The resource name; empty for a branch that failed before it was registered.
     pub resource: String,
-    /// On which database of that name; None: not known, as of a branch of former times.
+    /// The identity of the database; `None` for a branch from an older log version.
     pub lineage: Option<Lineage>,
-    /// Its place in the transaction; branches are undone newest first.
+    /// Its order in the transaction. Branches are undone newest first.
     pub sequence: u64,
-    /// Where it stands.
+    /// Its status.
     pub status: BranchStatus,
     /// Why it is blocked.
     pub reason: String,
-    /// What it keeps locked alone now.
+    /// The keys it holds exclusively now.
     pub keys: Keys,
     /// How many keys it registered.
     pub registered_keys: u64,
-    /// What it keeps others from changing now.
+    /// The keys it holds shared now.
     pub shared: Keys,
     /// When it was registered.
     pub registered_at: Millis,
 }
 
-/// Where a branch stands.
+/// The status of a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BranchStatus {
     /// Locally committed, or about to be; to be finished in phase two.
@@ -71,28 +71,28 @@ pub enum BranchStatus {
     Failed,
     /// Phase two is done.
     Done,
-    /// Its rollback waits for a person.
+    /// Its rollback waits for an operator.
     Blocked,
-    /// A person has decided: its rows become what they were, whatever stands there now.
+    /// An operator chose to write the before images over the current rows.
     Restoring,
-    /// A person has decided: its rows stay as they are now.
+    /// An operator chose to keep the current rows.
     Keeping,
 }
 
 impl Branch {
-    /// What it keeps locked, in any way.
+    /// Its exclusive and shared keys.
     pub fn every_key(&self) -> impl Iterator<Item = &Key> {
         self.keys.iter().chain(self.shared.iter())
     }
 
-    /// It keeps this key locked, in any way.
+    /// Whether it holds this key in either mode.
     pub fn needs(&self, key: &Key) -> bool {
         self.keys.has(key) || self.shared.has(key)
     }
 }
 
 impl BranchStatus {
-    /// The word used in JSON.
+    /// The name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Registered => "registered",
@@ -104,7 +104,7 @@ impl BranchStatus {
         }
     }
 
-    /// Phase two is not done with it.
+    /// Whether phase two is still outstanding.
     pub fn is_open(self) -> bool {
         match self {
             Self::Registered | Self::Blocked | Self::Restoring | Self::Keeping => true,
@@ -113,22 +113,22 @@ impl BranchStatus {
     }
 }
 
-/// A line of a transaction's story.
+/// An event in a transaction's timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// When.
+    /// The time.
     pub at: Millis,
-    /// What.
+    /// What happened.
     pub kind: EventKind,
-    /// To which branch.
+    /// The branch concerned, if any.
     pub branch: Option<BranchId>,
-    /// For people; often empty.
+    /// Text for display; often empty.
     pub detail: String,
 }
 
 /// What can happen to a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs)] // The words are their own explanation.
+#[allow(missing_docs)] // The names are self-explanatory.
 pub enum EventKind {
     Begin,
     Register,
@@ -143,7 +143,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The word used in JSON.
+    /// The name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Begin => "begin",
@@ -161,7 +161,7 @@ impl EventKind {
 }
 
 impl Transaction {
-    /// Where it stands, as everybody outside sees it.
+    /// The externally visible status.
     pub fn status(&self) -> TxStatus {
         match (&self.decision, self.finished_at) {
             (None, _) => TxStatus::Active,
@@ -176,7 +176,7 @@ impl Transaction {
         self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }
 
-    /// Why it was or must be rolled back; empty when there is nothing to say.
+    /// Why it was or must be rolled back; empty otherwise.
     pub fn reason(&self) -> &str {
         match &self.decision {
             None => self.rollback_only.as_deref().unwrap_or_default(),
@@ -185,12 +185,12 @@ impl Transaction {
         }
     }
 
-    /// Branches that phase two has still to finish, by id.
+    /// The branches in status `Registered`, by id.
     pub fn registered(&self) -> impl Iterator<Item = (BranchId, &Branch)> {
         self.branches.iter().filter(|(_, b)| b.status == BranchStatus::Registered).map(|(id, b)| (*id, b))
     }
 
-    /// The keys it needs, each with its resource and the first branch that needs it, in order.
+    /// Its keys in order, each with its resource and the first branch that needs it.
     pub fn needs(&self) -> Vec<(&str, &Key, BranchId)> {
         let of = |(id, b): (&BranchId, &'_ Branch)| (*id, b.sequence);
         let mut needs: Vec<_> = self
@@ -209,7 +209,7 @@ impl Transaction {
         all.min_by_key(|(_, b)| b.sequence).map(|(id, b)| (*id, b))
     }
 
-    /// Locks it holds.
+    /// The number of locks it holds.
     pub fn lock_count(&self) -> usize {
         match self.branches.len() {
             1 => self.branches.values().map(|b| b.every_key().count()).sum(),

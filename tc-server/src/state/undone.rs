@@ -1,30 +1,33 @@
-//! How many undos have ended, and which was the last of each table: whoever read a table before that may have read what is no
-//! more. The commit of a transaction with several branches in one database counts as well: whoever read before it may have read
-//! what some of them did and not what the others did. Not stored: of two runs of a coordinator, or after a snapshot from another node, nothing can be compared.
+//! Counts completed undos and remembers the last one of each table, for read-committed checks.
+//!
+//! A read of a table before its last undo may have seen rows that no longer exist. The commit of a
+//! transaction with several branches in one database counts too: an earlier read may have seen only some of
+//! them. The counts are not stored, so they cannot be compared across runs or across an installed snapshot.
 
 use super::State;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Tables told apart; with more, all that are not known count as undone just then.
+/// Maximum tracked tables. On overflow the map restarts, and `floor` marks every table as just undone.
+/// Evicting single entries would be unsafe without raising `floor` in the same way.
 const TABLES: usize = 10_000;
 
-/// What was undone.
+/// Undo counts by resource and table.
 #[derive(Debug, Clone, Default)]
 pub struct Undone {
     count: u64,
-    /// Of a table that is not known, and of a resource: the last undo that may have been of it.
+    /// The last undo that may have affected an untracked table or resource.
     floor: u64,
     resources: BTreeMap<String, (u64, BTreeMap<String, u64>)>,
     tables: usize,
 }
 
 impl Undone {
-    /// Undos so far.
+    /// The number of undos so far.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Keys of these tables are held no more by one who was rolled back.
+    /// Records one undo that affected these tables.
     pub(super) fn note<'t>(&mut self, resource: &str, tables: impl Iterator<Item = &'t str>) {
         let tables: BTreeSet<&str> = tables.collect();
         if tables.is_empty() {
@@ -42,7 +45,7 @@ impl Undone {
         }
     }
 
-    /// Was anything of these tables, or of the whole resource (None), undone after so many?
+    /// Whether any of these tables (`None`: any table of the resource) was undone after undo number `count`.
     pub fn since(&self, count: u64, resource: &str, tables: Option<&[String]>) -> bool {
         if self.floor > count {
             return true;
@@ -54,7 +57,7 @@ impl Undone {
         }
     }
 
-    /// Another state stands in the place of the one this belonged to: anything may have been undone.
+    /// The counts after a snapshot has replaced the state: any table may have been undone.
     fn after_a_gap(&self) -> Self {
         let count = self.count + 1;
         Self { count, floor: count, ..Self::default() }
@@ -62,12 +65,12 @@ impl Undone {
 }
 
 impl State {
-    /// What was undone.
+    /// The undo counts.
     pub fn undone(&self) -> &Undone {
         self.locks.undone()
     }
 
-    /// A snapshot takes the place of `old`.
+    /// Continues the undo counts of `old`, which this snapshot replaces.
     pub fn succeed(&mut self, old: &Self) {
         self.locks.set_undone(old.undone().after_a_gap());
     }

@@ -1,4 +1,4 @@
-//! Questions people ask of the state. Nothing here changes it.
+//! Read-only queries of the state.
 
 use super::{Decision, Key, Lock, Millis, State};
 use atone_protocol::{BranchId, TxStatus, Xid};
@@ -9,57 +9,57 @@ use serde::{Deserialize, Serialize};
 pub struct Totals {
     /// Transactions begun.
     pub begun: u64,
-    /// Decided to commit.
+    /// Transactions committed.
     pub committed: u64,
-    /// Decided to roll back.
+    /// Transactions rolled back.
     pub rolled_back: u64,
-    /// Of those, by their deadline.
+    /// Rollbacks caused by a timeout.
     pub timed_out: u64,
     /// Branches registered.
     pub branches: u64,
 }
 
-/// So old that it can have no live branch anywhere.
+/// Whether the xid is too old to have a live branch.
 pub(super) fn past_horizon(xid: Xid, now: Millis) -> bool {
     xid.begun_ms().saturating_add(super::HORIZON_MS) < now
 }
 
-/// A held lock and where.
+/// One holder of one lock.
 #[derive(Debug, Clone, Copy)]
 pub struct LockRow<'a> {
     /// The resource.
     pub resource: &'a str,
     /// The key.
     pub key: &'a Key,
-    /// By whom.
+    /// The holder.
     pub xid: Xid,
-    /// By which of its branches first, of those that still need it.
+    /// The holder's first branch that still needs the lock.
     pub branch: BranchId,
-    /// Since when.
+    /// When that branch was registered.
     pub since: Millis,
-    /// Others may hold it too.
+    /// Whether the lock is shared.
     pub shared: bool,
 }
 
 impl LockRow<'_> {
-    /// The lock by itself.
+    /// The resource and key.
     pub fn lock(&self) -> Lock {
         Lock { resource: self.resource.to_owned(), key: self.key.to_lock_key() }
     }
 }
 
 impl State {
-    /// How many transactions are known, and of these how many are undecided.
+    /// The numbers of retained and of undecided transactions.
     pub fn counts(&self) -> (usize, usize) {
         (self.transactions.len(), self.deadlines.len())
     }
 
-    /// Undecided transactions, in no order that means anything.
+    /// Undecided transactions, in no particular order.
     pub fn active(&self) -> impl Iterator<Item = (Xid, &super::Transaction)> {
         self.deadlines.iter().filter_map(|(_, xid)| Some((*xid, self.transaction(*xid)?)))
     }
 
-    /// Where a transaction stands, and why; also when only its outcome is known.
+    /// A transaction's status and reason, even if only its outcome is retained.
     pub fn status(&self, xid: Xid) -> Option<(TxStatus, String)> {
         if let Some(tx) = self.transaction(xid) {
             return Some((tx.status(), tx.reason().to_owned()));
@@ -68,20 +68,20 @@ impl State {
         Some((if committed { TxStatus::Committed } else { TxStatus::RolledBack }, String::new()))
     }
 
-    /// A tick at `now` would change something.
+    /// Whether a tick at `now` would change anything.
     pub fn due(&self, now: Millis) -> bool {
         self.deadlines.first().is_some_and(|(at, _)| *at <= now)
             || self.next_to_forget(now).is_some()
             || self.next_outcome_to_forget(now).is_some()
     }
 
-    /// The finished transaction of which nothing, or only the outcome, is to be kept from `now` on.
+    /// The next finished transaction to drop, or to reduce to its outcome.
     pub(super) fn next_to_forget(&self, now: Millis) -> Option<(Millis, Xid)> {
         let (at, xid) = self.expiries.first().copied()?;
         (at <= now || self.expiries.len() > super::MAX_FINISHED).then_some((at, xid))
     }
 
-    /// The oldest outcome, if no late word of its transaction can come any more.
+    /// The oldest outcome, if no late message about its transaction can arrive any more.
     pub(super) fn next_outcome_to_forget(&self, now: Millis) -> Option<Xid> {
         self.outcomes.keys().next().copied().filter(|xid| past_horizon(*xid, now))
     }
@@ -102,7 +102,7 @@ impl State {
         tx.needs().into_iter().filter_map(row).collect()
     }
 
-    /// The held locks on what is `wanted`, in order, once for each that holds it.
+    /// The locks that match `wanted`, in order, with one row per holder.
     pub fn lock_rows(&self, wanted: impl Fn(&str, &Key) -> bool) -> impl Iterator<Item = LockRow<'_>> {
         let locks = self.locks.iter().filter(move |(resource, key, _)| wanted(resource, key));
         locks.flat_map(move |(resource, key, hold)| {
@@ -114,11 +114,11 @@ impl State {
         })
     }
 
-    /// What must always hold; the first law that does not is named. For tests and for a restored snapshot.
+    /// Checks the invariants and names the first violation. For tests and restored snapshots.
     pub fn check(&self) -> Result<(), String> {
         for (resource, key, hold) in self.locks.iter() {
             for xid in hold.holders() {
-                let tx = self.transaction(xid).ok_or(format!("a lock of the unknown {xid}"))?;
+                let tx = self.transaction(xid).ok_or(format!("a lock is held by the unknown transaction {xid}"))?;
                 if tx.decision == Some(Decision::Commit) {
                     return Err(format!("{xid} is committed and holds a lock"));
                 }
@@ -126,7 +126,7 @@ impl State {
                 let needed =
                     branches.any(|b| if hold.is_shared() { b.shared.has(key) } else { b.keys.has(key) });
                 if !needed {
-                    return Err(format!("a lock that {xid} does not need"));
+                    return Err(format!("{xid} holds a lock that no branch needs"));
                 }
             }
         }
@@ -140,11 +140,11 @@ impl State {
                 }
             }
             if tx.decision.is_none() != self.deadlines.contains(&(tx.deadline_at, xid)) {
-                return Err(format!("the deadline of {xid} is wrongly filed"));
+                return Err(format!("the deadline index is wrong for {xid}"));
             }
             let unfinished = tx.decision.is_some() && tx.finished_at.is_none();
             if unfinished != self.unfinished.contains(&xid) {
-                return Err(format!("{xid} is wrongly filed as unfinished or finished"));
+                return Err(format!("the index of unfinished transactions is wrong for {xid}"));
             }
             if tx.finished_at.is_some() && tx.branches.values().any(|b| b.status.is_open()) {
                 return Err(format!("{xid} is finished and has open branches"));

@@ -1,7 +1,7 @@
-//! The one stream to a coordinator: connect, gather what is ready into frames, match answers, reconnect.
+//! The stream to the coordinator: connecting, batching messages into frames, matching answers, reconnecting.
 //!
-//! Calls stay in `waiting` until answered and are sent again, under the same ids and in the same order, on the next
-//! stream. Notes (hints, reports) are sent once.
+//! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
+//! the same order. Reports are sent once.
 
 use super::{Again, ClientOptions, MAX_REQUEST, Reached, Shared};
 use crate::convert::{answer_from_wire, proxy_to_wire, task_from_wire, whose_from_wire, yield_from_wire};
@@ -21,37 +21,37 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
 
-/// Messages in a frame, and about how many bytes: a frame must stay far under the receiver's limit.
+/// Maximum messages and approximate maximum bytes in a frame, well below the receiver's limit.
 const FRAME_MESSAGES: usize = 256;
 const FRAME_BYTES: usize = 1 << 20;
 /// Frames handed to the transport and not yet written.
 const FRAMES: usize = 8;
-/// A coordinator that is stopped accepts connections and says nothing: the next one is asked soon.
+/// Short, because a frozen coordinator accepts connections but never answers.
 const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const ALIVE: Duration = Duration::from_millis(1_500);
-/// How often a node that does not lead may name another one, before all are asked again.
+/// Maximum leader redirects before the list of coordinators is tried again.
 const HOPS: usize = 3;
-/// A node that could not be reached is not asked again within this because another one takes it for the leader still.
+/// For this long, redirects to an unreachable node are ignored: followers may still take it for the leader.
 const SHUNNED: Duration = Duration::from_secs(1);
-/// After a coordinator must not be used.
+/// Pause after a coordinator's log was rejected.
 const DENIED: Duration = Duration::from_secs(2);
-/// After a coordinator has refused a database because another has its name.
+/// Pause after a coordinator refused a database because its name is in use.
 const TAKEN: Duration = Duration::from_secs(15);
 
 pub(super) enum Outgoing {
-    /// To be answered; the reply is closed when nobody waits any more.
+    /// Expects an answer. `reply` is closed when the caller stops waiting.
     Call { id: u64, body: Body, reply: oneshot::Sender<Answer> },
-    /// Not answered.
+    /// Expects no answer.
     Note(wire::ProxyMessage),
 }
 
-/// The bytes of a request on the wire.
+/// The encoded size of a request.
 pub(super) fn size(body: &Body) -> usize {
     body.encoded_len()
 }
 
-/// 50 ms doubling to 300 ms, each anywhere between its half and its whole: a new leader should not wait for its proxies.
+/// Doubles from 50 ms to 300 ms, with jitter. The cap is low so that proxies find a new leader quickly.
 pub(super) struct Backoff(Duration);
 
 impl Default for Backoff {
@@ -73,7 +73,7 @@ struct Waiting {
     reply: oneshot::Sender<Answer>,
 }
 
-/// What the coordinator says unasked goes here: tasks and errands.
+/// Queues for the messages that the coordinator initiates: tasks and deadlock requests.
 type Unasked = (mpsc::Sender<Task>, mpsc::Sender<Errand>);
 
 type Calls = Mutex<BTreeMap<u64, Waiting>>;
@@ -84,9 +84,9 @@ pub(super) struct Connection {
     queue: mpsc::Receiver<Outgoing>,
     unasked: Unasked,
     waiting: Calls,
-    /// A coordinator has taken it once.
+    /// A coordinator has accepted this proxy at least once.
     known: bool,
-    /// One that must not be used was there, and none since that may.
+    /// A coordinator's log was rejected, and none has been accepted since.
     denied: bool,
 }
 
@@ -94,13 +94,13 @@ pub(super) struct Connection {
 enum End {
     /// The last client is gone.
     NoClient,
-    /// It does not lead, and names who does.
+    /// The node is not the leader and redirects to this address.
     Follow(String),
-    /// There is another hello to say.
+    /// The stream must be reopened with a new hello.
     Anew,
-    /// Another database has the name of one of ours.
+    /// Another database uses the name of one of ours.
     Taken(String),
-    /// It must not be used.
+    /// The coordinator's log was rejected.
     Denied(String),
     Broken(String),
 }
@@ -115,11 +115,11 @@ impl Connection {
         Self { options, shared, queue, unasked, waiting: Mutex::default(), known: false, denied: false }
     }
 
-    /// Connects, converses, and again, until no client is left.
+    /// Connects and reconnects until no client is left.
     pub(super) async fn run(mut self) {
         let addresses = self.options.coordinators.clone();
         let mut backoff = Backoff::default();
-        // What was said of each address last.
+        // The last error logged for each address.
         let mut told = BTreeMap::new();
         let mut failed = BTreeMap::new();
         loop {
@@ -152,19 +152,20 @@ impl Connection {
                     End::Broken(why) => why,
                 };
                 failed.insert(address.clone(), Instant::now());
-                // One line when the trouble begins, or is another; the tries that follow are for who asks for them.
+                // Warn once per distinct error. Repeats are logged at debug level.
                 self.shared.trouble().clone_from(&why);
                 if told.get(&address) == Some(&why) {
-                    tracing::debug!(%address, "no coordinator: {why}");
+                    tracing::debug!(%address, "no coordinator connection: {why}");
                 } else {
-                    tracing::warn!(%address, "no coordinator: {why}; trying again");
+                    tracing::warn!(%address, "no coordinator connection: {why}; retrying");
                     told.insert(address, why);
                 }
             }
             if self.queue.is_closed() && self.queue.is_empty() {
                 return;
             }
-            // Whose name it is may be away for a moment, and must find it free. A proxy that was taken once is one of those.
+            // The proxies that own the name may be disconnected briefly, and must find it free when they
+            // return. A proxy that was accepted before is such an owner, so it does not wait.
             let pause = match (taken && !self.known, self.denied) {
                 (true, _) => TAKEN,
                 (false, true) => DENIED,
@@ -202,7 +203,7 @@ impl Connection {
         end
     }
 
-    /// The stream is open once the coordinator has read and accepted our hello.
+    /// The stream is open once the coordinator has accepted the hello.
     async fn open(
         &self,
         address: &str,
@@ -210,7 +211,7 @@ impl Connection {
         written: mpsc::Receiver<wire::FromProxy>,
     ) -> Result<Streaming<wire::ToProxy>, End> {
         let broken = |why: String| End::Broken(why);
-        // What is to be said anew is said now.
+        // This hello is current, so clear any pending request for a new one.
         tokio::select! {
             biased;
             () = self.shared.anew.notified() => {}
@@ -234,18 +235,18 @@ impl Connection {
                 None if status.code() == Code::AlreadyExists => Err(End::Taken(tls::reason(&status))),
                 None => Err(broken(tls::reason(&status))),
             },
-            Err(_) => Err(broken("it does not answer".to_owned())),
+            Err(_) => Err(broken("connection timed out".to_owned())),
         }
     }
 }
 
-/// What a proxy says first.
+/// The first message of a stream.
 pub(super) fn hello(proxy: &str, resources: Vec<Resource>, tenant: &str) -> wire::ProxyMessage {
     let (proxy, tenant) = (proxy.to_owned(), tenant.to_owned());
     proxy_to_wire(FromProxy::Hello { version: VERSION, proxy, resources, tenant })
 }
 
-/// How a coordinator is connected to.
+/// Connection settings for a coordinator.
 pub(super) fn endpoint(address: &str) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| format!("'{address}' is not host:port ({error})"))?;
@@ -259,14 +260,15 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, String> {
 }
 
 impl Connection {
-    /// Why this coordinator must not be used: its log denies what was known before, here or to the witness.
+    /// Why this coordinator must not be used: its log contradicts a position that this proxy or a database
+    /// has recorded.
     async fn objection(&self, metadata: &MetadataMap) -> Option<String> {
         let now = Reached::read(metadata.get(LOG)?.to_str().ok()?)?;
         let denies = |before: &Reached| now.denies(before);
         if let Some(why) = self.shared.log().as_ref().and_then(denies) {
             return Some(why);
         }
-        // One leader is asked about once; whoever doubts meanwhile has it asked about again.
+        // Each leader is verified once, unless a new check is requested meanwhile.
         let same = self.shared.log().as_ref().is_some_and(|before| before.run == now.run);
         if !(self.shared.vouched.swap(true, Ordering::AcqRel) && same)
             && let Some(witness) = self.shared.witness.get()
@@ -300,8 +302,8 @@ async fn write(
         let Some(first) = queue.recv().await else { return End::NoClient };
         let busy = !locked(waiting).is_empty() || !queue.is_empty();
         let mut frame = wire::FromProxy { messages: admit(first, waiting).into_iter().collect() };
-        // The first of several callers wakes this task before the others have run: let them, and send one frame.
-        // A call is in `waiting` before anything is awaited here, so a stream that breaks now loses none.
+        // The first of several callers wakes this task before the others have run. Yield to them and send one
+        // frame. The call is already in `waiting`, so it is not lost if the stream breaks now.
         if busy {
             tokio::task::yield_now().await;
         }
@@ -322,7 +324,7 @@ async fn write(
     }
 }
 
-/// The message to send, noted as waiting for its answer; none when its caller has given up.
+/// Records a call as waiting and returns its message; `None` if the caller has given up.
 fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
     match outgoing {
         Outgoing::Note(message) => Some(message),
@@ -364,12 +366,12 @@ async fn read(
     (tasks, errands): &Unasked,
     (frames, shared): (&mpsc::Sender<wire::FromProxy>, &Shared),
 ) -> End {
-    // What does not fit is said again while it is of use.
+    // Dropped when the queue is full: the coordinator repeats the requests it still needs.
     let ask = |errand| drop(errands.try_send(errand));
     loop {
         let frame = match inbound.message().await {
             Ok(Some(frame)) => frame,
-            Ok(None) => return End::Broken("it closed the stream".to_owned()),
+            Ok(None) => return End::Broken("the coordinator closed the stream".to_owned()),
             Err(status) => return End::Broken(tls::reason(&status)),
         };
         if let Some(log) = shared.log().as_mut() {
@@ -399,11 +401,11 @@ async fn read(
     }
 }
 
-/// Hands a task over; a full queue must not hold up the answers behind it.
+/// Queues a task for the proxy. A full queue must not delay the answers that follow.
 fn give(task: Task, tasks: &mpsc::Sender<Task>, frames: &mpsc::Sender<wire::FromProxy>) {
     if let Err(refused) = tasks.try_send(task) {
         let task = refused.into_inner().id;
-        let busy = TaskOutcome::Retry("this proxy has too many tasks waiting".to_owned());
+        let busy = TaskOutcome::Retry("the proxy's task queue is full".to_owned());
         let report = proxy_to_wire(FromProxy::Report { task, outcome: busy, primary: String::new() });
         let _ = frames.try_send(wire::FromProxy { messages: vec![report] });
     }

@@ -1,4 +1,4 @@
-//! The primaries that the proxy's looks have found: what a hello may say, and what was said a moment ago.
+//! The primaries that the proxy's probes found: which to name in a hello, and which were just reported.
 
 use crate::Lineage;
 use crate::messages::Resource;
@@ -7,9 +7,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A hello names a primary only if it was seen since then: an older sight could be of one that is it no more.
+/// A hello names a primary only if it was probed this recently. An older one may have been replaced.
 const FRESH: Duration = Duration::from_secs(3);
-/// The same sight is not told twice within this.
+/// Minimum interval between reports of an unchanged primary.
 const AGAIN: Duration = Duration::from_millis(500);
 
 struct Sight {
@@ -20,7 +20,7 @@ struct Sight {
     told: Instant,
 }
 
-/// By resource.
+/// Keyed by resource name.
 pub(super) struct Primaries(Mutex<BTreeMap<String, Sight>>);
 
 impl Primaries {
@@ -30,7 +30,7 @@ impl Primaries {
         primaries
     }
 
-    /// These, just seen, and no others.
+    /// Replaces all resources with these, which were just probed.
     pub(super) fn serve(&self, resources: &[Resource]) {
         let now = Instant::now();
         let sight = |r: &Resource| {
@@ -44,7 +44,7 @@ impl Primaries {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A look has found it. Is that worth telling?
+    /// Records a probe's result. Returns whether to report it.
     pub(super) fn seen(&self, now: Instant, resource: &str, primary: &str) -> bool {
         let mut sights = self.sights();
         match sights.get_mut(resource) {
@@ -64,7 +64,7 @@ impl Primaries {
         }
     }
 
-    /// For a hello: every resource, with its primary if that is fresh.
+    /// All resources for a hello, each with its primary if that was probed recently.
     pub(super) fn now(&self, now: Instant) -> Vec<Resource> {
         let fresh = |sight: &Sight| {
             if now.duration_since(sight.at) < FRESH { sight.primary.clone() } else { String::new() }

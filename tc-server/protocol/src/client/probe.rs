@@ -1,4 +1,4 @@
-//! One look at one coordinator, for who wants to know whether a proxy would get along with it.
+//! One-off connections that check whether a coordinator would accept a proxy.
 
 use super::connection::{endpoint, hello};
 use super::{ClientOptions, Reached};
@@ -13,18 +13,18 @@ use tonic::metadata::MetadataMap;
 
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// A coordinator that answers.
+/// The result of a successful probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probed {
-    /// It leads; else it names who does, or nobody (empty).
+    /// `None` if the node is the leader. Otherwise the leader's address, or empty if there is no leader.
     pub leader: Option<String>,
-    /// By how many seconds its clock is ahead of ours, if it has told the time.
+    /// Seconds by which its clock is ahead of ours, if it sent the time.
     pub ahead: Option<i64>,
-    /// How far its log has come, if it leads.
+    /// Its log position, if it is the leader.
     pub log: Option<Reached>,
 }
 
-/// Says hello as a proxy without databases does, and leaves. Err: why it would not have one.
+/// Sends a hello without databases and disconnects. The error says why a proxy would be refused.
 pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result<Probed, String> {
     let hello = hello("atone doctor", Vec::new(), tenant);
     say(address, tls, hello).await.map_err(|unfit| match unfit {
@@ -32,8 +32,8 @@ pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result
     })
 }
 
-/// Would the coordinator that leads have a proxy with these databases? How far its log has come, or why not. While none answers,
-/// nobody says no.
+/// Checks whether the leader would accept a proxy with these databases, and returns its log position. Returns
+/// `Ok(None)` if no leader answers.
 pub async fn accepts(options: &ClientOptions) -> Result<Option<Reached>, String> {
     let mut rest = options.coordinators.clone();
     let mut asked = BTreeSet::new();
@@ -52,11 +52,11 @@ pub async fn accepts(options: &ClientOptions) -> Result<Option<Reached>, String>
     Ok(None)
 }
 
-/// Why a coordinator has no use for a hello.
+/// Why a hello failed.
 enum Unfit {
-    /// It says why.
+    /// The coordinator refused it for this reason.
     Refused(String),
-    /// It says nothing, or nothing of the hello.
+    /// The coordinator was unreachable, or failed for another reason.
     Unreached(String),
 }
 
@@ -88,7 +88,7 @@ async fn say(address: &str, tls: Option<Arc<Tls>>, hello: wire::ProxyMessage) ->
     }
 }
 
-/// Every answer over HTTP says when it was made, to the second.
+/// Every HTTP response has a `date` header, accurate to a second.
 fn ahead(metadata: &MetadataMap) -> Option<i64> {
     let theirs =
         jiff::fmt::rfc2822::parse(metadata.get("date")?.to_str().ok()?).ok()?.timestamp().as_second();

@@ -1,26 +1,30 @@
-//! How far the log of the coordinators has come. One that knows less than was known before was restored from an old backup, and one
-//! of another cluster has begun anew, on a disk that was empty: either would take transactions for undecided, or unknown, that are
-//! committed.
+//! The position of a cluster's Raft log, used to detect a coordinator that has lost data.
+//!
+//! A log that lacks a known entry was restored from an old backup. A log with another cluster id was started
+//! on an empty disk. Either would treat committed transactions as undecided or unknown.
 
 use std::fmt;
 use std::pin::Pin;
 
-/// How far the log of a cluster has come.
+/// The position of a cluster's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reached {
-    /// Which cluster.
+    /// The cluster id.
     pub cluster: String,
-    /// The last entry that its leader had applied.
+    /// The index of the last entry that the leader had applied.
     pub entry: u64,
-    /// By which this leader's time is told from all others, those of the same node too.
+    /// Random id of this period of leadership (a "run"). It differs even when the same node leads again.
     pub run: String,
-    /// How much it had applied when it began: no less than any leader of the cluster before has ever told of.
+    /// The applied index at the start of the run. It is at least as high as any index an earlier leader
+    /// reported.
     pub since: u64,
-    /// The runs right before this one, each with its `since`, oldest first and without a gap. Only a node that is alone knows them.
+    /// The preceding runs with their `since`, oldest first and without gaps. Only a single-node cluster
+    /// records them.
     pub former: Vec<(String, u64)>,
 }
 
-/// Somebody who may know of a log from before this process began. Err: why the coordinator must not be used.
+/// Checks a position against records that outlive this process. The error says why the coordinator must not
+/// be used.
 pub type Witness =
     Box<dyn Fn(Reached) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
@@ -32,7 +36,7 @@ impl fmt::Display for Reached {
 }
 
 impl Reached {
-    /// As [`fmt::Display`] writes it.
+    /// Parses the output of [`fmt::Display`].
     pub(super) fn read(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let (cluster, entry) = (words.next()?.to_owned(), words.next()?.parse().ok()?);
@@ -42,29 +46,30 @@ impl Reached {
         Some(Self { cluster, entry, run, since, former: former.collect::<Option<_>>()? })
     }
 
-    /// Does it lack what the leader of `run` had applied? It does if other runs have written its log at that place, however long it has
-    /// become since.
+    /// Whether this log lacks the entry that the leader of `run` had applied. It does if another run wrote
+    /// that index, however long the log has grown since.
     pub fn lacks(&self, entry: u64, run: &str) -> bool {
         let later = self.former.iter().position(|(former, _)| former == run).map_or(0, |at| at + 1);
         self.run != run && self.former.get(later).map_or(self.since, |(_, since)| *since) < entry
     }
 
-    /// Why a coordinator whose log is this must not be believed by who has seen that one before.
+    /// Why this log contradicts a position seen earlier, if it does.
     pub(super) fn denies(&self, before: &Self) -> Option<String> {
         let Self { cluster, .. } = self;
         if *cluster != before.cluster {
             return Some(format!(
-                "it is of cluster {cluster}, and the coordinators before were of cluster {}: one of the two has begun anew, most \
-                 likely on an empty data_dir. See by 'atone cluster status' which one, before anything is emptied: if \
-                 {cluster} is the right one, restart this proxy, otherwise stop that coordinator",
+                "cluster id mismatch: this coordinator belongs to cluster {cluster}, but the previous \
+                 ones belonged to cluster {}. One of the two was probably started on an empty data_dir. \
+                 Check 'atone cluster status' before you delete any data. If {cluster} is the right \
+                 cluster, restart this proxy; otherwise stop that coordinator",
                 before.cluster
             ));
         }
         self.lacks(before.entry, &before.run).then(|| {
             format!(
-                "its log lacks entry {}, to which cluster {cluster} had come before: it was \
-                 restored from an old backup. Stop it, and start it with its newest data. If that is lost, restart this \
-                 proxy, which says what to do",
+                "the coordinator's log lacks entry {}, which cluster {cluster} had already applied: it \
+                 was restored from an old backup. Stop it and start it with its newest data. If that data \
+                 is lost, restart this proxy for further instructions",
                 before.entry
             )
         })
@@ -86,7 +91,8 @@ mod tests {
             ("c 900 b 120", false),
             ("c 60 b 50", true),
             ("c 900 b 50", true),
-            // Restarted, with all that was; restored from within that run; from before it; and so often that it is forgotten.
+            // In order: restarted intact; restored from within that run; restored from before it; restarted
+            // so often that the run is no longer listed.
             ("c 900 e 800 z:1 a:7 b:100", false),
             ("c 900 e 800 z:1 a:7 b:50", true),
             ("c 900 e 800 z:1 b:5", true),

@@ -1,4 +1,4 @@
-//! What a proxy tells of rows, to the wire and back.
+//! Conversion of inspected rows to and from protobuf.
 
 use crate::wire;
 use crate::{Looked, LookedColumn, LookedRow};

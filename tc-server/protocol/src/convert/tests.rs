@@ -1,4 +1,4 @@
-//! Everything that can be said comes out of its bytes again.
+//! Every message survives encoding and decoding.
 
 use super::*;
 use crate::{LookedColumn, LookedRow};

@@ -1,25 +1,25 @@
-//! Where the three PEM files are, and what is wrong with them.
+//! The paths of the three PEM files, and errors in loading them.
 
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// `certificate`, `key` and `authority`, as a configuration names them.
+/// The `certificate`, `key` and `authority` keys of a configuration file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Files {
-    /// The program's own certificate, and the chain up to the authority if there is one between.
+    /// The program's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// The authority whose certificates are trusted; several, while one follows another.
+    /// The trusted CA certificates. The file holds several during a CA rotation.
     pub authority: PathBuf,
 }
 
-/// Why certificates cannot be used. The sentences begin with the key in the configuration.
+/// Why the TLS files cannot be used. Each message starts with the configuration key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read, or holds something else.
-    #[error("{key} = \"{}\": {why}; `atone certs` makes such files", path.display())]
+    /// A file is unreadable or has the wrong content.
+    #[error("{key} = \"{}\": {why}; create it with `atone certs`", path.display())]
     File {
         /// The key in the configuration.
         key: &'static str,
@@ -28,22 +28,22 @@ pub enum TlsError {
         /// What is wrong.
         why: String,
     },
-    /// Certificate and key are of two makings.
-    #[error("certificate = \"{}\" and key = \"{}\" do not belong together; name the two files that were made together", certificate.display(), key.display())]
+    /// The key does not match the certificate.
+    #[error("certificate = \"{}\" and key = \"{}\" do not match; use the two files that were created together", certificate.display(), key.display())]
     Apart {
         /// The certificate.
         certificate: PathBuf,
         /// The key.
         key: PathBuf,
     },
-    /// Somebody else's certificate.
-    #[error("certificate = \"{}\" is {whose}; make one for this program with `{mend}`", path.display())]
+    /// The certificate has the wrong role.
+    #[error("certificate = \"{}\" is {whose}; create one for this program with `{mend}`", path.display())]
     Role {
         /// The certificate.
         path: PathBuf,
-        /// Whose it is.
+        /// Its actual role.
         whose: &'static str,
-        /// What makes the right one.
+        /// The command that creates the right one.
         mend: &'static str,
     },
 }

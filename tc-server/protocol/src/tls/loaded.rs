@@ -1,4 +1,4 @@
-//! The files as they were read at one time, and the settings of each kind of connection made from them.
+//! One version of the TLS files, and the rustls configurations built from it.
 
 use super::peer::Holder;
 use super::words::day;
@@ -13,10 +13,10 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 
-/// A certificate that ends within this is warned about: time enough to renew it.
+/// Warn when a certificate expires within this many seconds.
 const SOON: i64 = 30 * 24 * 3600;
 
-/// When each file was last touched, its owner and rights included, and which one it is.
+/// Change time, inode and size of each file. The change time also covers owner and permissions.
 #[derive(PartialEq, Eq)]
 pub(super) struct Stamp([Option<[i64; 4]>; 3]);
 
@@ -32,7 +32,7 @@ impl Stamp {
 
 pub(super) struct Loaded {
     pub(super) holder: Holder,
-    /// Whatever ends first, the certificate or its authority.
+    /// The earlier expiry of the certificate and the CA certificate.
     pub(super) expires: i64,
     pub(super) peers: Arc<ServerConfig>,
     pub(super) people: Arc<ServerConfig>,
@@ -73,23 +73,25 @@ impl Loaded {
         })
     }
 
-    /// Says what will soon be in the way.
+    /// Warns about an expiring certificate or a world-readable key.
     pub(super) fn warn(&self, files: &Files) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let left = self.expires - i64::try_from(now).unwrap_or(i64::MAX);
         let (certificate, day) = (files.certificate.display(), day(self.expires));
         if left <= 0 {
             tracing::error!(
-                "the certificate {certificate}, or its authority, expired on {day}: nobody will connect; make a new one with `atone certs`"
+                "certificate {certificate} or its CA certificate expired on {day}: TLS connections will \
+                 fail; create a new one with `atone certs`"
             );
         } else if left < SOON {
             tracing::warn!(
-                "the certificate {certificate}, or its authority, expires on {day}: make a new one with `atone certs`, and put it in its place"
+                "certificate {certificate} or its CA certificate expires on {day}: replace it with a new \
+                 one from `atone certs`"
             );
         }
         if std::fs::metadata(&files.key).is_ok_and(|data| others_read(&data)) {
             let key = files.key.display();
-            tracing::warn!("every user of this machine can read the private key {key}: chmod 600 it");
+            tracing::warn!("private key {key} is world-readable: run chmod 600 on it");
         }
     }
 }
@@ -108,7 +110,7 @@ fn read(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::File { key, path: path.to_owned(), why: error.to_string() })
 }
 
-/// At least one.
+/// Fails unless the file holds at least one certificate.
 fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(key, path)?).collect();
     match found {
@@ -116,17 +118,17 @@ fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'st
         Ok(_) | Err(_) => Err(TlsError::File {
             key,
             path: path.to_owned(),
-            why: "it holds no certificate in PEM".to_owned(),
+            why: "no PEM certificate found".to_owned(),
         }),
     }
 }
 
 fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    // What the reader says of a broken key is not repeated: it might quote it.
+    // The parser's error is dropped, because it might quote the key.
     PrivateKeyDer::from_pem_slice(&read("key", path)?).map_err(|_| TlsError::File {
         key: "key",
         path: path.to_owned(),
-        why: "it holds no private key in PEM".to_owned(),
+        why: "no PEM private key found".to_owned(),
     })
 }
 
@@ -138,7 +140,7 @@ struct Made {
 }
 
 impl Made {
-    /// All who speak here are of one release or the next: the newest TLS alone.
+    /// TLS 1.3 only: all peers are Atone programs of the same or an adjacent release.
     fn peers(&self) -> Result<Arc<ServerConfig>, rustls::Error> {
         let verifier = WebPkiClientVerifier::builder_with_provider(
             Arc::clone(&self.authorities),
@@ -151,7 +153,7 @@ impl Made {
             .with_client_cert_verifier(verifier)
             .with_single_cert(self.chain.clone(), self.key.clone_key())?;
         config.alpn_protocols = vec![b"h2".to_vec()];
-        // A session that is taken up again would outlive the certificate that began it.
+        // No session resumption: a resumed session could outlive its certificate.
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }

@@ -1,57 +1,58 @@
-//! Who holds a certificate. It stands there as a name of the kind URI: `atone://node`, `atone://proxy` or
-//! `atone://proxy/TENANT`, so that any authority can write it.
+//! The role in a certificate: a URI subject alternative name that any CA can issue. It is `atone://node`,
+//! `atone://proxy` or `atone://proxy/TENANT`.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Bytes of a tenant's name.
+/// Maximum length of a tenant name, in bytes.
 const TENANT: usize = 64;
 const SCHEME: &str = "atone://";
 
-/// Who is at the other end of a connection.
+/// The role of the other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
-    /// Whoever reaches a port without TLS; such a port is open to this machine alone, unless somebody said otherwise.
+    /// An unauthenticated client on a port without TLS. Such a port is on loopback unless `insecure` is set.
     Anybody,
-    /// A node of the coordinator.
+    /// A coordinator node.
     Node,
     /// A proxy.
     Proxy {
-        /// Whose transactions it sees; empty: those of nobody in particular.
+        /// The tenant whose transactions it sees. Empty: no tenant.
         tenant: String,
     },
 }
 
 impl Peer {
-    /// Who has sent a request; nobody, if the port did not say, which is no port of ours.
+    /// The sender of a request; `None` if it did not arrive through one of our listeners.
     pub fn of<T>(request: &Request<T>) -> Option<&Self> {
         request.extensions().get()
     }
 
-    /// Who holds a certificate; whether it is to be trusted is not asked here.
+    /// The role in a certificate. Does not verify the certificate.
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         Holder::of(certificate).map(|holder| holder.peer)
     }
 
-    /// Whose transactions this proxy sees. Its certificate has the last word; one that names no tenant leaves it to the
-    /// proxy's configuration.
+    /// The tenant whose transactions this proxy sees. A tenant in the certificate takes precedence; without
+    /// one, the tenant named in the proxy's configuration applies.
     pub fn speaks_for(&self, named: &str) -> Result<String, String> {
         match self {
             Self::Proxy { tenant: own } if !own.is_empty() && !named.is_empty() && own != named => {
                 Err(format!(
-                    "the proxy speaks for the tenant '{named}', and its certificate is of '{own}': they must agree"
+                    "tenant mismatch: the proxy is configured for tenant '{named}', but its certificate \
+                     is for '{own}'"
                 ))
             }
             Self::Proxy { tenant: own } if !own.is_empty() => Ok(own.clone()),
             Self::Proxy { .. } | Self::Anybody if named.is_empty() => Ok(String::new()),
             Self::Proxy { .. } | Self::Anybody => tenant(named),
-            Self::Node => Err("a node speaks for no tenant".to_owned()),
+            Self::Node => Err("a node certificate has no tenant".to_owned()),
         }
     }
 
-    /// The name in the certificate.
+    /// The URI that represents this role in a certificate.
     pub fn uri(&self) -> String {
         match self {
             Self::Anybody => String::new(),
@@ -66,44 +67,44 @@ impl Peer {
             Some(("node", "")) => Ok(Self::Node),
             Some(("proxy", "")) => Ok(Self::Proxy { tenant: String::new() }),
             Some(("proxy", tenant)) => Ok(Self::Proxy { tenant: self::tenant(tenant)? }),
-            _ => Err(format!("'{uri}' is no role; use atone://node, atone://proxy or atone://proxy/TENANT")),
+            _ => Err(format!("invalid role '{uri}'; use atone://node, atone://proxy or atone://proxy/TENANT")),
         }
     }
 }
 
-/// A tenant's name, if it is one: it stands in certificates, configurations and logs.
+/// Validates a tenant name, which appears in certificates, configuration files and logs.
 pub fn tenant(name: &str) -> Result<String, String> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     match name.len() {
         1..=TENANT if name.bytes().all(plain) => Ok(name.to_owned()),
-        _ => Err(format!("'{name}' is no name of a tenant: use 1 to {TENANT} letters, digits, -, _ and .")),
+        _ => Err(format!("invalid tenant name '{name}': use 1 to {TENANT} letters, digits, -, _ and .")),
     }
 }
 
-/// For a service that serves nodes alone.
+/// A gRPC interceptor that rejects proxies.
 pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
         Some(Peer::Anybody | Peer::Node) => Ok(request),
         Some(Peer::Proxy { .. }) | None => Err(Status::permission_denied(
-            "this is for nodes of the coordinator, and your certificate is a proxy's: make one with `atone certs node`",
+            "a node certificate is required, but this is a proxy certificate: use `atone certs node`",
         )),
     }
 }
 
-/// For a service that serves proxies alone.
+/// A gRPC interceptor that rejects nodes.
 pub fn only_proxies(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
         Some(Peer::Anybody | Peer::Proxy { .. }) => Ok(request),
         Some(Peer::Node) | None => Err(Status::permission_denied(
-            "this is for proxies, and your certificate is a node's: make one with `atone certs proxy`",
+            "a proxy certificate is required, but this is a node certificate: use `atone certs proxy`",
         )),
     }
 }
 
-/// What a certificate says.
+/// The role and expiry of a certificate.
 pub(super) struct Holder {
     pub(super) peer: Peer,
-    /// Its last second, since 1970.
+    /// The expiry as Unix time.
     pub(super) expires: i64,
 }
 
@@ -111,7 +112,7 @@ impl Holder {
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         let parsed = parse(certificate)?;
         let names =
-            parsed.subject_alternative_name().map_err(|error| format!("its names are broken: {error}"))?;
+            parsed.subject_alternative_name().map_err(|error| format!("invalid subject alternative names: {error}"))?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
         let mut roles = names.filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
@@ -121,16 +122,16 @@ impl Holder {
             (Some(uri), None) => Peer::read(uri)?,
             (None, _) => {
                 return Err(
-                    "it does not say whose it is: it lacks the name URI:atone://node or URI:atone://proxy"
+                    "the certificate has no role: it needs the name URI:atone://node or URI:atone://proxy"
                         .to_owned(),
                 );
             }
-            (Some(one), Some(other)) => return Err(format!("it has two roles, {one} and {other}")),
+            (Some(one), Some(other)) => return Err(format!("the certificate has two roles, {one} and {other}")),
         };
         Ok(Self { peer, expires: parsed.validity().not_after.timestamp() })
     }
 
-    /// A certificate's last second, since 1970.
+    /// The expiry of a certificate as Unix time.
     pub(super) fn end(certificate: &CertificateDer<'_>) -> Result<i64, String> {
         Ok(parse(certificate)?.validity().not_after.timestamp())
     }
@@ -138,7 +139,7 @@ impl Holder {
 
 fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, String> {
     let parsed =
-        X509Certificate::from_der(certificate).map_err(|error| format!("it cannot be read: {error}"))?;
+        X509Certificate::from_der(certificate).map_err(|error| format!("cannot parse the certificate: {error}"))?;
     Ok(parsed.1)
 }
 

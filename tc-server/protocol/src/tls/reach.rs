@@ -1,4 +1,4 @@
-//! Connecting to a node, and why it did not work.
+//! Connecting to a node, with or without TLS.
 
 use super::{Peer, Tls, explain};
 use crate::socket;
@@ -12,7 +12,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// A channel to a node, `http://host:port`, encrypted if there is `tls`. It connects with its first call.
+/// A lazily connected channel to a node at `http://host:port`, encrypted if `tls` is given.
 pub fn channel(endpoint: &Endpoint, tls: Option<Arc<Tls>>) -> Channel {
     let Some(tls) = tls else { return endpoint.connect_lazy() };
     let connect = move |uri: Uri| {
@@ -24,7 +24,7 @@ pub fn channel(endpoint: &Endpoint, tls: Option<Arc<Tls>>) -> Channel {
 
 async fn reach(tls: &Tls, uri: &Uri) -> Result<TlsStream<TcpStream>, String> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("'{host}' is no name of a host"))?;
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("invalid host name '{host}'"))?;
     let socket =
         TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await.map_err(|e| e.to_string())?;
     socket::set(&socket);
@@ -34,20 +34,20 @@ async fn reach(tls: &Tls, uri: &Uri) -> Result<TlsStream<TcpStream>, String> {
     match shown.map(Peer::of_certificate) {
         Some(Ok(Peer::Node)) => {}
         Some(Ok(_)) | None => {
-            return Err("its certificate is not a node's: make one with `atone certs node`".to_owned());
+            return Err("the peer has no node certificate: create one with `atone certs node`".to_owned());
         }
-        Some(Err(why)) => return Err(format!("its certificate is not a node's: {why}")),
+        Some(Err(why)) => return Err(format!("the peer has no node certificate: {why}")),
     }
-    // A node that refuses our certificate says so only after the handshake, as TLS 1.3 has it. It speaks first: what it
-    // says is read here, where a refusal can be told in full, and left for whoever reads next.
+    // In TLS 1.3 a server rejects a client certificate only after the handshake. An HTTP/2 server sends
+    // first, so wait for its first bytes here, where a rejection can be explained. They stay in the buffer.
     match stream.fill_buf().await {
-        Ok([]) => Err("it closed the connection".to_owned()),
+        Ok([]) => Err("the peer closed the connection".to_owned()),
         Ok(_) => Ok(stream),
         Err(error) => Err(explain(&error)),
     }
 }
 
-/// Why a call failed: the innermost error says most. A node's own answer has none inside.
+/// Why a call failed: the innermost error, or the status message if the node itself sent the error.
 pub fn reason(status: &tonic::Status) -> String {
     let mut innermost = status.source();
     while let Some(source) = innermost.and_then(Error::source) {

@@ -1,4 +1,4 @@
-//! Nobody waits for nothing, and nobody waits in a circle.
+//! Every waiter has a real blocker, and no deadlock remains.
 
 use super::super::{errands::To, proxies::SessionId, turn::Table};
 use super::*;
@@ -17,7 +17,7 @@ fn xid(n: u64) -> Xid {
 
 #[derive(Debug, Clone)]
 enum Act {
-    /// Who, which keys, and which of them shared.
+    /// A transaction and its keys, each with whether it is shared.
     Ask(u64, Vec<(u8, bool)>),
     GiveUp(usize),
     Commit(u64),
@@ -34,7 +34,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Who holds each lock, and whether shared.
+/// The holders of each lock, and whether it is shared.
 #[derive(Default)]
 struct Holders(BTreeMap<Lock, (BTreeSet<Xid>, bool)>);
 
@@ -60,7 +60,7 @@ impl Holders {
     }
 }
 
-/// A lock table and askers, as the state and the request's futures are.
+/// Stands in for the state's lock table and the request futures.
 #[derive(Default)]
 struct World {
     waiters: Waiters,
@@ -91,7 +91,7 @@ impl World {
         self.waiters.leave(place.id, &self.held);
     }
 
-    /// Everybody who is called does what the request's future does, until nobody is.
+    /// Runs every woken waiter as its request future would, until none is woken.
     fn serve(&mut self) {
         while let Some((at, verdict)) = self
             .waiting
@@ -150,7 +150,7 @@ fn sharers_go_together_and_nobody_overtakes_one_who_wants_it_alone() {
     world.ask(4, &[(0, true)]);
     let waiting = |world: &World| world.waiting.iter().map(|(who, _, _)| *who).collect::<Vec<_>>();
     assert_eq!(waiting(&world), [xid(2), xid(3), xid(4)]);
-    // One who shares it already need not stand behind them.
+    // A transaction that already shares the key need not queue.
     world.ask(1, &[(0, true)]);
     world.decide(0, false);
     assert_eq!(waiting(&world), [xid(2), xid(3), xid(4)]);
@@ -199,8 +199,8 @@ fn verdict(turn: &Turn) -> Option<Vec<String>> {
     }
 }
 
-/// Transaction 1 holds key 1; a statement of it waits in the database for connection 20, whose local transaction waits here
-/// for key 1.
+/// Transaction 1 holds key 1. One of its statements waits in the database for connection 20, whose local
+/// transaction waits here for key 1.
 #[test]
 fn a_circle_through_a_database_is_broken_here() {
     for told_first in [true, false] {
@@ -244,8 +244,8 @@ fn a_circle_through_a_database_is_broken_here() {
     }
 }
 
-/// Of transaction 2, connection 20 waits here, or has just been called; what was told of it is stale, and what was told of
-/// its connection 21 is not. Transaction 3 waits in the database for connection 20.
+/// Connection 20 of transaction 2 waits here or was just woken, so reports about it are stale. Reports about
+/// its connection 21 are not. Transaction 3 waits in the database for connection 20.
 #[test]
 fn who_was_called_yields_to_nobody() {
     for (number, called) in [(20, true), (20, false), (21, true)] {
@@ -305,8 +305,8 @@ fn bind(world: &mut World, proxy: u64, resource: &str, session: u64, xid: Option
     }
 }
 
-/// Connections 10 and 11 are of transaction 1, 20 and 21 of transaction 2; in orders 10 waits for 20 by way of 15, and in
-/// accounts 21 for 11. Nobody waits here.
+/// Connections 10 and 11 belong to transaction 1, and 20 and 21 to transaction 2. In orders, 10 waits for 20
+/// through 15. In accounts, 21 waits for 11. Nothing waits here.
 #[test]
 fn of_a_circle_in_two_databases_the_youngest_statement_is_interrupted() {
     let steps: [fn(&mut World); 4] = [
@@ -327,13 +327,13 @@ fn of_a_circle_in_two_databases_the_youngest_statement_is_interrupted() {
         steps[order[3]](&mut world);
         let circle = [xid(2).to_string(), xid(1).to_string(), "connection 15 of orders".to_owned()];
         assert_eq!(told_to_yield(&mut world), [(8, vec![21, 11], circle.to_vec())], "{order:?}");
-        // It is under way: nobody else yields for it, until its proxy says that it still waits.
+        // The interruption is in progress: no second victim, until the proxy reports the wait again.
         steps[0](&mut world);
         assert_eq!(told_to_yield(&mut world), []);
         steps[1](&mut world);
         assert_eq!(told_to_yield(&mut world).len(), 1);
     }
-    // If the elder is asked about, the chain is told as far as its own database goes.
+    // With this victim, the chain ends where its own database does.
     let mut world = World::default();
     tell(&mut world, 7, "orders", 15, None, &[20]);
     tell(&mut world, 7, "orders", 10, Some(xid(3)), &[15]);
@@ -356,14 +356,14 @@ fn what_is_not_known_any_more_interrupts_nobody() {
         let mut world = World::default();
         tell(&mut world, 7, "orders", 10, Some(xid(1)), &[20]);
         bind(&mut world, 8, "orders", 20, Some(xid(2)));
-        // Another proxy, of which it never was.
+        // A report from a proxy that never owned the connection.
         bind(&mut world, 9, "orders", 20, None);
         leave(&mut world);
         tell(&mut world, 9, "accounts", 21, Some(xid(2)), &[11]);
         bind(&mut world, 6, "accounts", 11, Some(xid(1)));
         assert_eq!(told_to_yield(&mut world), []);
     }
-    // Nobody waits for it: it is not remembered.
+    // A binding that no waiter depends on is not kept.
     let mut world = World::default();
     bind(&mut world, 8, "orders", 20, Some(xid(2)));
     tell(&mut world, 7, "orders", 10, Some(xid(1)), &[20]);
@@ -372,7 +372,8 @@ fn what_is_not_known_any_more_interrupts_nobody() {
     assert_eq!(told_to_yield(&mut world), []);
 }
 
-/// Connections 20 and 21 of transaction 2 wait for different ones: who waits for 20 does not wait for what 21 waits for.
+/// Connections 20 and 21 of transaction 2 have different blockers. A waiter for 20 does not depend on the
+/// blockers of 21.
 #[test]
 fn one_session_of_a_transaction_does_not_wait_for_what_another_waits_for() {
     for (by_of_20, is_circle) in [(30, false), (10, true)] {
@@ -383,7 +384,7 @@ fn one_session_of_a_transaction_does_not_wait_for_what_another_waits_for() {
         bind(&mut world, 7, "accounts", 11, Some(xid(1)));
         assert_eq!(!told_to_yield(&mut world).is_empty(), is_circle);
     }
-    // The one that is waited for was called here: it will go on.
+    // The blocking connection was woken here and will continue.
     let mut world = World::default();
     world.ask(5, &[(1, false)]);
     let want = Want { lock: lock(1), shared: false };
@@ -422,7 +423,7 @@ proptest! {
                 prop_assert_eq!(circle, None, "after {:?}", act);
             }
         }
-        // When all are decided, nobody is left.
+        // Once all transactions are decided, no waiter is left.
         (0..5).for_each(|x| world.decide(x, false));
         prop_assert_eq!(world.waiters.len(), 0);
     }
