@@ -10,10 +10,10 @@ mod transactions;
 
 use crate::audit::Audit;
 use crate::cluster::Cluster;
-use crate::dispatch::Caller;
 use crate::drain::Spawner;
-use crate::security::Guards;
-use access::Visitor;
+use crate::leader::LeaderRef;
+use crate::security::Security;
+use access::Principal;
 use atone_protocol::{Refusal, TxStatus, Xid, messages::Answer};
 pub(crate) use audit::Begun;
 use axum::extract::{Request, State as Shared};
@@ -32,10 +32,10 @@ use tokio::time::Instant;
 
 /// How long a request waits for an election.
 const ELECTION: Duration = Duration::from_secs(3);
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state shared by all handlers.
-pub struct Desk {
+pub struct AdminState {
     /// This node and its cluster.
     pub cluster: Arc<Cluster>,
     /// The audit log of operator actions.
@@ -46,31 +46,31 @@ pub struct Desk {
     pub(crate) spawner: Spawner,
 }
 
-type Ready = Arc<Desk>;
+type SharedAdmin = Arc<AdminState>;
 
-impl Desk {
+impl AdminState {
     /// The leader. [`follow`] has already redirected requests that reached another node.
-    fn leader(&self) -> Result<Caller, Problem> {
-        self.cluster.leader().ok_or_else(Problem::starting)
+    fn leader(&self) -> Result<LeaderRef, ApiError> {
+        self.cluster.leader().ok_or_else(ApiError::starting)
     }
 
     /// Runs `act` to completion even if the client disconnects.
-    async fn whole<T: Send + 'static>(
+    async fn run_detached<T: Send + 'static>(
         &self,
-        act: impl Future<Output = Result<T, Problem>> + Send + 'static,
-    ) -> Result<T, Problem> {
+        act: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+    ) -> Result<T, ApiError> {
         let (done, end) = oneshot::channel();
         self.spawner.spawn("membership change", async move {
             let _ = done.send(act.await);
         });
-        end.await.unwrap_or_else(|_| Err(Problem::starting()))
+        end.await.unwrap_or_else(|_| Err(ApiError::starting()))
     }
 }
 
 /// An HTTP error response.
-struct Problem(StatusCode, Value);
+struct ApiError(StatusCode, Value);
 
-impl Problem {
+impl ApiError {
     fn new(code: StatusCode, error: impl std::fmt::Display) -> Self {
         Self(code, json!({ "error": error.to_string() }))
     }
@@ -97,37 +97,38 @@ impl Problem {
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.0, Json(self.1)).into_response()
     }
 }
 
 /// Maps an unsuccessful answer to an HTTP error.
-fn problem(xid: Xid, answer: Answer, status: Option<TxStatus>) -> Problem {
+fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
     match answer {
-        Answer::Refused(Refusal::Unknown) => Problem::unknown(xid),
+        Answer::Refused(Refusal::Unknown) => ApiError::unknown(xid),
         Answer::Refused(refusal @ (Refusal::Finished { .. } | Refusal::RollbackOnly { .. })) => {
             let status = match &refusal {
                 Refusal::Finished { status, .. } => Some(*status),
                 _ => status,
             };
             let status = status.map(TxStatus::as_str);
-            Problem(StatusCode::CONFLICT, json!({ "error": refusal.to_string(), "status": status }))
+            ApiError(StatusCode::CONFLICT, json!({ "error": refusal.to_string(), "status": status }))
         }
-        Answer::Refused(refusal) => Problem::bad(refusal),
-        Answer::Unavailable(why) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, why),
-        Answer::NotLeader(leader) => {
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("this node is not the leader; try '{leader}'"))
-        }
+        Answer::Refused(refusal) => ApiError::bad(refusal),
+        Answer::Unavailable(why) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why),
+        Answer::NotLeader(leader) => ApiError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("this node is not the leader; try '{leader}'"),
+        ),
         answer @ (Answer::Done | Answer::Registered(_) | Answer::ReadChecked { .. } | Answer::Status(..)) => {
-            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }
     }
 }
 
 /// All routes, behind the access check.
-pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
+pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
     // Routes that only the leader serves. Other nodes redirect.
     let led = Router::new()
         .route("/v1/transactions", get(transactions::list).post(transactions::begin))
@@ -140,7 +141,7 @@ pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
         .route("/v1/cluster/nodes", post(cluster::add))
         .route("/v1/cluster/nodes/{node}/remove", post(cluster::remove))
         .route("/v1/cluster/leader", post(cluster::transfer))
-        .route_layer(from_fn_with_state(Arc::clone(&desk), follow));
+        .route_layer(from_fn_with_state(Arc::clone(&admin), redirect_to_leader));
     Router::new()
         .merge(led)
         .route("/v1/health", get(health))
@@ -149,27 +150,27 @@ pub(crate) fn router(desk: Arc<Desk>, guards: &Guards) -> Router {
         .route("/v1/cluster/init", post(cluster::init))
         .route("/v1/audit", get(audit::list))
         .route("/metrics", get(metrics::render))
-        .fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "not found; the API is under /v1") })
+        .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "not found; the API is under /v1") })
         .method_not_allowed_fallback(|| async {
-            Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")
+            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")
         })
-        .with_state(desk)
-        .layer(from_fn_with_state(guards.tokens.clone(), access::guard))
-        .layer(Extension(guards.tls.clone()))
+        .with_state(admin)
+        .layer(from_fn_with_state(security.tokens.clone(), access::guard))
+        .layer(Extension(security.tls.clone()))
         .layer(map_response(access::challenge))
 }
 
 /// Redirects to the leader. While there is none, waits briefly for an election.
-async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Response {
+async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request, next: Next) -> Response {
     let deadline = Instant::now() + ELECTION;
     loop {
-        if desk.cluster.leader().is_some() {
+        if admin.cluster.leader().is_some() {
             return next.run(request).await;
         }
-        let me = desk.cluster.identity().map(|me| me.node);
-        let other = desk.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
-        let error = match desk.cluster.leader_http().await {
-            Ok(http) if http != desk.cluster.place().http => return to(&http, request.uri()),
+        let me = admin.cluster.identity().map(|me| me.node);
+        let other = admin.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
+        let error = match admin.cluster.leader_http().await {
+            Ok(http) if http != admin.cluster.addresses().http => return to(&http, request.uri()),
             // Both nodes have the same HTTP address, so each listens on loopback only.
             Ok(http) if other.is_some() => {
                 let (node, address) = other.unwrap_or_default();
@@ -177,16 +178,16 @@ async fn follow(Shared(desk): Shared<Ready>, request: Request, next: Next) -> Re
                     "the leader, node {node} ({address}), serves HTTP only on its own machine, at {http}; \
                      set http in its configuration to an address that other machines can reach"
                 );
-                return Problem::new(StatusCode::SERVICE_UNAVAILABLE, why).untried();
+                return ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why).untried();
             }
             // This node is about to lead, or has just stopped leading.
-            Ok(_) => Problem::starting(),
-            Err(error) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error),
+            Ok(_) => ApiError::starting(),
+            Err(error) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
         };
         if Instant::now() >= deadline {
             return error.untried();
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -202,24 +203,24 @@ async fn alive() -> Json<Value> {
 }
 
 /// Readiness: this node is the leader or knows it.
-async fn health(Shared(desk): Shared<Ready>, visitor: Visitor) -> Response {
-    let me = desk.cluster.identity().map(|me| me.node);
-    let leads = desk.cluster.node().and_then(|node| node.leader());
+async fn health(Shared(admin): Shared<SharedAdmin>, principal: Principal) -> Response {
+    let me = admin.cluster.identity().map(|me| me.node);
+    let leads = admin.cluster.node().and_then(|node| node.leader());
     // A node that has lost the majority may still consider itself the leader.
-    let leads = leads.filter(|(node, _)| Some(*node) != me || desk.cluster.leader().is_some());
-    let (code, status) = match (desk.cluster.identity(), &leads) {
+    let leads = leads.filter(|(node, _)| Some(*node) != me || admin.cluster.leader().is_some());
+    let (code, status) = match (admin.cluster.identity(), &leads) {
         (None, _) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for a cluster"),
         (Some(_), None) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
         (Some(_), Some(_)) => (StatusCode::OK, "ready"),
     };
     let mut body = json!({
         "status": status,
-        "node_id": desk.cluster.identity().map(|me| me.node),
+        "node_id": admin.cluster.identity().map(|me| me.node),
         "leader": leads.map(|(node, _)| node),
     });
     // The health check needs no token, but database names do.
-    if visitor.may_view() {
-        let proxies = desk.cluster.leader().map(|leader| leader.proxies()).unwrap_or_default();
+    if principal.may_view() {
+        let proxies = admin.cluster.leader().map(|leader| leader.proxies()).unwrap_or_default();
         let proxy = |(name, resources)| json!({ "name": name, "resources": resources });
         body["proxies"] = proxies.into_iter().map(proxy).collect();
     }
@@ -227,37 +228,40 @@ async fn health(Shared(desk): Shared<Ready>, visitor: Visitor) -> Response {
 }
 
 /// Parses a query string. Unknown and repeated parameters are errors.
-fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, String>, Problem> {
-    let uri: Uri = format!("/?{}", query.unwrap_or_default()).parse().map_err(Problem::bad)?;
+fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, String>, ApiError> {
+    let uri: Uri = format!("/?{}", query.unwrap_or_default()).parse().map_err(ApiError::bad)?;
     let axum::extract::Query(pairs) =
-        axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri).map_err(Problem::bad)?;
+        axum::extract::Query::<Vec<(String, String)>>::try_from_uri(&uri).map_err(ApiError::bad)?;
     let mut found = BTreeMap::new();
     for (key, value) in pairs {
         if !known.contains(&key.as_str()) {
-            return Err(Problem::bad(format!("unknown parameter '{key}'; expected one of {}", known.join(", "))));
+            return Err(ApiError::bad(format!(
+                "unknown parameter '{key}'; expected one of {}",
+                known.join(", ")
+            )));
         }
         if found.insert(key.clone(), value).is_some() {
-            return Err(Problem::bad(format!("duplicate parameter '{key}'")));
+            return Err(ApiError::bad(format!("duplicate parameter '{key}'")));
         }
     }
     Ok(found)
 }
 
-fn limit(parameters: &BTreeMap<String, String>, default: usize) -> Result<usize, Problem> {
+fn limit(parameters: &BTreeMap<String, String>, default: usize) -> Result<usize, ApiError> {
     match parameters.get("limit") {
         None => Ok(default),
         Some(text) => match text.parse() {
             Ok(limit @ 1..=10_000) => Ok(limit),
-            _ => Err(Problem::bad(format!("limit '{text}' is not a number from 1 to 10000"))),
+            _ => Err(ApiError::bad(format!("limit '{text}' is not a number from 1 to 10000"))),
         },
     }
 }
 
-fn status(text: &str) -> Result<TxStatus, Problem> {
+fn status(text: &str) -> Result<TxStatus, ApiError> {
     use TxStatus::{Active, Blocked, Committed, RolledBack, RollingBack};
     let all = [Active, Committed, RollingBack, Blocked, RolledBack];
     all.into_iter().find(|status| status.as_str() == text).ok_or_else(|| {
         let words = all.map(TxStatus::as_str).join(", ");
-        Problem::bad(format!("status '{text}' is not one of {words}"))
+        ApiError::bad(format!("status '{text}' is not one of {words}"))
     })
 }

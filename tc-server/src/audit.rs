@@ -19,7 +19,7 @@ const FILES: u32 = 9;
 
 /// A requested action.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Deed {
+pub(crate) struct AuditEvent {
     pub action: String,
     pub xid: String,
     /// Empty for the whole transaction.
@@ -41,11 +41,11 @@ pub(crate) struct Audit {
     path: PathBuf,
     most: u64,
     /// Serializes writers.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// A recorded action in progress. Dropping it records that the client did not wait.
-pub(crate) struct UnderWay {
+pub(crate) struct PendingEvent {
     audit: Arc<Audit>,
     line: Value,
     ended: bool,
@@ -58,7 +58,7 @@ impl Audit {
     }
 
     fn with_limit(path: PathBuf, most: u64) -> Arc<Self> {
-        Arc::new(Self { path, most, turn: Mutex::default() })
+        Arc::new(Self { path, most, write_lock: Mutex::default() })
     }
 
     /// The file's path, for messages.
@@ -67,25 +67,25 @@ impl Audit {
     }
 
     /// Durably records an action before it runs.
-    pub fn asked(self: &Arc<Self>, deed: &Deed) -> io::Result<UnderWay> {
+    pub fn begin(self: &Arc<Self>, event: &AuditEvent) -> io::Result<PendingEvent> {
         let id = format!("{:016x}", rand::random::<u64>());
         let line = json!({
             "id": id,
             "at": time(wall_ms()),
-            "action": deed.action,
-            "xid": deed.xid,
-            "branch": deed.branch,
-            "who": deed.who,
-            "why": deed.why,
-            "peer": deed.peer,
+            "action": event.action,
+            "xid": event.xid,
+            "branch": event.branch,
+            "who": event.who,
+            "why": event.why,
+            "peer": event.peer,
         });
         self.append(&line)?;
-        Ok(UnderWay { audit: Arc::clone(self), line, ended: false })
+        Ok(PendingEvent { audit: Arc::clone(self), line, ended: false })
     }
 
     /// Appends and syncs a line. A partial write is truncated away.
     fn append(&self, line: &Value) -> io::Result<()> {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let text = format!("{line}\n");
         let open = || OpenOptions::new().create(true).read(true).append(true).open(&self.path);
         let mut file = open()?;
@@ -132,7 +132,7 @@ impl Audit {
     /// The newest events with their outcomes, optionally for one transaction.
     pub fn latest(&self, xid: Option<&str>, limit: usize) -> io::Result<Vec<Value>> {
         let mut ends: BTreeMap<String, Value> = BTreeMap::new();
-        let mut deeds = Vec::new();
+        let mut events = Vec::new();
         for number in 0..=FILES {
             let text = match fs::read(self.file(number)) {
                 Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -149,17 +149,17 @@ impl Audit {
                 let end = ends.remove(&id);
                 let of_end = |field: &str| end.as_ref().map_or(Value::Null, |end| end[field].clone());
                 (line["outcome"], line["ended_at"]) = (of_end("outcome"), of_end("ended_at"));
-                deeds.push(line);
-                if deeds.len() == limit {
-                    return Ok(deeds);
+                events.push(line);
+                if events.len() == limit {
+                    return Ok(events);
                 }
             }
         }
-        Ok(deeds)
+        Ok(events)
     }
 }
 
-impl UnderWay {
+impl PendingEvent {
     /// Records the outcome. The action has already run, so a write error is only logged.
     pub fn ended(mut self, outcome: &str) {
         self.note(outcome);
@@ -175,7 +175,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for PendingEvent {
     fn drop(&mut self) {
         if !self.ended {
             self.note("unknown: the client did not wait for the outcome");
@@ -197,24 +197,24 @@ pub(crate) fn time(at: u64) -> String {
 mod tests {
     use super::*;
 
-    fn deed(number: u32) -> Deed {
+    fn event(number: u32) -> AuditEvent {
         let why = "x".repeat(100);
-        Deed { action: "rollback".into(), xid: format!("X{number}"), why, ..Deed::default() }
+        AuditEvent { action: "rollback".into(), xid: format!("X{number}"), why, ..AuditEvent::default() }
     }
 
     #[test]
-    fn deeds_are_read_back_with_their_outcomes_latest_first() {
+    fn events_are_read_back_with_outcomes_newest_first() {
         let directory = tempfile::tempdir().unwrap();
         let audit = Audit::new(directory.path(), FORCED);
         assert!(audit.latest(None, 10).unwrap().is_empty());
-        let first = audit.asked(&deed(1)).unwrap();
-        audit.asked(&deed(2)).unwrap().ended("rolled_back");
-        std::mem::forget(audit.asked(&deed(3)).unwrap());
+        let first = audit.begin(&event(1)).unwrap();
+        audit.begin(&event(2)).unwrap().ended("rolled_back");
+        std::mem::forget(audit.begin(&event(3)).unwrap());
         first.ended("blocked");
-        drop(audit.asked(&deed(1)).unwrap());
+        drop(audit.begin(&event(1)).unwrap());
         let told = |xid, limit| {
-            let deeds = audit.latest(xid, limit).unwrap();
-            deeds.iter().map(|d| format!("{} {}", d["xid"], d["outcome"])).collect::<Vec<_>>()
+            let events = audit.latest(xid, limit).unwrap();
+            events.iter().map(|d| format!("{} {}", d["xid"], d["outcome"])).collect::<Vec<_>>()
         };
         let all = told(None, 10);
         assert!(all[0].contains("did not wait"), "{all:?}");
@@ -224,39 +224,39 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_the_oldest_goes() {
+    fn a_full_file_is_rotated() {
         let directory = tempfile::tempdir().unwrap();
         let audit = Audit::with_limit(directory.path().join(FORCED), 1_000);
         for number in 0..100 {
-            audit.asked(&deed(number)).unwrap().ended("done");
+            audit.begin(&event(number)).unwrap().ended("done");
         }
         let files: Vec<_> = fs::read_dir(directory.path()).unwrap().map(|f| f.unwrap()).collect();
         assert_eq!(files.len(), FILES as usize + 1);
         assert!(files.iter().all(|file| file.metadata().unwrap().len() <= 1_000));
-        let deeds = audit.latest(None, 1_000).unwrap();
-        assert_eq!(deeds[0]["xid"], "X99");
-        assert!(deeds.len() > 10 && deeds.len() < 100, "{}", deeds.len());
-        assert!(deeds.windows(2).all(|two| two[0]["at"].as_str() >= two[1]["at"].as_str()));
+        let events = audit.latest(None, 1_000).unwrap();
+        assert_eq!(events[0]["xid"], "X99");
+        assert!(events.len() > 10 && events.len() < 100, "{}", events.len());
+        assert!(events.windows(2).all(|two| two[0]["at"].as_str() >= two[1]["at"].as_str()));
     }
 
     #[test]
     fn half_a_line_of_a_crash_hides_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let audit = Audit::new(directory.path(), FORCED);
-        audit.asked(&deed(1)).unwrap().ended("done");
+        audit.begin(&event(1)).unwrap().ended("done");
         let mut file = OpenOptions::new().append(true).open(audit.path()).unwrap();
         file.write_all(b"{\"id\":\"12").unwrap();
-        audit.asked(&deed(2)).unwrap().ended("done");
-        let deeds = audit.latest(None, 10).unwrap();
-        assert_eq!(deeds.len(), 2);
-        assert!(deeds.iter().all(|deed| deed["outcome"] == "done"), "{deeds:?}");
+        audit.begin(&event(2)).unwrap().ended("done");
+        let events = audit.latest(None, 10).unwrap();
+        assert_eq!(events.len(), 2);
+        assert!(events.iter().all(|event| event["outcome"] == "done"), "{events:?}");
     }
 
     #[test]
-    fn what_cannot_be_noted_is_an_error() {
+    fn a_write_failure_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let audit = Audit::new(directory.path(), FORCED);
         fs::create_dir(audit.path()).unwrap();
-        assert!(audit.asked(&deed(1)).is_err());
+        assert!(audit.begin(&event(1)).is_err());
     }
 }

@@ -3,8 +3,8 @@
 mod certs;
 mod cluster;
 mod doctor;
+mod files;
 mod http;
-mod made;
 mod rows;
 mod table;
 mod token;
@@ -48,7 +48,7 @@ enum Work {
     Certs(certs::Certs),
     /// Create tokens for the HTTP API (offline).
     #[command(subcommand)]
-    Token(token::Tokened),
+    Token(token::TokenCommand),
     /// Check proxy.toml or tc.toml against the environment and report what to fix.
     ///
     /// Checks databases, coordinators, certificates, clocks and ports, prints one line per check, and exits
@@ -254,7 +254,7 @@ pub enum CommandError {
     Call(#[from] http::CallError),
     /// A file could not be created.
     #[error(transparent)]
-    Made(#[from] made::MadeError),
+    File(#[from] files::FileError),
     /// A configuration check failed.
     #[error(transparent)]
     Doctor(#[from] doctor::DoctorError),

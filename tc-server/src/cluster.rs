@@ -3,16 +3,17 @@
 //! A `Leader` is created when this node is elected and dropped when it loses leadership. Its callers then
 //! look for the next leader. Membership changes are in `raft`, and the leader's work is in `leader`.
 
-mod belonging;
-mod letters;
+mod bootstrap;
+mod peer_requests;
 mod runs;
 
 use crate::config::Config;
-use crate::dispatch::{Caller, Inbox, Leader};
 use crate::drain::Spawner;
-use crate::outside::Outside;
+use crate::leader::{Inbox, Leader, LeaderRef};
+use crate::raft::Environment;
 use crate::raft::{
-    Ask, Directory, Identity, Letter, Member, Node, NodeError, Options, PeerError, Prepared, Reached,
+    Acknowledged, Directory, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError, PeerMessage,
+    PeerRequest,
 };
 use futures_util::future::join_all;
 use std::future::Future;
@@ -21,20 +22,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often the leader sends the acknowledged log indexes.
-const TELL: Duration = Duration::from_secs(1);
+const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
 /// The indexes are stored once in this many intervals.
 const STORE: u32 = 10;
 /// How often to check whether a snapshot is due.
 const COMPACT: Duration = Duration::from_millis(500);
-const ANSWER: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The addresses at which others reach this node.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct Addresses {
     /// The gRPC address, for nodes and proxies.
     pub grpc: String,
     /// `grpc` comes from `advertise`, not from the listen address.
-    pub said: bool,
+    pub advertised: bool,
     /// The HTTP address, prefixed with `https://` if TLS is on.
     pub http: String,
 }
@@ -42,15 +43,15 @@ pub struct Place {
 /// This node and its cluster.
 pub struct Cluster {
     directory: Directory,
-    place: Place,
+    addresses: Addresses,
     snapshot_after: u64,
-    outside: Arc<Outside>,
-    reached: Reached,
+    environment: Arc<Environment>,
+    reached: Acknowledged,
     inbox: Arc<Inbox>,
     /// `None` while the node waits to join a cluster.
     identity: watch::Sender<Option<Identity>>,
     node: watch::Sender<Option<Arc<Node>>>,
-    seat: watch::Sender<Option<Caller>>,
+    current_leader: watch::Sender<Option<LeaderRef>>,
     /// The fatal error, once there is one.
     ended: watch::Sender<Option<String>>,
     /// Cache of the leader's gRPC address and its HTTP address.
@@ -59,19 +60,19 @@ pub struct Cluster {
 
 impl Cluster {
     /// Opens the data directory without starting the node.
-    pub fn open(config: &Config, place: Place, outside: Outside) -> Result<Self, NodeError> {
+    pub fn open(config: &Config, addresses: Addresses, environment: Environment) -> Result<Self, NodeError> {
         let directory = Directory::open(&config.data_dir)?;
-        let identity = belonging::identity(config, &directory)?;
+        let identity = bootstrap::identity(config, &directory)?;
         Ok(Self {
-            reached: Reached::load(directory.path()),
+            reached: Acknowledged::load(directory.path()),
             directory,
-            place,
+            addresses,
             snapshot_after: config.snapshot_after,
-            outside: Arc::new(outside),
+            environment: Arc::new(environment),
             inbox: Arc::default(),
             identity: watch::channel(identity).0,
             node: watch::channel(None).0,
-            seat: watch::channel(None).0,
+            current_leader: watch::channel(None).0,
             ended: watch::channel(None).0,
             leader_http: Mutex::default(),
         })
@@ -83,8 +84,8 @@ impl Cluster {
     }
 
     /// The leader, if it is this node.
-    pub fn leader(&self) -> Option<Caller> {
-        self.seat.borrow().clone()
+    pub fn leader(&self) -> Option<LeaderRef> {
+        self.current_leader.borrow().clone()
     }
 
     /// This node's identity, once it has one.
@@ -98,14 +99,14 @@ impl Cluster {
     }
 
     /// Where others reach this node.
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn addresses(&self) -> &Addresses {
+        &self.addresses
     }
 
     /// Waits until this node leads.
-    pub async fn seated(&self) -> Option<Caller> {
-        let mut seat = self.seat.subscribe();
-        seat.wait_for(Option::is_some).await.ok().and_then(|leader| leader.clone())
+    pub async fn wait_for_leadership(&self) -> Option<LeaderRef> {
+        let mut current_leader = self.current_leader.subscribe();
+        current_leader.wait_for(Option::is_some).await.ok().and_then(|leader| leader.clone())
     }
 
     /// Waits for a fatal error and returns it.
@@ -120,15 +121,15 @@ impl Cluster {
         let mut identity = self.identity.subscribe();
         let Ok(me) = identity.wait_for(Option::is_some).await.map(|me| *me) else { return };
         let Some(me) = me else { return };
-        match Prepared::read(&self.directory) {
-            Ok(prepared) => self.go_on(me, prepared, &spawner).await,
+        match LoadedNode::read(&self.directory) {
+            Ok(loaded) => self.start_or_fail(me, loaded, &spawner).await,
             Err(error) => self.end(error.to_string()),
         }
     }
 
-    /// Like [`Cluster::take_part`], but treats an error as fatal to the process.
-    pub async fn go_on(self: &Arc<Self>, me: Identity, prepared: Prepared, spawner: &Spawner) {
-        if let Err(error) = self.take_part(me, prepared, spawner).await {
+    /// Like [`Cluster::start_node`], but treats an error as fatal to the process.
+    pub async fn start_or_fail(self: &Arc<Self>, me: Identity, loaded: LoadedNode, spawner: &Spawner) {
+        if let Err(error) = self.start_node(me, loaded, spawner).await {
             self.end(error.to_string());
         }
     }
@@ -138,30 +139,33 @@ impl Cluster {
     }
 
     /// Starts the node, once its peers confirm that it has lost no acknowledged entry.
-    pub async fn take_part(
+    pub async fn start_node(
         self: &Arc<Self>,
         me: Identity,
-        prepared: Prepared,
+        loaded: LoadedNode,
         spawner: &Spawner,
     ) -> Result<(), NodeError> {
-        prepared.admitted(me, &self.outside.peers, &self.reached).await?;
-        let options =
-            Options { identity: me, snapshot_after: self.snapshot_after, outside: Arc::clone(&self.outside) };
+        loaded.admitted(me, &self.environment.peers, &self.reached).await?;
+        let options = Options {
+            identity: me,
+            snapshot_after: self.snapshot_after,
+            environment: Arc::clone(&self.environment),
+        };
         let absorbing = Arc::clone(&self.inbox);
         let absorb = Box::new(move |effects| absorbing.absorb(effects));
-        let (node, batcher) = Node::start(prepared, &self.directory, options, absorb).await?;
+        let (node, batcher) = Node::start(loaded, &self.directory, options, absorb).await?;
         spawner.spawn("raft batcher", batcher);
         let node = Arc::new(node);
         // From here on, peer requests are answered.
         self.node.send_replace(Some(Arc::clone(&node)));
         if me.founder {
-            node.found(&self.place.grpc).await?;
+            node.found(&self.addresses.grpc).await?;
         }
-        let (standing, chance) = (Arc::clone(&node), Arc::clone(&self.outside.chance));
-        spawner.spawn("elections", async move { standing.stand_for_election(&*chance).await });
+        let (candidate, rng) = (Arc::clone(&node), Arc::clone(&self.environment.rng));
+        spawner.spawn("elections", async move { candidate.run_election_timer(&*rng).await });
         let (this, watched) = (Arc::clone(self), Arc::clone(&node));
         spawner.spawn("raft failure", async move { this.end(watched.failed().await) });
-        let (this, telling) = (Arc::clone(self), Arc::clone(&node));
+        let (this, broadcasting) = (Arc::clone(self), Arc::clone(&node));
         let compacted = Arc::clone(&node);
         spawner.spawn("snapshots", async move {
             loop {
@@ -169,7 +173,7 @@ impl Cluster {
                 compacted.compact().await;
             }
         });
-        spawner.spawn("acknowledged indexes", async move { this.tell_reached(telling).await });
+        spawner.spawn("acknowledged indexes", async move { this.broadcast_acknowledged(broadcasting).await });
         spawner.spawn("lead", Arc::clone(self).lead(node, spawner.clone()));
         Ok(())
     }
@@ -178,62 +182,62 @@ impl Cluster {
     async fn lead(self: Arc<Self>, node: Arc<Node>, spawner: Spawner) {
         loop {
             let term = node.elected().await;
-            self.outside.clock.at_least(node.read(|state| state.clock()));
-            let (in_office, office) = watch::channel(());
-            let part = (Arc::clone(&node), node.proposer(term, office.clone()));
+            self.environment.clock.at_least(node.read(|state| state.clock()));
+            let (leading, leadership) = watch::channel(());
+            let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
             let (path, alone) = (self.directory.path(), node.members().len() == 1);
             let former = if alone { runs::load(path) } else { Vec::new() };
-            let leader = Leader::new(part, Arc::clone(&self.inbox), &self.outside, office, former);
+            let leader = Leader::new(part, Arc::clone(&self.inbox), &self.environment, leadership, former);
             // If leadership was lost meanwhile, its starting index could include another leader's entries.
             if !node.leads(term) {
                 continue;
             }
             let noted = if alone { runs::store(path, leader.reached()) } else { runs::forget(path) };
             if let Err(error) = noted {
-                return self
-                    .end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
+                return self.end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
             }
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "drive", &leader, async move { driven.drive().await });
             let driven = Arc::clone(&leader);
-            while_leading(&spawner, "conclude", &leader, async move { driven.conclude().await });
+            while_leading(&spawner, "conclude", &leader, async move { driven.propose_reports().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
             tracing::info!(node = node.identity().node, term, "became leader");
-            self.seat.send_replace(Some(leader));
+            self.current_leader.send_replace(Some(leader));
             tokio::select! {
                 () = node.deposed(term) => {}
-                () = self.preside(&node) => {}
+                () = self.maintain_members(&node) => {}
             }
-            self.seat.send_replace(None);
-            drop(in_office);
+            self.current_leader.send_replace(None);
+            drop(leading);
             tracing::info!(node = node.identity().node, term, "leadership lost");
         }
     }
 
-    async fn preside(&self, node: &Node) {
-        if let Err(error) = node.tidy_members(&self.place.grpc, self.place.said).await {
+    async fn maintain_members(&self, node: &Node) {
+        if let Err(error) = node.repair_membership(&self.addresses.grpc, self.addresses.advertised).await {
             tracing::warn!("cannot update the cluster membership: {error}");
         }
         std::future::pending().await
     }
 
     /// While this node leads, records the acknowledged log indexes and sends them to the other nodes.
-    async fn tell_reached(&self, node: Arc<Node>) {
+    async fn broadcast_acknowledged(&self, node: Arc<Node>) {
         for round in 1.. {
-            tokio::time::sleep(TELL).await;
+            tokio::time::sleep(BROADCAST_INTERVAL).await;
             if let Some(reached) = node.reached() {
                 self.reached.learn(&reached);
                 let known = self.reached.known();
                 let me = node.identity();
                 let others = node.members().into_iter().filter(|member| member.node != me.node);
                 // Errors are ignored: an unreachable node gets the indexes next time.
-                let tell = |member: Member| {
-                    let ask = Ask::Reached(known.clone());
-                    let letter = Letter { cluster: me.cluster, from: me.node, to: member.node, ask };
-                    async move { self.outside.peers.ask(&member.address, &letter, ANSWER).await }
+                let send = |member: Member| {
+                    let request = PeerRequest::Acknowledged(known.clone());
+                    let message =
+                        PeerMessage { cluster: me.cluster, from: me.node, to: member.node, request };
+                    async move { self.environment.peers.ask(&member.address, &message, PEER_TIMEOUT).await }
                 };
-                join_all(others.map(tell)).await;
+                join_all(others.map(send)).await;
             }
             if round % STORE == 0 {
                 self.reached.store();
@@ -242,10 +246,10 @@ impl Cluster {
     }
 
     /// Transfers leadership if possible, so that a shutdown does not cost an election timeout.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         let Some(node) = self.node().filter(|_| self.leader().is_some()) else { return };
-        if let Some(heir) = node.heir()
-            && let Err(error) = node.hand_over(heir).await
+        if let Some(successor) = node.successor()
+            && let Err(error) = node.transfer_leadership(successor).await
         {
             tracing::info!("leadership transfer failed; the other nodes will elect a leader: {error}");
         }
@@ -278,14 +282,14 @@ impl Cluster {
 fn while_leading(
     spawner: &Spawner,
     name: &'static str,
-    leader: &Caller,
+    leader: &LeaderRef,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
     let leader = Arc::clone(leader);
     spawner.spawn(name, async move {
         tokio::select! {
             () = task => {}
-            () = leader.over() => {}
+            () = leader.leadership_lost() => {}
         }
     });
 }

@@ -3,16 +3,16 @@
 
 use crate::config::Config;
 use crate::raft::{Directory, DirectoryError};
-use crate::security::Guards;
+use crate::security::Security;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::Path;
 
 /// The message of a check that passed or failed.
-pub type Found = Result<String, String>;
+pub type Finding = Result<String, String>;
 
 /// Checks a configuration file.
-pub fn check(file: &Path) -> Vec<Found> {
+pub fn check(file: &Path) -> Vec<Finding> {
     let config = match Config::load(file) {
         Ok(config) => config,
         Err(error) => return vec![Err(error.to_string())],
@@ -23,14 +23,14 @@ pub fn check(file: &Path) -> Vec<Found> {
 }
 
 /// Checks a coordinator's settings. For an embedded one, messages use the key names of the proxy's file.
-pub fn examine(config: &Config) -> Vec<Found> {
+pub fn examine(config: &Config) -> Vec<Finding> {
     let used = Directory::is_used(&config.data_dir);
     let in_use = matches!(used, Ok(true));
     let grpc = port("listen", &config.listen, in_use);
     let http = port(&format!("{}http", config.prefix()), &config.http, in_use);
     let mut found = Vec::new();
     if let (Ok((grpc, _)), Ok((http, _))) = (&grpc, &http) {
-        let guarded = Guards::new(config, *grpc, *http);
+        let guarded = Security::new(config, *grpc, *http);
         found.push(
             guarded.map(|_| "security settings are valid".to_owned()).map_err(|error| error.to_string()),
         );
@@ -57,15 +57,15 @@ fn port(key: &str, address: &str, in_use: bool) -> Result<(SocketAddr, String), 
     }
 }
 
-fn directory(data: &Path, in_use: Result<bool, DirectoryError>) -> Found {
+fn directory(data: &Path, in_use: Result<bool, DirectoryError>) -> Finding {
     if in_use.map_err(|error| error.to_string())? {
         return Ok(format!("data_dir {} is in use by the running coordinator", data.display()));
     }
     if !data.exists() {
         return Ok(format!("data_dir {} will be created at startup", data.display()));
     }
-    let whose = Directory::whose(data).map_err(|error| error.to_string())?;
-    let whose = match whose {
+    let identity = Directory::read_identity(data).map_err(|error| error.to_string())?;
+    let identity = match identity {
         None => "has no node identity yet".to_owned(),
         Some(me) if me.removed => {
             return Err(format!(
@@ -77,21 +77,21 @@ fn directory(data: &Path, in_use: Result<bool, DirectoryError>) -> Found {
         }
         Some(me) => format!("belongs to node {} of cluster {}", me.node, me.cluster),
     };
-    Ok(format!("data_dir {} {whose}", data.display()))
+    Ok(format!("data_dir {} {identity}", data.display()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check_text(text: &str) -> Vec<Found> {
+    fn check_text(text: &str) -> Vec<Finding> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
         check(file.path())
     }
 
     #[test]
-    fn each_mistake_is_told_by_its_key() {
+    fn each_error_names_its_key() {
         let directory = tempfile::tempdir().unwrap();
         let data = format!("data_dir = \"{}\"", directory.path().display());
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -106,8 +106,8 @@ mod tests {
             (format!("{data}\nlisten = \"0.0.0.0:0\"\nhttp = \"127.0.0.1:0\""), "add [tls]"),
         ] {
             let found = check_text(&text);
-            let mend: Vec<_> = found.iter().filter_map(|found| found.as_ref().err()).collect();
-            assert!(mend.len() == 1 && mend[0].contains(told), "{text}: {found:?}");
+            let remedy: Vec<_> = found.iter().filter_map(|found| found.as_ref().err()).collect();
+            assert!(remedy.len() == 1 && remedy[0].contains(told), "{text}: {found:?}");
         }
     }
 }

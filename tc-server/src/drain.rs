@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// How long a task that stops by itself may take to do so.
-const PATIENCE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Spawns tasks; cheap to clone.
 #[derive(Clone)]
@@ -46,13 +46,13 @@ impl Spawner {
     pub fn spawn_finishing(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let stopped = self.stopped();
         self.spawn_unstopped(async move {
-            let patience = async {
+            let grace = async {
                 stopped.await;
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(GRACE_PERIOD).await;
             };
             tokio::select! {
                 () = task => {}
-                () = patience => tracing::debug!(name, "task did not finish by itself"),
+                () = grace => tracing::debug!(name, "task did not finish by itself"),
             }
         });
     }
@@ -81,6 +81,6 @@ impl Drain {
         self.stop.send_replace(true);
         drop(spawner);
         // Nothing is ever sent: this ends when the last task has dropped its sender.
-        let _ = tokio::time::timeout(2 * PATIENCE, self.ended.recv()).await;
+        let _ = tokio::time::timeout(2 * GRACE_PERIOD, self.ended.recv()).await;
     }
 }

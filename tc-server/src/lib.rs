@@ -1,8 +1,14 @@
 //! Atone's coordinator: global transactions, branches and global locks behind a durable Raft log.
 //!
-//! `state` is the truth and is pure; `raft` makes its entries durable and ordered on all nodes; `dispatch` is the leader's memory,
-//! which drives decided branches to their end; `cluster` says which node this is and whether it leads; `service` (gRPC) and `admin` (HTTP) let proxies and people ask. SQL and
-//! row images are deliberately unknown here.
+//! From the bottom up:
+//!
+//! * `state` is the replicated state, a pure function of the log.
+//! * `raft` orders the log and makes it durable on all nodes.
+//! * `leader` is the leader's memory: the lock queue, deadlock detection and phase-two scheduling.
+//! * `cluster` runs this node, and creates a leader whenever it is elected.
+//! * `service` (gRPC, for proxies) and `admin` (HTTP, for operators) handle requests.
+//!
+//! The coordinator never sees SQL or row images.
 
 mod admin;
 mod audit;
@@ -10,12 +16,11 @@ pub mod cli;
 mod clock;
 mod cluster;
 mod config;
-mod dispatch;
 pub mod doctor;
-mod door;
 mod drain;
+mod leader;
+mod listener;
 mod metrics;
-mod outside;
 pub mod raft;
 mod security;
 mod server;
@@ -23,17 +28,17 @@ mod service;
 pub mod state;
 mod tokens;
 
-/// What a simulation of a whole cluster is made of (`tests/simulation`). It may change with any release.
+/// Internals for the cluster simulation (`tests/simulation`). Not a stable API.
 #[doc(hidden)]
 pub mod parts {
     pub use crate::clock::Clock;
-    pub use crate::cluster::{Cluster, Place};
-    pub use crate::dispatch::{Caller, SessionId};
+    pub use crate::cluster::{Addresses, Cluster};
     pub use crate::drain::{Drain, Spawner, drain};
-    pub use crate::outside::Outside;
+    pub use crate::leader::{LeaderRef, SessionId};
+    pub use crate::raft::Environment;
     pub use crate::raft::{Disk, Peers, Writer};
 }
 
 pub use config::{Config, ConfigError};
-pub use security::Unguarded;
+pub use security::SecurityError;
 pub use server::{Running, StartError, start};

@@ -3,39 +3,41 @@
 //! openraft 0.9 needs one fsync per proposal, so a batcher combines all waiting entries into one command.
 //! This module does not interpret entries (`state`) or act as the leader (`leader`, `cluster`).
 
+mod acknowledged;
 mod batcher;
 mod directory;
 mod elections;
+mod environment;
 mod frame;
 mod identity;
-mod letter;
 mod log_store;
 mod machine;
 mod members;
+mod message;
 mod node;
 mod peers;
-mod prepared;
-mod reached;
 mod recover;
 mod segments;
 mod snapshot;
+mod startup;
 mod writer;
 
+pub use acknowledged::Acknowledged;
 pub use batcher::{ProposeError, Proposer};
 pub use directory::{Directory, DirectoryError};
+pub use environment::Environment;
 pub use identity::{ClusterId, Identity};
-pub use letter::{Ask, Description, Letter, Said, decode, encode};
 pub use members::{ChangeError, Member, Role};
+pub use message::{Description, PeerMessage, PeerReply, PeerRequest, decode, encode};
 pub use node::{Node, NodeError, Options};
-pub use peers::{MAX_LETTER, PeerError, Peers};
-pub use prepared::Prepared;
-pub use reached::Reached;
+pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers};
 #[doc(hidden)]
 pub use recover::{LogError, Recovered};
 #[doc(hidden)]
 pub use segments::Segments;
 #[doc(hidden)]
 pub use snapshot::{Image, SnapshotError};
+pub use startup::LoadedNode;
 pub use writer::{Disk, Threads, Writer};
 
 use crate::state::{Command, Effects, Reply};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The authentication settings.
 #[derive(Debug, Default)]
-pub(crate) struct Guards {
+pub(crate) struct Security {
     /// TLS for both ports, with client certificates on the gRPC port.
     pub tls: Option<Arc<Tls>>,
     /// The tokens for the HTTP port.
@@ -18,7 +18,7 @@ pub(crate) struct Guards {
 
 /// Why the security settings are rejected. `of` is the key prefix of an embedded coordinator.
 #[derive(Debug, thiserror::Error)]
-pub enum Unguarded {
+pub enum SecurityError {
     /// The gRPC port would be exposed without TLS.
     #[error(
         "listen = \"{0}\": this address is reachable from other machines without authentication; add \
@@ -56,14 +56,14 @@ pub enum Unguarded {
     },
 }
 
-impl Guards {
+impl Security {
     /// Loads and validates the settings for these listen addresses.
-    pub(crate) fn new(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Result<Self, Unguarded> {
+    pub(crate) fn new(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Result<Self, SecurityError> {
         let of = config.prefix();
         let tls = config.tls.as_ref().map(Tls::of_node).transpose();
-        let tls = tls.map_err(|source| Unguarded::Tls { of, source })?;
+        let tls = tls.map_err(|source| SecurityError::Tls { of, source })?;
         let tokens = config.tokens_file.as_deref().map(Tokens::open).transpose();
-        let tokens = tokens.map_err(|source| Unguarded::Tokens { of, source })?.map(Arc::new);
+        let tokens = tokens.map_err(|source| SecurityError::Tokens { of, source })?.map(Arc::new);
         let everybody =
             (tls.is_none() && !grpc.ip().is_loopback()) || (tokens.is_none() && !http.ip().is_loopback());
         if config.insecure && everybody {
@@ -74,19 +74,17 @@ impl Guards {
         }
         if !config.insecure {
             if tls.is_none() && !grpc.ip().is_loopback() {
-                return Err(Unguarded::Listen(config.listen.clone()));
+                return Err(SecurityError::Listen(config.listen.clone()));
             }
             let lacks = match (&tokens, &tls) {
                 (None, _) => {
                     format!("it has no authentication; add {of}tokens_file (see `atone token create`)")
                 }
-                (_, None) => format!(
-                    "tokens would be sent unencrypted; add [{of}tls] (see `atone certs`)"
-                ),
+                (_, None) => format!("tokens would be sent unencrypted; add [{of}tls] (see `atone certs`)"),
                 (Some(_), Some(_)) => String::new(),
             };
             if !lacks.is_empty() && !http.ip().is_loopback() {
-                return Err(Unguarded::Http { of, at: config.http.clone(), lacks });
+                return Err(SecurityError::Http { of, at: config.http.clone(), lacks });
             }
         }
         Ok(Self { tls, tokens })
@@ -104,12 +102,12 @@ mod tests {
 
     fn refused(config: &Config, grpc: &str, http: &str) -> String {
         let config = Config { listen: grpc.to_owned(), http: http.to_owned(), ..config.clone() };
-        let guards = Guards::new(&config, grpc.parse().unwrap(), http.parse().unwrap());
-        guards.map_or_else(|error| error.to_string(), |_| String::new())
+        let security = Security::new(&config, grpc.parse().unwrap(), http.parse().unwrap());
+        security.map_or_else(|error| error.to_string(), |_| String::new())
     }
 
     #[test]
-    fn what_other_machines_reach_must_be_guarded() {
+    fn a_port_beyond_loopback_needs_authentication() {
         let (here, there) = ("127.0.0.1:1", "0.0.0.0:1");
         let open = Config::default();
         assert_eq!(refused(&open, here, "[::1]:1"), "");

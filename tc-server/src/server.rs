@@ -1,15 +1,15 @@
 //! Starts and stops a whole coordinator: its listeners and its cluster node. Used by `atone-tc` and by the
 //! proxy's embedded coordinator.
 
-use crate::admin::{self, Begun, Desk};
+use crate::admin::{self, AdminState, Begun};
 use crate::audit::{Audit, FORCED, REQUESTS};
-use crate::cluster::{Cluster, Place};
+use crate::cluster::{Addresses, Cluster};
 use crate::config::Config;
-use crate::door::{Door, For, From};
 use crate::drain::{Drain, Spawner, drain};
-use crate::outside::Outside;
-use crate::raft::{MAX_LETTER, NodeError, Prepared};
-use crate::security::{Guards, Unguarded};
+use crate::listener::{Acceptor, Audience, RemoteAddr};
+use crate::raft::Environment;
+use crate::raft::{LoadedNode, MAX_PEER_MESSAGE, NodeError};
+use crate::security::{Security, SecurityError};
 use crate::service::{PeerService, Service};
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
@@ -24,7 +24,7 @@ use tonic::service::interceptor::InterceptedService;
 const MAX_FRAME: usize = 64 << 20;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// How long a single node may go without applying an entry before it must be the leader.
-const ALONE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a coordinator cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum StartError {
     },
     /// The security settings are rejected.
     #[error(transparent)]
-    Unguarded(#[from] Unguarded),
+    SecurityError(#[from] SecurityError),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -63,27 +63,27 @@ pub struct Running {
 pub async fn start(config: Config) -> Result<Running, StartError> {
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
-    let guards = Guards::new(&config, grpc, http)?;
-    let place = place(&config, grpc, http);
-    let cluster = Arc::new(Cluster::open(&config, place, Outside::real(guards.of_peers(&config)))?);
+    let security = Security::new(&config, grpc, http)?;
+    let addresses = addresses(&config, grpc, http);
+    let cluster = Arc::new(Cluster::open(&config, addresses, Environment::real(security.of_peers(&config)))?);
     let (drain, spawner) = drain();
-    let desk = Arc::new(Desk {
+    let admin = Arc::new(AdminState {
         cluster: Arc::clone(&cluster),
         audit: Audit::new(&config.data_dir, FORCED),
         requests: Audit::new(&config.data_dir, REQUESTS),
         begun: Begun::default(),
         spawner: spawner.clone(),
     });
-    let pages = admin::router(desk, &guards).into_make_service_with_connect_info::<From>();
-    let pages = axum::serve(Door::new(http_listener, For::People, guards.tls.clone()), pages);
-    let serve = pages.with_graceful_shutdown(spawner.stopped());
+    let routes = admin::router(admin, &security).into_make_service_with_connect_info::<RemoteAddr>();
+    let routes = axum::serve(Acceptor::new(http_listener, Audience::Operators, security.tls.clone()), routes);
+    let serve = routes.with_graceful_shutdown(spawner.stopped());
     spawner.spawn_finishing("http", async move {
         if let Err(error) = serve.await {
             tracing::error!("the HTTP server has stopped: {error}");
         }
     });
-    let door = Door::new(grpc_listener, For::Peers, guards.of_peers(&config));
-    serve_grpc(&cluster, config.inside, door, &spawner);
+    let acceptor = Acceptor::new(grpc_listener, Audience::Peers, security.of_peers(&config));
+    serve_grpc(&cluster, config.inside, acceptor, &spawner);
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
@@ -94,15 +94,15 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
 }
 
 /// The addresses at which others reach these listeners.
-fn place(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Place {
+fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     let grpc = config.advertise.clone().unwrap_or_else(|| grpc.to_string());
     let host = grpc.rsplit_once(':').map_or(grpc.as_str(), |(host, _)| host);
     let http = if http.ip().is_unspecified() { format!("{host}:{}", http.port()) } else { http.to_string() };
     let http = if config.tls.is_some() { format!("https://{http}") } else { http };
-    Place { grpc, said: config.advertise.is_some(), http }
+    Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawner) {
+fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, acceptor: Acceptor, spawner: &Spawner) {
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
@@ -110,8 +110,8 @@ fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawne
     // service.
     let peers = (!inside).then(|| {
         PeersServer::new(PeerService::new(Arc::clone(cluster)))
-            .max_decoding_message_size(MAX_LETTER)
-            .max_encoding_message_size(MAX_LETTER)
+            .max_decoding_message_size(MAX_PEER_MESSAGE)
+            .max_encoding_message_size(MAX_PEER_MESSAGE)
     });
     let server = tonic::transport::Server::builder()
         // Large windows, so that a branch with many keys does not need a round trip per 64 kB.
@@ -121,7 +121,7 @@ fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawne
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(InterceptedService::new(proxies, only_proxies))
         .add_optional_service(peers.map(|peers| InterceptedService::new(peers, only_nodes)));
-    let serve = server.serve_with_incoming_shutdown(door.guests(), spawner.stopped());
+    let serve = server.serve_with_incoming_shutdown(acceptor.connections(), spawner.stopped());
     spawner.spawn_finishing("grpc", async move {
         if let Err(error) = serve.await {
             tracing::error!("the gRPC server has stopped: {error}");
@@ -132,30 +132,28 @@ fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, door: Door, spawner: &Spawne
 /// Starts the node. Errors in its directory are returned here. Waiting for peers continues in the background.
 async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeError> {
     let Some(me) = cluster.identity() else {
-        tracing::info!(
-            "this node belongs to no cluster yet: use atone cluster init or atone cluster add"
-        );
+        tracing::info!("this node belongs to no cluster yet: use atone cluster init or atone cluster add");
         spawner.spawn("node", Arc::clone(cluster).run(spawner.clone()));
         return Ok(());
     };
-    let prepared = Prepared::read(cluster.directory())?;
-    let alone = me.founder && prepared.voters().keys().all(|voter| *voter == me.node);
+    let loaded = LoadedNode::read(cluster.directory())?;
+    let alone = me.founder && loaded.voters().keys().all(|voter| *voter == me.node);
     if !alone {
         let (cluster, spawned) = (Arc::clone(cluster), spawner.clone());
-        spawner.spawn("node", async move { cluster.go_on(me, prepared, &spawned).await });
+        spawner.spawn("node", async move { cluster.start_or_fail(me, loaded, &spawned).await });
         return Ok(());
     }
-    cluster.take_part(me, prepared, spawner).await?;
+    cluster.start_node(me, loaded, spawner).await?;
     tokio::select! {
-        _ = cluster.seated() => Ok(()),
+        _ = cluster.wait_for_leadership() => Ok(()),
         why = cluster.failed() => Err(NodeError::Raft(why)),
-        () = stands_still(cluster) => Err(NodeError::Raft(format!("no leader within {} s", ALONE.as_secs()))),
+        () = stalled(cluster) => Err(NodeError::Raft(format!("no leader within {} s", STALL_TIMEOUT.as_secs()))),
     }
 }
 
 /// Returns when applying the log has made no progress for a while. A long log may take longer than any fixed
 /// timeout.
-async fn stands_still(cluster: &Cluster) {
+async fn stalled(cluster: &Cluster) {
     let mut before = None;
     loop {
         let now = cluster.node().map(|node| node.applied());
@@ -163,7 +161,7 @@ async fn stands_still(cluster: &Cluster) {
             return;
         }
         before = Some(now);
-        tokio::time::sleep(ALONE).await;
+        tokio::time::sleep(STALL_TIMEOUT).await;
     }
 }
 
@@ -183,7 +181,7 @@ impl Running {
     /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data
     /// directory.
     pub async fn stop(self) {
-        self.cluster.hand_over().await;
+        self.cluster.transfer_leadership().await;
         self.drain.drain(self.spawner).await;
         self.cluster.stop().await;
     }

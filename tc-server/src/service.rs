@@ -2,9 +2,9 @@
 //! concurrently. Answers and tasks that are ready together share a frame.
 
 use crate::cluster::Cluster;
-use crate::dispatch::{Caller, SessionId};
 use crate::drain::Spawner;
-use crate::raft::{Said, decode, encode};
+use crate::leader::{LeaderRef, SessionId};
+use crate::raft::{PeerReply, decode, encode};
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum concurrent requests per stream. Beyond it, the stream is not read.
-const UNDER_WAY: usize = 16_384;
+const MAX_PENDING: usize = 16_384;
 /// Maximum messages in one frame.
 const FRAME: usize = 512;
 /// Frames handed to the transport and not yet written.
@@ -45,7 +45,7 @@ impl Service {
     }
 
     /// The leader, or an error that redirects to it.
-    fn leader(&self) -> Result<Caller, Status> {
+    fn leader(&self) -> Result<LeaderRef, Status> {
         if let Some(leader) = self.cluster.leader() {
             return Ok(leader);
         }
@@ -75,12 +75,12 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peers for PeerService {
-    async fn ask(&self, request: Request<wire::Letter>) -> Result<Response<wire::Letter>, Status> {
-        let said = match decode(&request.into_inner().body) {
-            Ok(letter) => self.0.answer(letter).await,
-            Err(error) => Said::No(error.to_string()),
+    async fn ask(&self, request: Request<wire::PeerMessage>) -> Result<Response<wire::PeerMessage>, Status> {
+        let reply = match decode(&request.into_inner().body) {
+            Ok(message) => self.0.answer(message).await,
+            Err(error) => PeerReply::Refused(error.to_string()),
         };
-        Ok(Response::new(wire::Letter { body: encode(&said) }))
+        Ok(Response::new(wire::PeerMessage { body: encode(&reply) }))
     }
 }
 
@@ -92,7 +92,8 @@ impl Coordinator for Service {
         &self,
         request: Request<Streaming<wire::FromProxy>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let peer = Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("not authenticated"))?;
+        let peer =
+            Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("not authenticated"))?;
         let leader = self.leader()?;
         let log = leader.reached().to_string();
         let mut inbound = request.into_inner();
@@ -108,7 +109,7 @@ impl Coordinator for Service {
         else {
             return Err(Status::invalid_argument("the first message must be a hello"));
         };
-        if let Some(why) = foreign(version) {
+        if let Some(why) = unsupported_version(version) {
             tracing::error!(proxy, "proxy refused: {why}");
             return Err(Status::failed_precondition(why));
         }
@@ -117,7 +118,7 @@ impl Coordinator for Service {
         }
         let tenant: Arc<str> = peer.speaks_for(&tenant).map_err(Status::permission_denied)?.into();
         let (frames, outbound) = mpsc::channel(FRAMES);
-        let (outbox, unasked) = mpsc::channel(OUTBOX);
+        let (outbox, pushed) = mpsc::channel(OUTBOX);
         let names: Vec<_> = resources.iter().map(|resource| resource.name.as_str()).collect();
         let names = names.join(", ");
         let id = match leader.connect((proxy.clone(), Arc::clone(&tenant)), resources, outbox) {
@@ -131,10 +132,10 @@ impl Coordinator for Service {
         let session = Session {
             connected: Connected { leader, id, proxy },
             tenant,
-            under_way: FuturesUnordered::new(),
+            pending: FuturesUnordered::new(),
             handles: HashMap::new(),
             ready: messages.collect(),
-            unasked,
+            pushed,
             frames,
         };
         self.spawner.spawn("session", session.run(inbound));
@@ -148,7 +149,7 @@ impl Coordinator for Service {
 
 /// Disconnects the proxy when dropped, so that its tasks are reassigned however the session ends.
 struct Connected {
-    leader: Caller,
+    leader: LeaderRef,
     id: SessionId,
     proxy: String,
 }
@@ -164,12 +165,12 @@ struct Session {
     connected: Connected,
     /// The tenant of this stream.
     tenant: Arc<str>,
-    under_way: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
+    pending: FuturesUnordered<Abortable<BoxFuture<'static, CoordinatorMessage>>>,
     /// Cancels pending requests, by id.
     handles: HashMap<u64, AbortHandle>,
     /// Messages that came in the hello's frame.
     ready: Vec<wire::ProxyMessage>,
-    unasked: mpsc::Receiver<ToProxy>,
+    pushed: mpsc::Receiver<ToProxy>,
     frames: mpsc::Sender<Result<wire::ToProxy, Status>>,
 }
 
@@ -182,7 +183,7 @@ impl Session {
         }
         loop {
             let first = tokio::select! {
-                frame = inbound.message(), if self.under_way.len() < UNDER_WAY => {
+                frame = inbound.message(), if self.pending.len() < MAX_PENDING => {
                     let Ok(Some(frame)) = frame else { return };
                     for message in frame.messages {
                         if let Err(status) = self.take(message) {
@@ -192,15 +193,15 @@ impl Session {
                     }
                     continue;
                 }
-                Some(answer) = self.under_way.next() => match answer {
+                Some(answer) = self.pending.next() => match answer {
                     Ok(answer) => answer,
                     // The request was cancelled.
                     Err(_) => continue,
                 },
-                Some(said) = self.unasked.recv() => convert::unasked_to_wire(said),
+                Some(reply) = self.pushed.recv() => convert::push_to_wire(reply),
                 () = self.frames.closed() => return,
                 // Close the stream. The proxy sends its state to the next leader.
-                () = self.connected.leader.over() => return,
+                () = self.connected.leader.leadership_lost() => return,
             };
             let frame = self.gather(first).await;
             for message in &frame.messages {
@@ -218,25 +219,25 @@ impl Session {
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {
-                let (leader, tenant) = (Caller::clone(leader), Arc::clone(&self.tenant));
+                let (leader, tenant) = (LeaderRef::clone(leader), Arc::clone(&self.tenant));
                 let answer =
                     async move { convert::answer_to_wire(id, leader.answer_for(&tenant, request).await) };
                 let (answer, handle) = abortable(answer.boxed());
-                self.under_way.push(answer);
+                self.pending.push(answer);
                 self.handles.insert(id, handle);
             }
-            Ok(said) if leader.is_foreign_to(&self.tenant, &said) => {}
-            Ok(FromProxy::Settled { xid, branch, resource, primary }) => {
-                leader.settled(xid, branch, &resource, &primary);
+            Ok(reply) if leader.is_foreign_to(&self.tenant, &reply) => {}
+            Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
+                leader.report_committed(xid, branch, &resource, &primary);
             }
-            Ok(FromProxy::Stuck(stuck)) => leader.stuck(self.connected.id, stuck),
-            Ok(FromProxy::Bound(bound)) => leader.bound(self.connected.id, bound),
+            Ok(FromProxy::Stuck(stuck)) => leader.report_row_wait(self.connected.id, stuck),
+            Ok(FromProxy::Bound(bound)) => leader.report_binding(self.connected.id, bound),
             Ok(FromProxy::GiveUp(request)) => {
                 if let Some(handle) = self.handles.remove(&request) {
                     handle.abort();
                 }
             }
-            Ok(FromProxy::Sees(resource)) => leader.sees(self.connected.id, resource),
+            Ok(FromProxy::Primary(resource)) => leader.report_primary(self.connected.id, resource),
             Ok(FromProxy::Report { task, outcome, primary }) => {
                 leader.report(self.connected.id, task, outcome, &primary);
             }
@@ -244,7 +245,7 @@ impl Session {
             Err(error) if id != 0 => {
                 let refusal = Answer::Refused(Refusal::Invalid(error.to_string()));
                 let answer = std::future::ready(convert::answer_to_wire(id, refusal)).boxed();
-                self.under_way.push(abortable(answer).0);
+                self.pending.push(abortable(answer).0);
             }
             Err(error) => return Err(Status::invalid_argument(error.to_string())),
         }
@@ -254,26 +255,26 @@ impl Session {
     /// Collects everything that is ready into one frame.
     async fn gather(&mut self, first: CoordinatorMessage) -> wire::ToProxy {
         // One applied command answers many requests. Yield, so that they all make this frame.
-        if !self.under_way.is_empty() {
+        if !self.pending.is_empty() {
             tokio::task::yield_now().await;
         }
         let mut messages = vec![first];
         while messages.len() < FRAME
-            && let Some(Some(answer)) = self.under_way.next().now_or_never()
+            && let Some(Some(answer)) = self.pending.next().now_or_never()
         {
             messages.extend(answer);
         }
         while messages.len() < FRAME
-            && let Ok(said) = self.unasked.try_recv()
+            && let Ok(reply) = self.pushed.try_recv()
         {
-            messages.push(convert::unasked_to_wire(said));
+            messages.push(convert::push_to_wire(reply));
         }
         wire::ToProxy { messages, applied: self.connected.leader.applied() }
     }
 }
 
 /// The error for an unsupported protocol version, which says what to upgrade.
-fn foreign(version: u32) -> Option<String> {
+fn unsupported_version(version: u32) -> Option<String> {
     if (OLDEST..=VERSION).contains(&version) {
         return None;
     }
@@ -290,9 +291,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_cannot_be_understood_hears_what_to_upgrade() {
-        assert_eq!((foreign(OLDEST), foreign(VERSION)), (None, None));
-        assert!(foreign(OLDEST - 1).is_some_and(|why| why.ends_with("upgrade the proxy")));
-        assert!(foreign(VERSION + 1).is_some_and(|why| why.contains("upgrade the coordinators")));
+    fn an_unsupported_version_says_what_to_upgrade() {
+        assert_eq!((unsupported_version(OLDEST), unsupported_version(VERSION)), (None, None));
+        assert!(unsupported_version(OLDEST - 1).is_some_and(|why| why.ends_with("upgrade the proxy")));
+        assert!(unsupported_version(VERSION + 1).is_some_and(|why| why.contains("upgrade the coordinators")));
     }
 }

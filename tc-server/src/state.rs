@@ -14,7 +14,7 @@ mod phase_two;
 mod resolve;
 mod stored;
 mod transaction;
-mod undone;
+mod undo_counts;
 mod view;
 
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
@@ -22,7 +22,7 @@ pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
 pub use stored::{StateV1, StateV2, StateV3};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
-pub use undone::Undone;
+pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
 
 use atone_protocol::Xid;

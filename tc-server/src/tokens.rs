@@ -185,13 +185,13 @@ mod tests {
 
     #[test]
     fn a_token_is_known_by_its_line_for_as_long_as_that_is_there() {
-        let ada = Holder { name: "ada".into(), role: Role::Operate };
+        let dba = Holder { name: "dba".into(), role: Role::Operate };
         let token = Token::random();
-        let line = token.line(&ada);
+        let line = token.line(&dba);
         assert!(!line.contains(token.secret()) && !format!("{token:?}").contains(token.secret()));
-        let other = Token::random().line(&Holder { name: "bob".into(), role: Role::View });
+        let other = Token::random().line(&Holder { name: "monitor".into(), role: Role::View });
         let (file, tokens) = file(&format!("# people\n\n{line}\n{other}\n"));
-        assert_eq!(tokens.holder(token.secret()).unwrap(), Some(ada));
+        assert_eq!(tokens.holder(token.secret()).unwrap(), Some(dba));
         assert_eq!(tokens.holder(Token::random().secret()).unwrap(), None);
         assert_eq!(tokens.holder("").unwrap(), None);
         std::fs::write(file.path(), other).unwrap();
@@ -199,15 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_wrong_is_named_and_nobody_is_let_in() {
-        let good = Token::random().line(&Holder { name: "ada".into(), role: Role::View });
+    fn an_invalid_line_is_reported_and_fails_the_lookup() {
+        let good = Token::random().line(&Holder { name: "dba".into(), role: Role::View });
         for wrong in [
-            "ada view",
-            "ada admin sha256:00",
+            "dba view",
+            "dba admin sha256:00",
             &good.replace("sha256:", ""),
             &format!("{good} more"),
             &format!("{good}\n{good}"),
-            &good.replace("ada", "a(b)"),
+            &good.replace("dba", "a(b)"),
         ] {
             let error = file(wrong).1.holder("x").unwrap_err().to_string();
             assert!(error.contains("line "), "{wrong}: {error}");

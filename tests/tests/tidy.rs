@@ -166,8 +166,8 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/src/mysql/isolation/local_writes/commit.rs",
         "proxy/src/mysql/isolation/local_writes/write.rs",
         "tc-server/protocol/src/planted.rs",
-        "tc-server/src/dispatch/requests.rs",
-        "tc-server/src/dispatch/stale.rs",
+        "tc-server/src/leader/requests.rs",
+        "tc-server/src/leader/stale.rs",
         "tc-server/src/state/phase_two.rs",
     ];
     let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));

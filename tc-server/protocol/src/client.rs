@@ -5,9 +5,9 @@
 //! proxy, not this module, decides what an outcome means to a session.
 
 mod connection;
+mod log_position;
 mod primaries;
 mod probe;
-mod reached;
 
 use crate::convert::{proxy_to_wire, request_to_wire};
 use crate::messages::{
@@ -18,9 +18,9 @@ use crate::tls::Tls;
 use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
 use connection::{Connection, Outgoing};
+pub use log_position::{Reached, Witness};
 use primaries::Primaries;
 pub use probe::{Probed, accepts, probe};
-pub use reached::{Reached, Witness};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -36,14 +36,14 @@ const QUEUE: usize = 4096;
 const TASKS: usize = 1024;
 /// Capacity of the queue of deadlock requests. Further ones are dropped; the coordinator repeats those it
 /// still needs.
-const ERRANDS: usize = 256;
+const DEADLOCK_REQUESTS: usize = 256;
 /// Maximum size of a request. A larger one would break the stream for all sessions.
 pub(crate) const MAX_REQUEST: usize = 16 << 20;
 
 /// Timeout of a call, including retries.
-const BUDGET: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a commit or rollback, which may have to query databases.
-const DECISION_BUDGET: Duration = Duration::from_secs(15);
+const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The coordinators' addresses and the proxy's identity.
 #[derive(Debug, Clone)]
@@ -107,24 +107,24 @@ struct Shared {
     calls: Semaphore,
     primaries: Primaries,
     /// Signalled when the stream must be reopened with a new hello.
-    anew: Notify,
+    reconnect: Notify,
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<Reached>>,
-    witness: OnceLock<Witness>,
+    verifier: OnceLock<Witness>,
     /// The databases' check of the current leader's log has passed.
-    vouched: AtomicBool,
-    repeated: [AtomicU64; REPEATED.len()],
+    verified: AtomicBool,
+    repeated: [AtomicU64; RETRY_REASONS.len()],
 }
 
 /// Why a request was sent again.
 #[derive(Clone, Copy)]
-enum Again {
+enum RetryReason {
     Lost,
     NotLeader,
     Unavailable,
 }
 
-const REPEATED: [&str; 3] = ["connection lost", "not the leader", "unavailable"];
+const RETRY_REASONS: [&str; 3] = ["connection lost", "not the leader", "unavailable"];
 
 impl Shared {
     fn trouble(&self) -> MutexGuard<'_, String> {
@@ -135,7 +135,7 @@ impl Shared {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn repeats(&self, why: Again, requests: usize) {
+    fn count_retries(&self, why: RetryReason, requests: usize) {
         self.repeated[why as usize].fetch_add(requests as u64, Ordering::Relaxed);
     }
 }
@@ -151,62 +151,62 @@ impl Client {
             ids: AtomicU64::new(1),
             calls: Semaphore::new(CALLS),
             primaries: Primaries::new(&options.resources),
-            anew: Notify::new(),
+            reconnect: Notify::new(),
             log: Mutex::default(),
-            witness: OnceLock::new(),
-            vouched: AtomicBool::new(false),
+            verifier: OnceLock::new(),
+            verified: AtomicBool::new(false),
             repeated: Default::default(),
         });
         let (queue, outgoing) = mpsc::channel(QUEUE);
         let (tasks, received) = mpsc::channel(TASKS);
-        let (errands, asked) = mpsc::channel(ERRANDS);
-        let connection = Connection::new(options, Arc::clone(&shared), outgoing, (tasks, errands));
-        (Self { shared, queue }, Tasks(received), Errands(asked), connection.run())
+        let (deadlock_requests, requested) = mpsc::channel(DEADLOCK_REQUESTS);
+        let connection = Connection::new(options, Arc::clone(&shared), outgoing, (tasks, deadlock_requests));
+        (Self { shared, queue }, Tasks(received), Errands(requested), connection.run())
     }
 
     /// Begins a global transaction under an xid that the caller generated.
     pub async fn begin(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
         let request = Request::Begin { xid, name: name.to_owned(), timeout };
-        match self.call(request, BUDGET).await? {
+        match self.call(request, TIMEOUT).await? {
             Answer::Done => Ok(()),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// Registers a branch, takes its locks and returns its sequence number. Dropping the future leaves the
     /// lock queue; it is then unknown whether the branch is registered.
     pub async fn register(&self, register: Register) -> Result<u64, CallError> {
-        let budget = BUDGET + register.wait;
+        let budget = TIMEOUT + register.wait;
         match self.call(Request::Register(register), budget).await? {
             Answer::Registered(sequence) => Ok(sequence),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// Waits until no other transaction holds these keys, by a linearizable read.
     pub async fn check(&self, check: Check) -> Result<(), CallError> {
-        let budget = BUDGET + check.wait;
+        let budget = TIMEOUT + check.wait;
         match self.call(Request::Check(check), budget).await? {
             Answer::Done => Ok(()),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// Waits until all holders of keys in the tables that were read are decided. Returns the mark for the
     /// next read, and whether this read must be repeated.
     pub async fn check_read(&self, check: CheckRead) -> Result<(UndoMark, bool), CallError> {
-        let budget = BUDGET + check.wait;
+        let budget = TIMEOUT + check.wait;
         match self.call(Request::CheckRead(check), budget).await? {
             Answer::ReadChecked { mark, again } => Ok((mark, again)),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// Reports that a branch did not commit locally and never will.
     pub async fn failed(&self, xid: Xid, branch: BranchId) -> Result<(), CallError> {
-        match self.call(Request::Failed { xid, branch }, BUDGET).await? {
+        match self.call(Request::Failed { xid, branch }, TIMEOUT).await? {
             Answer::Done => Ok(()),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
@@ -215,33 +215,33 @@ impl Client {
     pub fn settled(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.connected() {
             let (resource, primary) = (resource.to_owned(), primary.to_owned());
-            let hint = FromProxy::Settled { xid, branch, resource, primary };
-            let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(hint)));
+            let report = FromProxy::BranchReport { xid, branch, resource, primary };
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(report)));
         }
     }
 
     /// Commits. Returns `Committed`, or a refusal with the actual outcome.
     pub async fn commit(&self, xid: Xid) -> Result<TxStatus, CallError> {
-        match self.call(Request::Commit { xid }, DECISION_BUDGET).await? {
+        match self.call(Request::Commit { xid }, DECISION_TIMEOUT).await? {
             Answer::Status(status, _) => Ok(status),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// Rolls back and waits up to `wait` for the branches. Returns `RolledBack`, `RollingBack` or `Blocked`.
     pub async fn rollback(&self, xid: Xid, reason: &str, wait: Duration) -> Result<TxStatus, CallError> {
         let request = Request::Rollback { xid, reason: reason.to_owned(), wait };
-        match self.call(request, DECISION_BUDGET + wait).await? {
+        match self.call(request, DECISION_TIMEOUT + wait).await? {
             Answer::Status(status, _) => Ok(status),
-            answer => Err(self.strange(&answer)),
+            answer => Err(self.unexpected(&answer)),
         }
     }
 
     /// The status of a transaction and its reason; `None` if the coordinator does not know it.
     pub async fn status(&self, xid: Xid) -> Result<Option<(TxStatus, String)>, CallError> {
-        match self.call(Request::StatusOf { xid }, BUDGET).await {
+        match self.call(Request::StatusOf { xid }, TIMEOUT).await {
             Ok(Answer::Status(status, reason)) => Ok(Some((status, reason))),
-            Ok(answer) => Err(self.strange(&answer)),
+            Ok(answer) => Err(self.unexpected(&answer)),
             Err(CallError::Refused(Refusal::Unknown)) => Ok(None),
             Err(error) => Err(error),
         }
@@ -254,26 +254,26 @@ impl Client {
             let (name, primary) = (resource.to_owned(), primary.to_owned());
             let seen = Resource { name, primary, lineage: None, address: String::new() };
             // Dropped when the queue is full: the next probe follows soon.
-            let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Sees(seen))));
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Primary(seen))));
         }
     }
 
     /// Replaces the set of served databases. This reopens the stream, and pending calls are sent again.
     pub fn serve(&self, resources: &[Resource]) {
         self.shared.primaries.serve(resources);
-        self.shared.anew.notify_one();
+        self.shared.reconnect.notify_one();
     }
 
     /// Sets the check that a leader's log must pass before its stream is used. Call it before the connection
     /// starts.
-    pub fn ask_first(&self, witness: Witness) {
-        let _ = self.shared.witness.set(witness);
+    pub fn ask_first(&self, verifier: Witness) {
+        let _ = self.shared.verifier.set(verifier);
     }
 
     /// Reopens the stream and repeats the check of the leader's log.
     pub fn doubt(&self) {
-        self.shared.vouched.store(false, Ordering::Release);
-        self.shared.anew.notify_one();
+        self.shared.verified.store(false, Ordering::Release);
+        self.shared.reconnect.notify_one();
     }
 
     /// The latest log position that the coordinators reported; `None` before the first connection.
@@ -282,15 +282,15 @@ impl Client {
     }
 
     /// The number of requests that were sent again, by reason.
-    pub fn repeated(&self) -> [(&'static str, u64); REPEATED.len()] {
-        std::array::from_fn(|at| (REPEATED[at], self.shared.repeated[at].load(Ordering::Relaxed)))
+    pub fn repeated(&self) -> [(&'static str, u64); RETRY_REASONS.len()] {
+        std::array::from_fn(|at| (RETRY_REASONS[at], self.shared.repeated[at].load(Ordering::Relaxed)))
     }
 
     /// Reports that a statement starts or stops waiting for row locks in its database. Dropped while
     /// disconnected: the proxy repeats such reports.
     pub fn stuck(&self, stuck: Stuck) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Stuck(stuck))));
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Stuck(stuck))));
         }
     }
 
@@ -298,15 +298,15 @@ impl Client {
     /// coordinator asks again if it needs to know.
     pub fn bound(&self, bound: Bound) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::Bound(bound))));
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Bound(bound))));
         }
     }
 
     /// Reports a task's outcome and the primary it ran on. A lost report is harmless: the task is sent again.
     pub fn report(&self, task: TaskId, outcome: TaskOutcome, primary: &str) {
         let primary = primary.to_owned();
-        let note = Outgoing::Note(proxy_to_wire(FromProxy::Report { task, outcome, primary }));
-        if self.queue.try_send(note).is_err() {
+        let report = Outgoing::Report(proxy_to_wire(FromProxy::Report { task, outcome, primary }));
+        if self.queue.try_send(report).is_err() {
             tracing::warn!(task = task.0, "task report dropped: the queue to the coordinator is full");
         }
     }
@@ -344,10 +344,10 @@ impl Client {
 
     /// Sends the request until the answer is neither `Unavailable` nor `NotLeader`.
     async fn ask(&self, body: Body, why: &mut String) -> Option<Answer> {
-        let _turn = self.shared.calls.acquire().await.ok()?;
+        let _permit = self.shared.calls.acquire().await.ok()?;
         let id = self.shared.ids.fetch_add(1, Ordering::Relaxed);
         let waits = matches!(body, Body::Register(_) | Body::Check(_) | Body::CheckRead(_));
-        let mut place = Place { queue: waits.then_some(&self.queue), id };
+        let mut guard = QueueGuard { queue: waits.then_some(&self.queue), id };
         let mut backoff = connection::Backoff::default();
         loop {
             let (reply, answer) = oneshot::channel();
@@ -355,14 +355,14 @@ impl Client {
             match answer.await.ok()? {
                 Answer::Unavailable(reason) => {
                     *why = reason;
-                    self.shared.repeats(Again::Unavailable, 1);
+                    self.shared.count_retries(RetryReason::Unavailable, 1);
                 }
                 Answer::NotLeader(leader) => {
                     *why = format!("not the leader; the leader is '{leader}'");
-                    self.shared.repeats(Again::NotLeader, 1);
+                    self.shared.count_retries(RetryReason::NotLeader, 1);
                 }
                 answer => {
-                    place.queue = None;
+                    guard.queue = None;
                     return Some(answer);
                 }
             }
@@ -378,7 +378,7 @@ impl Client {
         ))
     }
 
-    fn strange(&self, answer: &Answer) -> CallError {
+    fn unexpected(&self, answer: &Answer) -> CallError {
         CallError::Unavailable(format!(
             "unexpected answer from the coordinator at {}: {answer:?}",
             self.shared.addresses
@@ -387,16 +387,16 @@ impl Client {
 }
 
 /// Removes a call from the coordinator's lock queue when its caller stops waiting.
-struct Place<'c> {
+struct QueueGuard<'c> {
     queue: Option<&'c mpsc::Sender<Outgoing>>,
     id: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         if let Some(queue) = self.queue {
             // If our queue is full, the request ends with its own lock wait timeout.
-            let _ = queue.try_send(Outgoing::Note(proxy_to_wire(FromProxy::GiveUp(self.id))));
+            let _ = queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::GiveUp(self.id))));
         }
     }
 }

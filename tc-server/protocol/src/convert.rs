@@ -161,11 +161,11 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             (0, Body::Hello(wire::Hello { version, proxy, resources, tenant }))
         }
         FromProxy::Request(id, request) => (id, request_to_wire(request)),
-        FromProxy::Settled { xid, branch, resource, primary } => {
+        FromProxy::BranchReport { xid, branch, resource, primary } => {
             let branch = branch.as_u64();
-            (0, Body::Settled(wire::Settled { xid: xid.to_string(), branch, resource, primary }))
+            (0, Body::BranchReport(wire::BranchReport { xid: xid.to_string(), branch, resource, primary }))
         }
-        FromProxy::Sees(resource) => (0, Body::Sees(resource.into())),
+        FromProxy::Primary(resource) => (0, Body::Primary(resource.into())),
         FromProxy::Bound(Bound { resource, session, xid }) => {
             (0, Body::Bound(wire::Bound { resource, session, xid: shown(xid) }))
         }
@@ -200,8 +200,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             let resources = h.resources.into_iter().map(Into::into).collect();
             return Ok(FromProxy::Hello { version: h.version, proxy: h.proxy, resources, tenant: h.tenant });
         }
-        Body::Settled(s) => {
-            return Ok(FromProxy::Settled {
+        Body::BranchReport(s) => {
+            return Ok(FromProxy::BranchReport {
                 xid: xid(&s.xid)?,
                 branch: BranchId::new(s.branch),
                 resource: s.resource,
@@ -217,7 +217,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             return Ok(FromProxy::Stuck(Stuck { resource, session: s.session, xid, by: s.by }));
         }
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
-        Body::Sees(s) => return Ok(FromProxy::Sees(s.into())),
+        Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
         Body::TaskReport(r) => {
             let outcome = match r.outcome.ok_or_else(|| missing("an outcome"))? {
                 task_report::Outcome::Done(_) => TaskOutcome::Done,
@@ -347,8 +347,8 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 }
 
 /// Encodes a message that the coordinator initiates.
-pub fn unasked_to_wire(said: ToProxy) -> wire::CoordinatorMessage {
-    let body = match said {
+pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
+    let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
         ToProxy::Errand(Errand::Whose { resource, sessions }) => {
             coordinator_message::Body::Whose(wire::Whose { resource, sessions })
@@ -366,8 +366,8 @@ pub fn whose_from_wire(whose: wire::Whose) -> Errand {
 }
 
 /// Decodes a request to interrupt a deadlock victim.
-pub fn yield_from_wire(told: wire::Yield) -> Result<Errand, WireError> {
-    let wire::Yield { resource, xid: text, chain, circle } = told;
+pub fn yield_from_wire(victim: wire::Yield) -> Result<Errand, WireError> {
+    let wire::Yield { resource, xid: text, chain, circle } = victim;
     Ok(Errand::Yield(Yield { resource, xid: xid(&text)?, chain, circle }))
 }
 
@@ -413,6 +413,6 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
     })
 }
 
-mod looked;
+mod inspection;
 #[cfg(test)]
 mod tests;

@@ -8,10 +8,9 @@ pub mod client;
 pub mod convert;
 pub mod failpoint;
 mod ids;
+mod inspection;
 mod lock_key;
 pub mod log;
-mod looked;
-
 pub mod messages;
 pub mod metrics;
 pub mod planted;
@@ -21,8 +20,8 @@ pub mod tls;
 
 pub use client::{CallError, Client, ClientOptions, Errands, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, Xid};
+pub use inspection::{Looked, LookedColumn, LookedRow};
 pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
-pub use looked::{Looked, LookedColumn, LookedRow};
 pub use messages::{
     Bound, Check, CheckRead, Errand, Register, Resource, Stuck, Task, TaskId, TaskKind, TaskOutcome,
     UndoMark, Yield,

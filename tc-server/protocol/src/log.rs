@@ -26,8 +26,8 @@ impl FromStr for Form {
 }
 
 /// Installs the logger. `default_filter` applies when `RUST_LOG` is not set.
-pub fn begin(form: Form, usual: &str) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
+pub fn begin(form: Form, default_filter: &str) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match form {
         Form::Text => log.with_ansi(std::io::stderr().is_terminal()).init(),

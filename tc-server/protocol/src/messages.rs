@@ -221,7 +221,7 @@ pub enum FromProxy {
     /// A request and its id.
     Request(u64, Request),
     /// Branch report: the branch is locally committed. The leader keeps it in memory only.
-    Settled {
+    BranchReport {
         /// The transaction.
         xid: Xid,
         /// The branch.
@@ -232,7 +232,7 @@ pub enum FromProxy {
         primary: String,
     },
     /// The primary that a probe has just found.
-    Sees(Resource),
+    Primary(Resource),
     /// A statement starts or stops waiting for row locks.
     Stuck(Stuck),
     /// The binding of a connection that the coordinator asked about.

@@ -54,7 +54,7 @@ pub enum Refusal {
         reason: String,
     },
     /// Another transaction holds a key. No lock was taken.
-    #[error("{}.{} ({}) is locked by global transaction {holder} ({holder_status}){}", key.table, key.index, key.shown, circle(.deadlock))]
+    #[error("{}.{} ({}) is locked by global transaction {holder} ({holder_status}){}", key.table, key.index, key.shown, describe_cycle(.deadlock))]
     Conflict {
         /// The key.
         key: LockKey,
@@ -76,7 +76,7 @@ pub enum Refusal {
     Invalid(String),
 }
 
-fn circle(deadlock: &[String]) -> String {
+fn describe_cycle(deadlock: &[String]) -> String {
     let Some(first) = deadlock.first() else { return String::new() };
     let all: Vec<_> = deadlock.iter().chain([first]).map(String::as_str).collect();
     format!("; deadlock: {}", all.join(" waits for "))

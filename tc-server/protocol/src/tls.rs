@@ -5,16 +5,16 @@
 //! connects to a node. [`Peer`] identifies the other end. The coordinator opens the ports and decides what a
 //! peer may do.
 
+mod connect;
+mod errors;
 mod files;
 mod loaded;
 mod peer;
-mod reach;
-mod words;
 
+pub use connect::{channel, reason};
+pub use errors::{day, explain};
 pub use files::{Files, TlsError};
 pub use peer::{Peer, only_nodes, only_proxies, tenant};
-pub use reach::{channel, reason};
-pub use words::{day, explain};
 
 use loaded::{Loaded, Stamp};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -48,7 +48,9 @@ impl Tls {
         let tls = Self::load(files)?;
         match tls.peer() {
             Peer::Node => Ok(tls),
-            Peer::Proxy { .. } | Peer::Anybody => Err(files.role("a proxy certificate", "atone certs node")),
+            Peer::Proxy { .. } | Peer::Anonymous => {
+                Err(files.role("a proxy certificate", "atone certs node"))
+            }
         }
     }
 
@@ -57,7 +59,7 @@ impl Tls {
         let tls = Self::load(files)?;
         match tls.peer() {
             Peer::Proxy { .. } => Ok(tls),
-            Peer::Node | Peer::Anybody => Err(files.role("a node certificate", "atone certs proxy")),
+            Peer::Node | Peer::Anonymous => Err(files.role("a node certificate", "atone certs proxy")),
         }
     }
 
@@ -77,8 +79,8 @@ impl Tls {
     }
 
     /// The configuration for the HTTP port, where clients use tokens instead of certificates.
-    pub fn for_people(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.current().people)
+    pub fn for_operators(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().operators)
     }
 
     /// The configuration for connecting to a node.
@@ -95,9 +97,7 @@ impl Tls {
             now.0 = stamp;
             match Loaded::read(&self.files) {
                 Ok(loaded) if loaded.holder.peer != now.1.holder.peer => {
-                    tracing::error!(
-                        "certificate reload failed, keeping the old one: the role has changed"
-                    );
+                    tracing::error!("certificate reload failed, keeping the old one: the role has changed");
                 }
                 Ok(loaded) => {
                     tracing::info!("certificate reloaded; new connections use it");

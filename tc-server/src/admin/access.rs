@@ -1,8 +1,8 @@
 //! Authentication and authorization for the HTTP API. With tokens, the token's role decides. Without them,
 //! any client is allowed except cross-site requests from a browser.
 
-use super::Problem;
-use crate::door::From;
+use super::ApiError;
+use crate::listener::RemoteAddr;
 use crate::tokens::{Holder, Role, Tokens, TokensError};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State as Shared};
 use axum::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN, WWW_AUTHENTICATE};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The client of a request.
 #[derive(Debug, Clone)]
-pub(super) struct Visitor {
+pub(super) struct Principal {
     /// Its network address.
     pub peer: SocketAddr,
     /// The holder of its token, if it sent one.
@@ -23,7 +23,7 @@ pub(super) struct Visitor {
     role: Option<Role>,
 }
 
-impl Visitor {
+impl Principal {
     /// The name for the audit log: the token's name, followed by a differing `by` in parentheses.
     pub fn who(&self, by: &str) -> String {
         match &self.holder {
@@ -44,11 +44,11 @@ impl Visitor {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Visitor {
-    type Rejection = Problem;
+impl<S: Sync> FromRequestParts<S> for Principal {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        parts.extensions.get::<Self>().cloned().ok_or_else(|| stranger("not authenticated"))
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts.extensions.get::<Self>().cloned().ok_or_else(|| unauthorized("not authenticated"))
     }
 }
 
@@ -64,84 +64,81 @@ fn needed(method: &Method, path: &str) -> Option<Role> {
 /// Middleware that enforces the required role.
 pub(super) async fn guard(
     Shared(tokens): Shared<Option<Arc<Tokens>>>,
-    ConnectInfo(From(peer)): ConnectInfo<From>,
+    ConnectInfo(RemoteAddr(peer)): ConnectInfo<RemoteAddr>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let visitor = match tokens {
+    let principal = match tokens {
         Some(tokens) => known(tokens, peer, request.headers()).await,
-        None => anybody(peer, request.headers()),
+        None => anonymous(peer, request.headers()),
     };
-    let allowed = visitor.and_then(|visitor| {
+    let allowed = principal.and_then(|principal| {
         let needed = needed(request.method(), request.uri().path());
-        if visitor.role >= needed {
-            Ok(visitor)
+        if principal.role >= needed {
+            Ok(principal)
         } else {
-            Err(refusal(&visitor, needed, request.uri().path()))
+            Err(refusal(&principal, needed, request.uri().path()))
         }
     });
     match allowed {
-        Ok(visitor) => {
-            request.extensions_mut().insert(visitor);
+        Ok(principal) => {
+            request.extensions_mut().insert(principal);
             next.run(request).await
         }
-        Err(problem) => problem.into_response(),
+        Err(api_error) => api_error.into_response(),
     }
 }
 
-fn refusal(visitor: &Visitor, needed: Option<Role>, path: &str) -> Problem {
-    match (&visitor.holder, needed) {
+fn refusal(principal: &Principal, needed: Option<Role>, path: &str) -> ApiError {
+    match (&principal.holder, needed) {
         (Some(Holder { name, role }), Some(needed)) => {
             // Logged only for known tokens, so that anonymous clients cannot fill the disk.
-            tracing::warn!(who = name, peer = %visitor.peer, path, "permission denied: the token's role is insufficient");
+            tracing::warn!(who = name, peer = %principal.peer, path, "permission denied: the token's role is insufficient");
             let (role, needed) = (role.as_str(), needed.as_str());
             let why = format!(
                 "permission denied: token {name} has the role {role}, but this needs {needed}: atone \
                  token create --role {needed}"
             );
-            Problem::new(StatusCode::FORBIDDEN, why)
+            ApiError::new(StatusCode::FORBIDDEN, why)
         }
-        _ => stranger("a token is required: --token-file or ATONE_TOKEN (curl: -H 'Authorization: Bearer …')"),
+        _ => unauthorized(
+            "a token is required: --token-file or ATONE_TOKEN (curl: -H 'Authorization: Bearer …')",
+        ),
     }
 }
 
-fn stranger(why: &str) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, why)
+fn unauthorized(why: &str) -> ApiError {
+    ApiError::new(StatusCode::UNAUTHORIZED, why)
 }
 
 /// Authenticates by token. A client without one may only check health.
-async fn known(tokens: Arc<Tokens>, peer: SocketAddr, headers: &HeaderMap) -> Result<Visitor, Problem> {
+async fn known(tokens: Arc<Tokens>, peer: SocketAddr, headers: &HeaderMap) -> Result<Principal, ApiError> {
     let Some(shown) = headers.get(AUTHORIZATION) else {
-        return Ok(Visitor { peer, holder: None, role: None });
+        return Ok(Principal { peer, holder: None, role: None });
     };
     let token = shown.to_str().ok().and_then(|text| text.split_once(' '));
     let Some((_, token)) = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
-        return Err(stranger("the Authorization header must be 'Bearer TOKEN'"));
+        return Err(unauthorized("the Authorization header must be 'Bearer TOKEN'"));
     };
     let token = token.trim().to_owned();
     let found = tokio::task::spawn_blocking(move || tokens.holder(&token)).await;
     match found {
-        Ok(Ok(Some(holder))) => Ok(Visitor { peer, role: Some(holder.role), holder: Some(holder) }),
-        Ok(Ok(None)) => {
-            Err(stranger("unknown or revoked token: create one with atone token create"))
-        }
+        Ok(Ok(Some(holder))) => Ok(Principal { peer, role: Some(holder.role), holder: Some(holder) }),
+        Ok(Ok(None)) => Err(unauthorized("unknown or revoked token: create one with atone token create")),
         Ok(Err(error)) => Err(unreadable(&error)),
-        Err(error) => Err(Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
+        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
     }
 }
 
 /// An unreadable file admits no client. The details go to the log, not to the client.
-fn unreadable(error: &TokensError) -> Problem {
+fn unreadable(error: &TokensError) -> ApiError {
     tracing::error!("the HTTP API is unavailable: tokens_file = {error}");
-    Problem::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "the coordinator cannot read its tokens_file; see its log",
-    )
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the coordinator cannot read its tokens_file; see its log")
 }
 
 /// Without tokens every client has full access, so requests that a web page makes through a browser are
 /// refused. They have a foreign `Origin`, or, with DNS rebinding, a foreign `Host`.
-fn anybody(peer: SocketAddr, headers: &HeaderMap) -> Result<Visitor, Problem> {
+fn anonymous(peer: SocketAddr, headers: &HeaderMap) -> Result<Principal, ApiError> {
     let text = |name: HeaderName| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let host = text(HOST);
     let foreign = text(ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != host);
@@ -149,9 +146,9 @@ fn anybody(peer: SocketAddr, headers: &HeaderMap) -> Result<Visitor, Problem> {
     if foreign || renamed {
         let why = "cross-origin request or unexpected Host header: without tokens, the API serves only local \
              programs";
-        return Err(Problem::new(StatusCode::FORBIDDEN, why));
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    Ok(Visitor { peer, holder: None, role: Some(Role::Operate) })
+    Ok(Principal { peer, holder: None, role: Some(Role::Operate) })
 }
 
 /// Whether DNS rebinding cannot produce this host: an IP address or `localhost`.
@@ -175,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_changes_something_is_an_operators() {
+    fn changes_need_the_operate_role() {
         let role = |method, path| needed(&method, path);
         assert_eq!(role(Method::GET, "/v1/health"), None);
         assert_eq!(role(Method::GET, "/v1/health/alive"), None);
@@ -186,10 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_strangers_are_refused_where_there_are_no_tokens() {
+    fn cross_site_requests_are_refused_without_tokens() {
         let asks = |headers: &[(HeaderName, &str)]| {
             let headers = headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap()));
-            anybody("127.0.0.1:9".parse().unwrap(), &headers.collect()).is_ok()
+            anonymous("127.0.0.1:9".parse().unwrap(), &headers.collect()).is_ok()
         };
         for host in ["127.0.0.1:7091", "localhost:7091", "[::1]:7091", "[::1]", "localhost"] {
             assert!(asks(&[(HOST, host)]), "{host}");
@@ -200,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_name_stands_before_what_is_said() {
-        let mut visitor = Visitor { peer: "127.0.0.1:9".parse().unwrap(), holder: None, role: None };
-        assert_eq!(visitor.who("eve"), "eve");
-        visitor.holder = Some(Holder { name: "ada".into(), role: Role::View });
+    fn the_token_name_precedes_the_declared_name() {
+        let mut principal = Principal { peer: "127.0.0.1:9".parse().unwrap(), holder: None, role: None };
+        assert_eq!(principal.who("oncall"), "oncall");
+        principal.holder = Some(Holder { name: "dba".into(), role: Role::View });
         assert_eq!(
-            (visitor.who("ada"), visitor.who(""), visitor.who("eve")),
-            ("ada".into(), "ada".into(), "ada (eve)".into())
+            (principal.who("dba"), principal.who(""), principal.who("oncall")),
+            ("dba".into(), "dba".into(), "dba (oncall)".into())
         );
     }
 }

@@ -1,8 +1,8 @@
 //! Records operator actions before and after they run, and serves `GET /v1/audit`.
 
-use super::access::Visitor;
-use super::{Problem, Ready, limit, parameters};
-use crate::audit::{Audit, Deed};
+use super::access::Principal;
+use super::{ApiError, SharedAdmin, limit, parameters};
+use crate::audit::{Audit, AuditEvent};
 use atone_protocol::Xid;
 use axum::Json;
 use axum::extract::{RawQuery, State as Shared};
@@ -29,17 +29,17 @@ impl Begun {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, xid: Xid, visitor: &Visitor) {
+    pub(super) fn add(&self, xid: Xid, principal: &Principal) {
         let mut begun = self.all();
-        begun.insert(xid, visitor.origin());
+        begun.insert(xid, principal.origin());
         if begun.len() > BEGUN {
             begun.pop_first();
         }
     }
 
     /// Whether this client began the transaction.
-    pub(super) fn is_of(&self, xid: Xid, visitor: &Visitor) -> bool {
-        self.all().get(&xid).is_some_and(|origin| *origin == visitor.origin())
+    pub(super) fn is_of(&self, xid: Xid, principal: &Principal) -> bool {
+        self.all().get(&xid).is_some_and(|origin| *origin == principal.origin())
     }
 
     /// Removes a decided transaction.
@@ -49,89 +49,91 @@ impl Begun {
 }
 
 /// Replaces control characters in a name or reason, and rejects one that is too long.
-fn clean(what: &str, text: &str, most: usize) -> Result<String, Problem> {
+fn clean(what: &str, text: &str, most: usize) -> Result<String, ApiError> {
     let text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     let text = text.trim().to_owned();
     match text.len() {
         length if length > most => {
-            Err(Problem::bad(format!("{what} of {length} bytes exceeds the limit of {most}")))
+            Err(ApiError::bad(format!("{what} of {length} bytes exceeds the limit of {most}")))
         }
         _ => Ok(text),
     }
 }
 
 /// Builds an audit event from a request.
-pub(super) fn deed(
+pub(super) fn event(
     action: &str,
     xid: String,
     (who, why): (&str, &str),
-    visitor: &Visitor,
-) -> Result<Deed, Problem> {
+    principal: &Principal,
+) -> Result<AuditEvent, ApiError> {
     let (who, why) = (clean("'by'", who, WHO)?, clean("'reason'", why, WHY)?);
-    Ok(Deed {
+    Ok(AuditEvent {
         action: action.to_owned(),
         xid,
         branch: String::new(),
-        who: visitor.who(&who),
+        who: principal.who(&who),
         why,
-        peer: visitor.peer.to_string(),
+        peer: principal.peer.to_string(),
     })
 }
 
 /// Runs `act` once the event is on disk, then records its result. `outcome` describes a success.
 pub(super) async fn audited<T>(
     audit: &Arc<Audit>,
-    deed: Deed,
-    act: impl Future<Output = Result<T, Problem>>,
+    event: AuditEvent,
+    act: impl Future<Output = Result<T, ApiError>>,
     outcome: impl FnOnce(&T) -> String,
-) -> Result<T, Problem> {
+) -> Result<T, ApiError> {
     let log = Arc::clone(audit);
-    let action = deed.action.clone();
-    let noted = tokio::task::spawn_blocking(move || log.asked(&deed)).await;
-    let under_way = noted.map_err(std::io::Error::other).flatten().map_err(|error| {
+    let action = event.action.clone();
+    let noted = tokio::task::spawn_blocking(move || log.begin(&event)).await;
+    let pending = noted.map_err(std::io::Error::other).flatten().map_err(|error| {
         let path = audit.path().display();
-        let why = format!("{action} was not started, because the audit log {path} cannot be written ({error}); free \
-             disk space or fix the file");
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
+        let why = format!(
+            "{action} was not started, because the audit log {path} cannot be written ({error}); free \
+             disk space or fix the file"
+        );
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
     })?;
     let done = act.await;
     let outcome = match &done {
         Ok(done) => outcome(done),
-        Err(Problem(code, body)) => {
+        Err(ApiError(code, body)) => {
             format!("{}: {}", code.as_u16(), body["error"].as_str().unwrap_or_default())
         }
     };
-    let _ = tokio::task::spawn_blocking(move || under_way.ended(&outcome)).await;
+    let _ = tokio::task::spawn_blocking(move || pending.ended(&outcome)).await;
     done
 }
 
 pub(super) async fn list(
-    Shared(desk): Shared<Ready>,
+    Shared(admin): Shared<SharedAdmin>,
     RawQuery(query): RawQuery,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<Value>, ApiError> {
     let parameters = parameters(query, &["xid", "forced", "limit"])?;
     let limit = limit(&parameters, 100)?;
     let xid = parameters.get("xid").map(|text| text.parse::<atone_protocol::Xid>()).transpose();
-    let xid = xid.map_err(Problem::bad)?.map(|xid| xid.to_string());
+    let xid = xid.map_err(ApiError::bad)?.map(|xid| xid.to_string());
     let forced = match parameters.get("forced").map(String::as_str) {
         None | Some("false") => false,
         Some("true") => true,
-        Some(text) => return Err(Problem::bad(format!("forced '{text}' is neither true nor false"))),
+        Some(text) => return Err(ApiError::bad(format!("forced '{text}' is neither true nor false"))),
     };
-    let mut deeds = Vec::new();
-    for log in [&desk.audit, &desk.requests].into_iter().take(if forced { 1 } else { 2 }) {
+    let mut events = Vec::new();
+    for log in [&admin.audit, &admin.requests].into_iter().take(if forced { 1 } else { 2 }) {
         let (audit, xid) = (Arc::clone(log), xid.clone());
         let read = tokio::task::spawn_blocking(move || audit.latest(xid.as_deref(), limit)).await;
-        deeds.extend(read.map_err(std::io::Error::other).flatten().map_err(|error| {
+        events.extend(read.map_err(std::io::Error::other).flatten().map_err(|error| {
             let path = log.path().display();
-            Problem::new(
+            ApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("the audit log {path} cannot be read: {error}"),
             )
         })?);
     }
     // The timestamps have a fixed width, so they sort as strings.
-    deeds.sort_by(|one, other| other["at"].as_str().cmp(&one["at"].as_str()));
-    deeds.truncate(limit);
-    Ok(Json(json!({ "node_id": desk.cluster.identity().map(|me| me.node), "audit": deeds })))
+    events.sort_by(|one, other| other["at"].as_str().cmp(&one["at"].as_str()));
+    events.truncate(limit);
+    Ok(Json(json!({ "node_id": admin.cluster.identity().map(|me| me.node), "audit": events })))
 }

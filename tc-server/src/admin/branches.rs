@@ -1,10 +1,10 @@
 //! Handlers for one branch: inspecting its rows and resolving it.
 
-use super::access::Visitor;
-use super::audit::{audited, deed};
-use super::transactions::{Page, ROLLBACK_WAIT, body, xid};
-use super::{Problem, Ready, limit, parameters, problem};
-use crate::dispatch::{Caller, Home, Resolved};
+use super::access::Principal;
+use super::audit::{audited, event};
+use super::transactions::{JsonResult, ROLLBACK_WAIT, body, xid};
+use super::{ApiError, SharedAdmin, api_error, limit, parameters};
+use crate::leader::{LeaderRef, Resolved, TaskTarget};
 use crate::state::{Branch, BranchStatus, Resolution, Transaction};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Looked, LookedColumn, LookedRow, Refusal, Xid};
@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 /// The default number of rows.
 const ROWS: usize = 20;
 /// The maximum number of rows.
-const MOST_ROWS: usize = 1_000;
+const MAX_ROWS: usize = 1_000;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -28,64 +28,64 @@ pub(super) struct ResolveBody {
     reason: String,
 }
 
-fn branch_id(text: &str) -> Result<BranchId, Problem> {
-    text.parse().map_err(Problem::bad)
+fn branch_id(text: &str) -> Result<BranchId, ApiError> {
+    text.parse().map_err(ApiError::bad)
 }
 
 /// Reads a branch and its transaction linearizably.
-async fn branch(leader: &Caller, (xid, id): (Xid, BranchId)) -> Result<(Transaction, Branch), Problem> {
+async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Transaction, Branch), ApiError> {
     let node = leader.node();
-    node.linearize().await.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let tx = node.read(|state| state.transaction(xid).cloned()).ok_or_else(|| Problem::unknown(xid))?;
+    node.linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    let tx = node.read(|state| state.transaction(xid).cloned()).ok_or_else(|| ApiError::unknown(xid))?;
     let branch = tx.branches.get(&id).cloned().ok_or_else(|| {
         let why = format!("global transaction {xid} has no branch {id}; atone tx show {xid} lists them");
-        Problem::new(StatusCode::NOT_FOUND, why)
+        ApiError::new(StatusCode::NOT_FOUND, why)
     })?;
     Ok((tx, branch))
 }
 
 pub(super) async fn rows(
-    Shared(desk): Shared<Ready>,
+    Shared(admin): Shared<SharedAdmin>,
     Path((text, id)): Path<(String, String)>,
     RawQuery(query): RawQuery,
-) -> Page {
-    let leader = desk.leader()?;
+) -> JsonResult {
+    let leader = admin.leader()?;
     let (xid, id) = (xid(&text)?, branch_id(&id)?);
     let parameters = parameters(query, &["limit", "all"])?;
-    let limit = limit(&parameters, ROWS)?.min(MOST_ROWS);
+    let limit = limit(&parameters, ROWS)?.min(MAX_ROWS);
     let all = match parameters.get("all").map(String::as_str) {
         None | Some("false") => false,
         Some("true") => true,
-        Some(other) => return Err(Problem::bad(format!("all '{other}' is neither true nor false"))),
+        Some(other) => return Err(ApiError::bad(format!("all '{other}' is neither true nor false"))),
     };
     let (tx, branch) = branch(&leader, (xid, id)).await?;
     if branch.resource.is_empty() {
         let why = format!(
             "branch {id} of global transaction {xid} failed before it was registered: it has no rows"
         );
-        return Err(Problem::new(StatusCode::CONFLICT, why));
+        return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
-    let asked = (u32::try_from(limit).unwrap_or(u32::MAX), all);
-    let looked = leader.look_at_rows((xid, id), Home::of(&tx, &branch), asked).await;
-    let looked = looked.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    Ok(Json(page(xid, id, &branch, &looked)))
+    let limits = (u32::try_from(limit).unwrap_or(u32::MAX), all);
+    let inspection = leader.inspect_rows((xid, id), TaskTarget::of(&tx, &branch), limits).await;
+    let inspection = inspection.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    Ok(Json(page(xid, id, &branch, &inspection)))
 }
 
-fn page(xid: Xid, id: BranchId, branch: &Branch, looked: &Looked) -> Value {
+fn page(xid: Xid, id: BranchId, branch: &Branch, inspection: &Looked) -> Value {
     json!({
         "xid": xid.to_string(),
         "branch": id.to_string(),
         "resource": branch.resource,
         "status": branch.status.as_str(),
         "reason": branch.reason,
-        "record": looked.record,
-        "in_the_way": looked.in_the_way,
-        "as_left": looked.as_left,
-        "as_before": looked.as_before,
-        "unknown": looked.unknown,
-        "trouble": looked.trouble,
-        "rows": looked.rows.iter().map(row).collect::<Vec<_>>(),
-        "more": looked.more,
+        "record": inspection.record,
+        "in_the_way": inspection.in_the_way,
+        "as_left": inspection.as_left,
+        "as_before": inspection.as_before,
+        "unknown": inspection.unknown,
+        "trouble": inspection.trouble,
+        "rows": inspection.rows.iter().map(row).collect::<Vec<_>>(),
+        "more": inspection.more,
     })
 }
 
@@ -115,45 +115,47 @@ fn row(row: &LookedRow) -> Value {
 }
 
 pub(super) async fn resolve(
-    Shared(desk): Shared<Ready>,
-    visitor: Visitor,
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
     Path((text, id)): Path<(String, String)>,
     bytes: Bytes,
-) -> Page {
-    let leader = desk.leader()?;
+) -> JsonResult {
+    let leader = admin.leader()?;
     let (xid, id) = (xid(&text)?, branch_id(&id)?);
     let ResolveBody { how, by, reason } = body(&bytes)?;
     let how = how.ok_or_else(|| {
-        Problem::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")
+        ApiError::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")
     })?;
-    let mut deed = deed(&format!("resolve {}", how.as_str()), xid.to_string(), (&by, &reason), &visitor)?;
-    deed.branch = id.to_string();
-    if deed.who.is_empty() {
-        return Err(Problem::bad("\"by\" is required (--by): the name of the operator"));
+    let mut event = event(&format!("resolve {}", how.as_str()), xid.to_string(), (&by, &reason), &principal)?;
+    event.branch = id.to_string();
+    if event.who.is_empty() {
+        return Err(ApiError::bad("\"by\" is required (--by): the name of the operator"));
     }
-    if deed.why.is_empty() {
-        let why = format!("{} needs a \"reason\" (--reason), which is recorded with the transaction", how.as_str());
-        return Err(Problem::bad(why));
+    if event.why.is_empty() {
+        let why =
+            format!("{} needs a \"reason\" (--reason), which is recorded with the transaction", how.as_str());
+        return Err(ApiError::bad(why));
     }
-    let words = (deed.who.clone(), deed.why.clone());
+    let words = (event.who.clone(), event.why.clone());
     let act = async {
         branch(&leader, (xid, id)).await?;
         match leader.resolve((xid, id), how, words, ROLLBACK_WAIT).await {
             Ok(resolved) => ended(xid, id, how, &resolved),
             Err(Answer::Refused(Refusal::Invalid(why))) => {
                 let status = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
-                Err(Problem(StatusCode::CONFLICT, json!({ "error": why, "status": status })))
+                Err(ApiError(StatusCode::CONFLICT, json!({ "error": why, "status": status })))
             }
-            Err(answer) => Err(problem(xid, answer, None)),
+            Err(answer) => Err(api_error(xid, answer, None)),
         }
     };
-    let done =
-        audited(&desk.audit, deed, act, |page| page["branch_status"].as_str().unwrap_or_default().to_owned());
+    let done = audited(&admin.audit, event, act, |page| {
+        page["branch_status"].as_str().unwrap_or_default().to_owned()
+    });
     Ok(Json(done.await?))
 }
 
 /// The response to a resolution.
-fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<Value, Problem> {
+fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<Value, ApiError> {
     let Resolved { status, branch, reason } = resolved;
     if *branch == BranchStatus::Blocked {
         let why = format!(
@@ -161,7 +163,7 @@ fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result
              still blocked: {reason}",
             how.as_str()
         );
-        return Err(Problem(StatusCode::CONFLICT, json!({ "error": why, "status": status })));
+        return Err(ApiError(StatusCode::CONFLICT, json!({ "error": why, "status": status })));
     }
     Ok(json!({
         "xid": xid.to_string(),

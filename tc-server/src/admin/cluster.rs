@@ -1,10 +1,10 @@
 //! Handlers for cluster status, membership changes and leadership transfer.
 
-use super::access::Visitor;
-use super::audit::{audited, deed};
-use super::transactions::{Page, body};
-use super::{Desk, Problem, Ready, to};
-use crate::dispatch::Caller;
+use super::access::Principal;
+use super::audit::{audited, event};
+use super::transactions::{JsonResult, body};
+use super::{AdminState, ApiError, SharedAdmin, to};
+use crate::leader::LeaderRef;
 use crate::raft::{ChangeError, Description, Identity, Member, PeerError, Role};
 use axum::Json;
 use axum::body::Bytes;
@@ -21,11 +21,11 @@ use std::time::Duration;
 /// How long the first node of a new cluster may take to become leader.
 const LEAD: Duration = Duration::from_secs(10);
 /// How often `init` continues after a new election.
-const OFFICES: usize = 3;
+const MAX_REELECTIONS: usize = 3;
 /// How long after a failure to wait for a loss of leadership that explains it.
 const DEPOSED: Duration = Duration::from_millis(500);
 /// The lag up to which a node counts as up. The nodes are asked together but reply at different times.
-const UNDER_WAY: u64 = 1_000;
+const MAX_LAG: u64 = 1_000;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -42,19 +42,19 @@ pub(super) struct LeaderBody {
     by: String,
 }
 
-impl From<ChangeError> for Problem {
+impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         let code = match &error {
             ChangeError::Unknown(_) => StatusCode::NOT_FOUND,
             ChangeError::Already { .. }
-            | ChangeError::Elsewhere(_)
+            | ChangeError::OtherCluster(_)
             | ChangeError::Release(..)
             | ChangeError::Last(_)
             | ChangeError::Leads(_)
             | ChangeError::Peer(PeerError::Refused(_)) => StatusCode::CONFLICT,
             ChangeError::CatchingUp(_)
             | ChangeError::NoMajority(..)
-            | ChangeError::NotTaken(..)
+            | ChangeError::TransferFailed(..)
             | ChangeError::Peer(PeerError::Unreachable { .. })
             | ChangeError::Raft(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
@@ -62,41 +62,46 @@ impl From<ChangeError> for Problem {
     }
 }
 
-fn waiting() -> Problem {
+fn waiting() -> ApiError {
     let why = "this node belongs to no cluster yet: use atone cluster init or atone cluster add";
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
 /// Lists the members that this node knows, with each one's own description.
-pub(super) async fn show(Shared(desk): Shared<Ready>) -> Page {
-    let me = desk.cluster.identity().ok_or_else(waiting)?;
-    let node = desk.cluster.node().ok_or_else(|| {
+pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult {
+    let me = admin.cluster.identity().ok_or_else(waiting)?;
+    let node = admin.cluster.node().ok_or_else(|| {
         let why = format!("node {} is starting: waiting for other nodes of its cluster", me.node);
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
     })?;
     let mut members = node.members();
     // A restarted former leader considers itself the leader until it hears from the new one.
-    let leads = desk.cluster.leader().is_some();
+    let leads = admin.cluster.leader().is_some();
     members.iter_mut().filter(|member| member.node == me.node).for_each(|member| member.leads &= leads);
-    let told = join_all(members.iter().map(|member| node.describe(&member.address))).await;
-    let last = told.iter().flatten().map(|told| told.applied).max().unwrap_or_default();
-    let lines: Vec<_> =
-        members.iter().zip(&told).map(|(member, told)| line(me, member, told, last)).collect();
+    let description = join_all(members.iter().map(|member| node.describe(&member.address))).await;
+    let last = description.iter().flatten().map(|description| description.applied).max().unwrap_or_default();
+    let lines: Vec<_> = members
+        .iter()
+        .zip(&description)
+        .map(|(member, description)| line(me, member, description, last))
+        .collect();
     let leader = members.iter().find(|member| member.leads).map(|member| member.node);
     Ok(Json(json!({
         "cluster": me.cluster.to_string(), "node_id": me.node, "leader": leader, "nodes": lines,
     })))
 }
 
-fn line(me: Identity, member: &Member, told: &Result<Description, PeerError>, last: u64) -> Value {
-    let (state, there) = match told {
-        Ok(told) if told.belongs != Some((me.cluster, member.node)) => ("lost its data", None),
+fn line(me: Identity, member: &Member, description: &Result<Description, PeerError>, last: u64) -> Value {
+    let (state, there) = match description {
+        Ok(description) if description.member_of != Some((me.cluster, member.node)) => {
+            ("lost its data", None)
+        }
         // A node replies before it has applied its log. A rolling restart must not stop the next node until
         // then.
-        Ok(told) if told.applied == 0 || last.saturating_sub(told.applied) > UNDER_WAY => {
-            ("catching up", Some(told))
+        Ok(description) if description.applied == 0 || last.saturating_sub(description.applied) > MAX_LAG => {
+            ("catching up", Some(description))
         }
-        Ok(told) => ("up", Some(told)),
+        Ok(description) => ("up", Some(description)),
         Err(_) => ("unreachable", None),
     };
     json!({
@@ -112,16 +117,16 @@ fn line(me: Identity, member: &Member, told: &Result<Description, PeerError>, la
     })
 }
 
-fn one(nodes: &[String]) -> Result<&str, Problem> {
+fn one(nodes: &[String]) -> Result<&str, ApiError> {
     match nodes {
         [node] => Ok(node),
-        _ => Err(Problem::bad("exactly one node is required: \"nodes\": [\"host:port\"]")),
+        _ => Err(ApiError::bad("exactly one node is required: \"nodes\": [\"host:port\"]")),
     }
 }
 
 /// Requires an address that other nodes can connect to.
-fn reachable(desk: &Desk) -> Result<(), Problem> {
-    let address = &desk.cluster.place().grpc;
+fn reachable(admin: &AdminState) -> Result<(), ApiError> {
+    let address = &admin.cluster.addresses().grpc;
     let nowhere = address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified());
     if !nowhere {
         return Ok(());
@@ -129,97 +134,113 @@ fn reachable(desk: &Desk) -> Result<(), Problem> {
     let why = format!(
         "other nodes cannot reach this one at {address}: set advertise = \"host:port\" in its configuration, and restart it"
     );
-    Err(Problem::new(StatusCode::CONFLICT, why))
+    Err(ApiError::new(StatusCode::CONFLICT, why))
 }
 
-async fn take_in(leader: &Caller, address: &str) -> Result<u64, Problem> {
+async fn add_node(leader: &LeaderRef, address: &str) -> Result<u64, ApiError> {
     Ok(leader.node().add(leader.proposer(), address).await?)
 }
 
-pub(super) async fn add(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: Bytes) -> Page {
-    let leader = desk.leader()?;
+pub(super) async fn add(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    bytes: Bytes,
+) -> JsonResult {
+    let leader = admin.leader()?;
     let NodesBody { nodes, by } = body(&bytes)?;
     let address = one(&nodes)?;
-    reachable(&desk)?;
-    let deed = deed("cluster add", String::new(), (&by, address), &visitor)?;
+    reachable(&admin)?;
+    let event = event("cluster add", String::new(), (&by, address), &principal)?;
     // A client that disconnects must not leave the node half added.
     let (adding, at) = (Arc::clone(&leader), address.to_owned());
-    let act = desk.whole(async move { take_in(&adding, &at).await });
-    let node = audited(&desk.audit, deed, act, |node| format!("node {node}")).await?;
+    let act = admin.run_detached(async move { add_node(&adding, &at).await });
+    let node = audited(&admin.audit, event, act, |node| format!("node {node}")).await?;
     Ok(Json(json!({ "node": node, "address": address })))
 }
 
 pub(super) async fn remove(
-    Shared(desk): Shared<Ready>,
-    visitor: Visitor,
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
     Path(node): Path<u64>,
     page: Uri,
     bytes: Bytes,
-) -> Result<Response, Problem> {
-    let leader = desk.leader()?;
+) -> Result<Response, ApiError> {
+    let leader = admin.leader()?;
     let LeaderBody { by, .. } = body(&bytes)?;
-    let deed = deed("cluster remove", String::new(), (&by, &format!("node {node}")), &visitor)?;
+    let event = event("cluster remove", String::new(), (&by, &format!("node {node}")), &principal)?;
     // A leader cannot commit its own removal. It transfers leadership and redirects the request.
     if leader.node().identity().node == node {
-        let heir = leader.node().heir().ok_or(ChangeError::Last(node))?;
-        let act = desk.whole(async move { Ok(leader.node().hand_over(heir).await?) });
-        audited(&desk.audit, deed, act, |()| format!("redirected to the new leader, node {heir}")).await?;
-        let next = desk.cluster.leader_http().await.map_err(|_| Problem::starting())?;
+        let successor = leader.node().successor().ok_or(ChangeError::Last(node))?;
+        let act = admin.run_detached(async move { Ok(leader.node().transfer_leadership(successor).await?) });
+        audited(&admin.audit, event, act, |()| format!("redirected to the new leader, node {successor}"))
+            .await?;
+        let next = admin.cluster.leader_http().await.map_err(|_| ApiError::starting())?;
         return Ok(to(&next, &page));
     }
-    let act = desk.whole(async move { Ok(leader.node().remove(node).await?) });
-    audited(&desk.audit, deed, act, |()| "removed".to_owned()).await?;
+    let act = admin.run_detached(async move { Ok(leader.node().remove(node).await?) });
+    audited(&admin.audit, event, act, |()| "removed".to_owned()).await?;
     Ok(Json(json!({ "node": node, "status": "removed" })).into_response())
 }
 
-pub(super) async fn transfer(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: Bytes) -> Page {
-    let leader = desk.leader()?;
+pub(super) async fn transfer(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    bytes: Bytes,
+) -> JsonResult {
+    let leader = admin.leader()?;
     let LeaderBody { node, by } = body(&bytes)?;
-    let Some(node) = node.or_else(|| leader.node().heir()) else {
-        return Err(Problem::new(StatusCode::CONFLICT, "there is no other voter to transfer leadership to"));
+    let Some(node) = node.or_else(|| leader.node().successor()) else {
+        return Err(ApiError::new(StatusCode::CONFLICT, "there is no other voter to transfer leadership to"));
     };
-    let deed = deed("cluster transfer-leader", String::new(), (&by, &format!("to node {node}")), &visitor)?;
-    let act = desk.whole(async move { Ok(leader.node().hand_over(node).await?) });
-    audited(&desk.audit, deed, act, |()| "leads".to_owned()).await?;
+    let event =
+        event("cluster transfer-leader", String::new(), (&by, &format!("to node {node}")), &principal)?;
+    let act = admin.run_detached(async move { Ok(leader.node().transfer_leadership(node).await?) });
+    audited(&admin.audit, event, act, |()| "leads".to_owned()).await?;
     Ok(Json(json!({ "leader": node })))
 }
 
 /// Creates a cluster on this node and adds the others.
-pub(super) async fn init(Shared(desk): Shared<Ready>, visitor: Visitor, bytes: Bytes) -> Page {
+pub(super) async fn init(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    bytes: Bytes,
+) -> JsonResult {
     let NodesBody { nodes, by } = body(&bytes)?;
     if !nodes.is_empty() {
-        reachable(&desk)?;
+        reachable(&admin)?;
     }
-    let deed = deed("cluster init", String::new(), (&by, &nodes.join(", ")), &visitor)?;
-    let beginning = Arc::clone(&desk.cluster);
-    let act = desk.whole(async move {
-        beginning.found().map_err(|why| Problem::new(StatusCode::CONFLICT, why))?;
+    let event = event("cluster init", String::new(), (&by, &nodes.join(", ")), &principal)?;
+    let beginning = Arc::clone(&admin.cluster);
+    let act = admin.run_detached(async move {
+        beginning.found().map_err(|why| ApiError::new(StatusCode::CONFLICT, why))?;
         let (mut left, mut again) = (nodes.as_slice(), 0);
         loop {
-            let leader = tokio::time::timeout(LEAD, beginning.seated()).await.ok().flatten();
-            let leader = leader.ok_or_else(Problem::starting)?;
+            let leader = tokio::time::timeout(LEAD, beginning.wait_for_leadership()).await.ok().flatten();
+            let leader = leader.ok_or_else(ApiError::starting)?;
             let members = leader.node().members();
             let [address, rest @ ..] = left else { return Ok(members.len()) };
             let taken = again > 0 && members.iter().any(|m| m.address == *address && m.role == Role::Voter);
-            if !taken && let Err(problem) = take_in(&leader, address).await {
+            if !taken && let Err(api_error) = add_node(&leader, address).await {
                 // A slow disk can cost this node its leadership, and it is then elected again.
                 again += 1;
-                if again > OFFICES || tokio::time::timeout(DEPOSED, leader.over()).await.is_err() {
-                    return Err(problem);
+                if again > MAX_REELECTIONS
+                    || tokio::time::timeout(DEPOSED, leader.leadership_lost()).await.is_err()
+                {
+                    return Err(api_error);
                 }
                 continue;
             }
             left = rest;
         }
     });
-    let count = audited(&desk.audit, deed, act, |count| format!("{count} nodes")).await?;
-    let cluster = desk.cluster.identity().map(|me| me.cluster.to_string());
+    let count = audited(&admin.audit, event, act, |count| format!("{count} nodes")).await?;
+    let cluster = admin.cluster.identity().map(|me| me.cluster.to_string());
     Ok(Json(json!({ "cluster": cluster, "nodes": count })))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Description, Identity, Member, Role, UNDER_WAY, line};
+    use super::{Description, Identity, MAX_LAG, Member, Role, line};
     use crate::raft::ClusterId;
     use std::collections::BTreeMap;
 
@@ -230,12 +251,13 @@ mod tests {
             Member { node: 2, address: String::new(), role: Role::Voter, leads: false, behind: None };
         let state = |applied| {
             let (http, release, reached) = (String::new(), String::new(), BTreeMap::new());
-            let told = Description { belongs: Some((me.cluster, 2)), http, release, applied, reached };
-            line(me, &member, &Ok(told), 5_000)["state"].clone()
+            let description =
+                Description { member_of: Some((me.cluster, 2)), http, release, applied, reached };
+            line(me, &member, &Ok(description), 5_000)["state"].clone()
         };
         assert_eq!(state(0), "catching up");
-        assert_eq!(state(4_999 - UNDER_WAY), "catching up");
-        assert_eq!(state(5_000 - UNDER_WAY), "up");
+        assert_eq!(state(4_999 - MAX_LAG), "catching up");
+        assert_eq!(state(5_000 - MAX_LAG), "up");
         // It replied later than the leader.
         assert_eq!(state(5_001), "up");
     }

@@ -1,7 +1,7 @@
 //! `GET /metrics`: the coordinator's metrics in the Prometheus text format.
 
-use super::Ready;
-use crate::dispatch::Caller;
+use super::SharedAdmin;
+use crate::leader::LeaderRef;
 use crate::raft::Node;
 use atone_protocol::TxStatus;
 use atone_protocol::metrics::{self, Scrape, labels};
@@ -15,15 +15,15 @@ use std::sync::Arc;
 /// Only the leader exports cluster-wide gauges, so that a sum over all nodes is right. Every node exports the cluster-wide
 /// counters: a counter that moved to another node with each election would look like an increase.
 pub(super) async fn render(
-    Shared(desk): Shared<Ready>,
+    Shared(admin): Shared<SharedAdmin>,
     Extension(tls): Extension<Option<Arc<Tls>>>,
 ) -> Response {
     let mut scrape = Scrape::default();
-    if let Some(node) = desk.cluster.node() {
-        raft(&mut scrape, &node, desk.cluster.leader().is_some());
+    if let Some(node) = admin.cluster.node() {
+        raft(&mut scrape, &node, admin.cluster.leader().is_some());
         totals(&mut scrape, &node);
     }
-    if let Some(leader) = desk.cluster.leader() {
+    if let Some(leader) = admin.cluster.leader() {
         transactions(&mut scrape, &leader);
     }
     if let Some(tls) = tls {
@@ -66,21 +66,21 @@ fn totals(scrape: &mut Scrape, node: &Node) {
     scrape.counter("atone_branches_total", "Branches registered", totals.branches);
 }
 
-fn transactions(scrape: &mut Scrape, leader: &Caller) {
+fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     let ((known, active), blocked, unfinished, locks) = leader.node().read(|state| {
         let blocked = state.unfinished().filter(|(_, tx)| tx.status() == TxStatus::Blocked).count();
         (state.counts(), blocked, state.unfinished().count(), state.locks().len())
     });
-    let seen = leader.seen();
+    let counts = leader.counts();
     for (name, help, value) in [
         ("atone_transactions_active", "Undecided global transactions", active),
         ("atone_transactions_unfinished", "Decided global transactions still in phase two", unfinished),
         ("atone_transactions_blocked", "Blocked rollbacks that need an operator", blocked),
         ("atone_transactions_known", "Global transactions in memory", known),
         ("atone_locks", "Global locks held", locks),
-        ("atone_lock_waiters", "Requests waiting for a global lock", seen.waiters),
-        ("atone_proxies", "Connected proxies", seen.proxies),
-        ("atone_tasks", "Phase-two tasks in progress", seen.tasks),
+        ("atone_lock_waiters", "Requests waiting for a global lock", counts.waiters),
+        ("atone_proxies", "Connected proxies", counts.proxies),
+        ("atone_tasks", "Phase-two tasks in progress", counts.tasks),
     ] {
         scrape.gauge(name, help, value as u64);
     }

@@ -1,7 +1,7 @@
 //! Transactions and locks as JSON. Times are RFC 3339 in UTC with milliseconds.
 
 use crate::audit::time;
-use crate::dispatch::{Caller, Waiting};
+use crate::leader::{LeaderRef, Waiting};
 use crate::state::{LockRow, Transaction};
 use atone_protocol::Xid;
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ pub(super) fn summary(xid: Xid, tx: &Transaction) -> Value {
 }
 
 /// The full details of a transaction.
-pub(super) fn whole(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value {
+pub(super) fn details(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value {
     let mut branches: Vec<_> = tx.branches.iter().collect();
     branches.sort_by_key(|(id, branch)| (branch.sequence, **id));
     let branches: Vec<_> = branches
@@ -82,12 +82,12 @@ pub(super) fn whole(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value 
 
 /// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
 /// replicated state.
-pub(super) fn add_put_off(body: &mut Value, leader: &Caller, xid: Xid) {
+pub(super) fn add_delay_reasons(body: &mut Value, leader: &LeaderRef, xid: Xid) {
     let Some(branches) = body["branches"].as_array_mut() else { return };
-    let under_way = ["registered", "restoring", "keeping"];
-    for branch in branches.iter_mut().filter(|b| under_way.iter().any(|status| b["status"] == *status)) {
+    let pending = ["registered", "restoring", "keeping"];
+    for branch in branches.iter_mut().filter(|b| pending.iter().any(|status| b["status"] == *status)) {
         let id = branch["branch"].as_str().and_then(|id| id.parse().ok());
-        if let Some(why) = id.and_then(|id| leader.put_off(xid, id)) {
+        if let Some(why) = id.and_then(|id| leader.delay_reason(xid, id)) {
             branch["reason"] = json!(why);
         }
     }

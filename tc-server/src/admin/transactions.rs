@@ -1,8 +1,8 @@
 //! Handlers for transactions and locks.
 
-use super::access::Visitor;
-use super::audit::{audited, deed};
-use super::{Problem, Ready, limit, parameters, problem, show, status};
+use super::access::Principal;
+use super::audit::{audited, event};
+use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
 use crate::clock::wall_ms;
 use crate::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
@@ -20,7 +20,7 @@ use std::time::Duration;
 /// How long an operator's rollback waits for the branches.
 pub(super) const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
-pub(super) type Page = Result<Json<Value>, Problem>;
+pub(super) type JsonResult = Result<Json<Value>, ApiError>;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -38,37 +38,36 @@ pub(super) struct DecideBody {
     by: String,
 }
 
-pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, Problem> {
+pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.trim_ascii().is_empty() {
         return Ok(T::default());
     }
-    serde_json::from_slice(bytes)
-        .map_err(|error| Problem::bad(format!("invalid request body: {error}")))
+    serde_json::from_slice(bytes).map_err(|error| ApiError::bad(format!("invalid request body: {error}")))
 }
 
-pub(super) fn xid(text: &str) -> Result<Xid, Problem> {
-    text.parse().map_err(Problem::bad)
+pub(super) fn xid(text: &str) -> Result<Xid, ApiError> {
+    text.parse().map_err(ApiError::bad)
 }
 
 pub(super) async fn begin(
-    Shared(desk): Shared<Ready>,
-    visitor: Visitor,
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
     bytes: Bytes,
-) -> Result<(StatusCode, Json<Value>), Problem> {
-    let leader = desk.leader()?;
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let leader = admin.leader()?;
     let BeginBody { name, timeout_ms, tenant, by } = body(&bytes)?;
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
     if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
-        return Err(Problem::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
+        return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
-    let tenant = Peer::Anybody.speaks_for(&tenant).map_err(Problem::bad)?;
+    let tenant = Peer::Anonymous.speaks_for(&tenant).map_err(ApiError::bad)?;
     let xid = Xid::new(wall_ms(), rand::random());
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {
         let request = Request::Begin { xid, name: name.clone(), timeout };
         match leader.answer_for(&tenant, request).await {
             Answer::Done => {
-                desk.begun.add(xid, &visitor);
+                admin.begun.add(xid, &principal);
                 Ok(json!({
                     "xid": xid.to_string(),
                     "status": TxStatus::Active,
@@ -76,11 +75,12 @@ pub(super) async fn begin(
                     "timeout_ms": timeout_ms,
                 }))
             }
-            answer => Err(problem(xid, answer, None)),
+            answer => Err(api_error(xid, answer, None)),
         }
     };
     let page =
-        audited(&desk.requests, deed("begin", xid.to_string(), (&by, ""), &visitor)?, act, outcome).await?;
+        audited(&admin.requests, event("begin", xid.to_string(), (&by, ""), &principal)?, act, outcome)
+            .await?;
     Ok((StatusCode::CREATED, Json(page)))
 }
 
@@ -89,12 +89,12 @@ fn outcome(page: &Value) -> String {
     page["status"].as_str().unwrap_or_default().to_owned()
 }
 
-pub(super) async fn list(Shared(desk): Shared<Ready>, RawQuery(query): RawQuery) -> Page {
-    let leader = desk.leader()?;
+pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+    let leader = admin.leader()?;
     let parameters = parameters(query, &["status", "limit"])?;
     let limit = limit(&parameters, 100)?;
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
-    leader.node().linearize().await.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let rows: Vec<_> = leader
         .node()
         .read(|state| newest(state, wanted).take(limit).map(|(xid, tx)| show::summary(xid, tx)).collect());
@@ -119,72 +119,74 @@ fn newest(state: &State, wanted: Option<TxStatus>) -> Box<dyn Iterator<Item = (X
     }
 }
 
-pub(super) async fn show(Shared(desk): Shared<Ready>, Path(text): Path<String>) -> Page {
-    let leader = desk.leader()?;
+pub(super) async fn show(Shared(admin): Shared<SharedAdmin>, Path(text): Path<String>) -> JsonResult {
+    let leader = admin.leader()?;
     let xid = xid(&text)?;
-    leader.node().linearize().await.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let page = leader.node().read(|state| {
         match state.transaction(xid) {
-            Some(tx) => Some(show::whole(xid, tx, &state.locks_of(xid))),
+            Some(tx) => Some(show::details(xid, tx, &state.locks_of(xid))),
             // Only its outcome may be retained.
             None => state.status(xid).map(|(status, _)| json!({ "xid": xid.to_string(), "status": status })),
         }
     });
-    let mut page = page.ok_or_else(|| Problem::unknown(xid))?;
-    show::add_put_off(&mut page, &leader, xid);
+    let mut page = page.ok_or_else(|| ApiError::unknown(xid))?;
+    show::add_delay_reasons(&mut page, &leader, xid);
     Ok(Json(page))
 }
 
 pub(super) async fn commit(
-    Shared(desk): Shared<Ready>,
-    visitor: Visitor,
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
     Path(text): Path<String>,
     bytes: Bytes,
-) -> Page {
-    let leader = desk.leader()?;
+) -> JsonResult {
+    let leader = admin.leader()?;
     let xid = xid(&text)?;
     let DecideBody { reason, by } = body(&bytes)?;
-    let deed = deed("commit", xid.to_string(), (&by, &reason), &visitor)?;
-    let log = if by.is_empty() && desk.begun.is_of(xid, &visitor) { &desk.requests } else { &desk.audit };
+    let event = event("commit", xid.to_string(), (&by, &reason), &principal)?;
+    let log =
+        if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
     let act = async {
         match leader.answer(Request::Commit { xid }).await {
             Answer::Status(status, _) => Ok(json!({ "xid": text, "status": status })),
             answer => {
                 let now = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
-                Err(problem(xid, answer, now))
+                Err(api_error(xid, answer, now))
             }
         }
     };
-    let page = audited(log, deed, act, outcome).await?;
-    desk.begun.forget(xid);
+    let page = audited(log, event, act, outcome).await?;
+    admin.begun.forget(xid);
     Ok(Json(page))
 }
 
 pub(super) async fn rollback(
-    Shared(desk): Shared<Ready>,
-    visitor: Visitor,
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
     Path(text): Path<String>,
     bytes: Bytes,
-) -> Page {
-    let leader = desk.leader()?;
+) -> JsonResult {
+    let leader = admin.leader()?;
     let xid = xid(&text)?;
     let DecideBody { reason, by } = body(&bytes)?;
-    let deed = deed("rollback", xid.to_string(), (&by, &reason), &visitor)?;
-    let log = if by.is_empty() && desk.begun.is_of(xid, &visitor) { &desk.requests } else { &desk.audit };
-    let reason = if deed.why.is_empty() { "rolled back by an operator" } else { &deed.why }.to_owned();
+    let event = event("rollback", xid.to_string(), (&by, &reason), &principal)?;
+    let log =
+        if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
+    let reason = if event.why.is_empty() { "rolled back by an operator" } else { &event.why }.to_owned();
     let act = async {
         match leader.answer(Request::Rollback { xid, reason, wait: ROLLBACK_WAIT }).await {
             Answer::Status(status, _) => Ok(json!({ "xid": text, "status": status })),
-            answer => Err(problem(xid, answer, None)),
+            answer => Err(api_error(xid, answer, None)),
         }
     };
-    let page = audited(log, deed, act, outcome).await?;
-    desk.begun.forget(xid);
+    let page = audited(log, event, act, outcome).await?;
+    admin.begun.forget(xid);
     Ok(Json(page))
 }
 
-pub(super) async fn locks(Shared(desk): Shared<Ready>, RawQuery(query): RawQuery) -> Page {
-    let leader = desk.leader()?;
+pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+    let leader = admin.leader()?;
     let parameters = parameters(query, &["database", "table", "key", "xid", "limit"])?;
     let limit = limit(&parameters, 1_000)?;
     let holder = parameters.get("xid").map(|text| xid(text)).transpose()?;
@@ -193,11 +195,11 @@ pub(super) async fn locks(Shared(desk): Shared<Ready>, RawQuery(query): RawQuery
         let wanted = parameters.get("table");
         wanted.is_none_or(|wanted| wanted == table || table.split_once('.').is_some_and(|(_, t)| t == wanted))
     };
-    leader.node().linearize().await.map_err(|why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+    leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let wanted = |resource: &str, key: &Key| {
         is("database", resource) && in_table(key.table()) && is("key", key.shown())
     };
-    let rows: Vec<_> = leader.look(|state, waiting| {
+    let rows: Vec<_> = leader.read_locks(|state, waiting| {
         let rows: Box<dyn Iterator<Item = LockRow<'_>>> = match holder {
             Some(xid) => {
                 Box::new(state.locks_of(xid).into_iter().filter(|row| wanted(row.resource, row.key)))

@@ -1,7 +1,7 @@
 //! `atone certs`: creates a CA and certificates for nodes and proxies. Works offline and never overwrites a
 //! file.
 
-use super::made::{self, MadeError};
+use super::files::{self, FileError};
 use atone_protocol::tls::{Peer, day, tenant};
 use clap::{Args, Subcommand};
 use rcgen::{
@@ -21,7 +21,7 @@ pub(super) enum Certs {
     /// Create the certificate authority (CA) that all coordinators and proxies trust.
     Authority {
         #[command(flatten)]
-        place: Place,
+        location: Location,
         /// Validity in days.
         #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u16).range(1..))]
         days: u16,
@@ -29,7 +29,7 @@ pub(super) enum Certs {
     /// Create a certificate for one coordinator node.
     Node {
         #[command(flatten)]
-        place: Place,
+        location: Location,
         /// A host name or IP address of the node. Repeat it for each one. localhost is always included.
         #[arg(long = "host", required = true, value_name = "HOST")]
         hosts: Vec<String>,
@@ -43,7 +43,7 @@ pub(super) enum Certs {
     /// Create a certificate for a proxy.
     Proxy {
         #[command(flatten)]
-        place: Place,
+        location: Location,
         /// The name of the proxy and its files.
         #[arg(long, value_parser = file_name)]
         name: String,
@@ -58,13 +58,13 @@ pub(super) enum Certs {
 
 /// The certificate directory.
 #[derive(Debug, Args)]
-pub(super) struct Place {
+pub(super) struct Location {
     /// The directory of the CA and the new files. Created if missing.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 }
 
-impl Place {
+impl Location {
     fn file(&self, name: &str, kind: &str) -> PathBuf {
         self.dir.join(format!("{name}.{kind}"))
     }
@@ -83,35 +83,35 @@ fn file_name(text: &str) -> Result<String, String> {
 }
 
 /// Creates the files and returns instructions for using them.
-pub(super) fn run(command: &Certs) -> Result<String, MadeError> {
+pub(super) fn run(command: &Certs) -> Result<String, FileError> {
     match command {
-        Certs::Authority { place, days } => authority(place, *days),
-        Certs::Node { place, hosts, name, days } => {
+        Certs::Authority { location, days } => authority(location, *days),
+        Certs::Node { location, hosts, name, days } => {
             let name = match name {
                 Some(name) => name.clone(),
-                None => file_name(&hosts[0]).map_err(|_| MadeError::Name(hosts[0].clone()))?,
+                None => file_name(&hosts[0]).map_err(|_| FileError::Name(hosts[0].clone()))?,
             };
             let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
             let mut names = hosts.clone();
             names.extend(local.into_iter().filter(|name| !hosts.contains(name)));
             let both = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            let files = leaf(place, &name, &Peer::Node, (names, both), *days)?;
-            Ok(format!("{files}\nIn tc.toml of this node:\n\n[tls]\n{}", lines(place, &name)))
+            let files = leaf(location, &name, &Peer::Node, (names, both), *days)?;
+            Ok(format!("{files}\nIn tc.toml of this node:\n\n[tls]\n{}", lines(location, &name)))
         }
-        Certs::Proxy { place, name, tenant, days } => {
+        Certs::Proxy { location, name, tenant, days } => {
             let peer = Peer::Proxy { tenant: tenant.clone().unwrap_or_default() };
             // Client use only, so that it cannot impersonate a node.
             let client = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            let files = leaf(place, name, &peer, (Vec::new(), client), *days)?;
-            Ok(format!("{files}\nIn proxy.toml:\n\n[coordinator_tls]\n{}", lines(place, name)))
+            let files = leaf(location, name, &peer, (Vec::new(), client), *days)?;
+            Ok(format!("{files}\nIn proxy.toml:\n\n[coordinator_tls]\n{}", lines(location, name)))
         }
     }
 }
 
 /// The lines for the configuration file.
-fn lines(place: &Place, name: &str) -> String {
-    let files = [("certificate", place.file(name, "pem")), ("key", place.file(name, "key"))];
-    let files = files.into_iter().chain([("authority", place.file("authority", "pem"))]);
+fn lines(location: &Location, name: &str) -> String {
+    let files = [("certificate", location.file(name, "pem")), ("key", location.file(name, "key"))];
+    let files = files.into_iter().chain([("authority", location.file("authority", "pem"))]);
     files.map(|(key, path)| format!("{key} = {:?}\n", path.display().to_string())).collect()
 }
 
@@ -125,7 +125,7 @@ fn valid(params: &mut CertificateParams, days: u16) -> i64 {
     i64::try_from(end.as_secs()).unwrap_or(i64::MAX)
 }
 
-fn authority(place: &Place, days: u16) -> Result<String, MadeError> {
+fn authority(location: &Location, days: u16) -> Result<String, FileError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
     // Each CA needs a unique name, or a client would report another CA's certificates as badly signed.
@@ -136,9 +136,9 @@ fn authority(place: &Place, days: u16) -> Result<String, MadeError> {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let end = day(valid(&mut params, days));
     let certificate = params.self_signed(&key)?;
-    let (public, private) = (place.file("authority", "pem"), place.file("authority", "key"));
-    made::folder(&place.dir)?;
-    made::pair((&public, &certificate.pem()), (&private, &key.serialize_pem()))?;
+    let (public, private) = (location.file("authority", "pem"), location.file("authority", "key"));
+    files::folder(&location.dir)?;
+    files::pair((&public, &certificate.pem()), (&private, &key.serialize_pem()))?;
     Ok(format!(
         "{}: the CA certificate, valid until {end}. Copy it to every coordinator and proxy.\n{}: the CA's \
          private key. It can issue node certificates: keep it only where you create \
@@ -146,21 +146,21 @@ fn authority(place: &Place, days: u16) -> Result<String, MadeError> {
          {dir} --name NAME\n",
         public.display(),
         private.display(),
-        dir = place.dir.display(),
+        dir = location.dir.display(),
     ))
 }
 
 /// Issues a certificate for one program.
 fn leaf(
-    place: &Place,
+    location: &Location,
     name: &str,
     peer: &Peer,
     (names, usages): (Vec<String>, Vec<ExtendedKeyUsagePurpose>),
     days: u16,
-) -> Result<String, MadeError> {
-    let (public, private) = (place.file("authority", "pem"), place.file("authority", "key"));
+) -> Result<String, FileError> {
+    let (public, private) = (location.file("authority", "pem"), location.file("authority", "key"));
     let read = |path: &Path| {
-        std::fs::read_to_string(path).map_err(|source| MadeError::Authority { path: path.to_owned(), source })
+        std::fs::read_to_string(path).map_err(|source| FileError::Authority { path: path.to_owned(), source })
     };
     let issuer = Issuer::from_ca_cert_pem(&read(&public)?, KeyPair::from_pem(&read(&private)?)?)?;
     let key = KeyPair::generate()?;
@@ -172,8 +172,8 @@ fn leaf(
     params.use_authority_key_identifier_extension = true;
     let end = day(valid(&mut params, days));
     let certificate = params.signed_by(&key, &issuer)?;
-    let (certificate_file, key_file) = (place.file(name, "pem"), place.file(name, "key"));
-    made::pair((&certificate_file, &certificate.pem()), (&key_file, &key.serialize_pem()))?;
+    let (certificate_file, key_file) = (location.file(name, "pem"), location.file(name, "key"));
+    files::pair((&certificate_file, &certificate.pem()), (&key_file, &key.serialize_pem()))?;
     Ok(format!(
         "{}: the certificate ({}), valid until {end}\n{}: its private key\n",
         certificate_file.display(),

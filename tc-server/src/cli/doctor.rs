@@ -25,7 +25,7 @@ pub enum DoctorError {
     },
     /// The program reported failed checks.
     #[error("{}: some checks failed", .0.display())]
-    Mend(PathBuf),
+    ChecksFailed(PathBuf),
 }
 
 /// Runs the check. The program prints its results directly.
@@ -41,6 +41,6 @@ pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
     let status = Command::new(&program).arg("--check").arg("--config").arg(file).status();
     match status.map_err(|source| DoctorError::Missing { program, source })?.success() {
         true => Ok(String::new()),
-        false => Err(DoctorError::Mend(file.to_owned())),
+        false => Err(DoctorError::ChecksFailed(file.to_owned())),
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_rustls::rustls;
 
 /// Timeout of a GET, after which the next node is tried.
-const LOOK: Duration = Duration::from_secs(20);
+const GET_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of a POST. A commit may take ten seconds, and adding a node a minute.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const CONNECT: Duration = Duration::from_secs(3);
@@ -22,7 +22,7 @@ pub enum CallError {
         "no answer from {url}: {source}; is the coordinator running? (set its address with --server or \
          ATONE_SERVER)"
     )]
-    Silent {
+    NoResponse {
         /// The URL.
         url: String,
         /// The cause.
@@ -51,19 +51,19 @@ pub enum CallError {
     NoToken(String),
     /// The token would be sent unencrypted over the network.
     #[error("refusing to send the token unencrypted to {0}: use https:// and --authority, or --insecure")]
-    Readable(String),
+    Unencrypted(String),
     /// The coordinator refused the request.
     #[error("{0}")]
     Refused(String),
     /// The coordinator is temporarily unavailable.
     #[error("{0}")]
-    NotNow(String),
+    Unavailable(String),
     /// The node cannot reach a leader, and did not attempt the request.
     #[error("{0}")]
     Untried(String),
     /// The response is not from a coordinator.
     #[error("unexpected response from {url} (HTTP {status}); is it a coordinator?")]
-    Strange {
+    UnexpectedResponse {
         /// The URL.
         url: String,
         /// The HTTP status.
@@ -82,7 +82,7 @@ pub(super) struct Server {
 }
 
 /// Maximum redirects.
-const HOPS: usize = 4;
+const MAX_REDIRECTS: usize = 4;
 
 /// Adds a missing scheme: `https` if a CA file is given, otherwise `http`.
 fn base(address: &str, trust: &Trust) -> String {
@@ -134,11 +134,11 @@ impl Server {
         for base in &self.bases {
             match self.follow(format!("{base}{path}"), body) {
                 // The request was not sent, or is read-only, so it is safe to try the next node.
-                Err(error @ CallError::Silent { .. }) if unasked(&error) || body.is_none() => {
+                Err(error @ CallError::NoResponse { .. }) if not_sent(&error) || body.is_none() => {
                     silent = silent.or(Some(error));
                 }
                 // Read-only, and another node may be able to answer.
-                Err(error @ CallError::NotNow(_)) if body.is_none() => silent = Some(error),
+                Err(error @ CallError::Unavailable(_)) if body.is_none() => silent = Some(error),
                 Err(error @ CallError::Untried(_)) => silent = Some(error),
                 answer => return answer,
             }
@@ -154,15 +154,15 @@ impl Server {
     }
 
     fn follow(&self, mut url: String, body: Option<&Value>) -> Result<Value, CallError> {
-        for _ in 0..HOPS {
+        for _ in 0..MAX_REDIRECTS {
             // Checked for redirect targets too.
             if self.bearer.is_some() && !self.insecure && !is_private(&url) {
-                return Err(CallError::Readable(url));
+                return Err(CallError::Unencrypted(url));
             }
             let answer = match body {
                 Some(body) => self.signed(self.agent.post(&url)).send_json(body),
                 None => {
-                    let get = self.agent.get(&url).config().timeout_global(Some(LOOK)).build();
+                    let get = self.agent.get(&url).config().timeout_global(Some(GET_TIMEOUT)).build();
                     self.signed(get).call()
                 }
             };
@@ -173,7 +173,9 @@ impl Server {
                 None => return read(&url, answer),
             }
         }
-        Err(CallError::Refused("too many redirects: the nodes disagree about the leader; try again".to_owned()))
+        Err(CallError::Refused(
+            "too many redirects: the nodes disagree about the leader; try again".to_owned(),
+        ))
     }
 }
 
@@ -185,7 +187,7 @@ fn failed(url: &str, error: ureq::Error) -> CallError {
         ureq::Error::Io(error) if error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => {
             CallError::Tls { url, why: explain(&error) }
         }
-        error => CallError::Silent { url, source: Box::new(error) },
+        error => CallError::NoResponse { url, source: Box::new(error) },
     }
 }
 
@@ -194,8 +196,8 @@ const UNREACHED: [io::ErrorKind; 3] =
     [io::ErrorKind::ConnectionRefused, io::ErrorKind::HostUnreachable, io::ErrorKind::NetworkUnreachable];
 
 /// Whether the request was certainly not sent.
-fn unasked(error: &CallError) -> bool {
-    let CallError::Silent { source, .. } = error else { return false };
+fn not_sent(error: &CallError) -> bool {
+    let CallError::NoResponse { source, .. } = error else { return false };
     matches!(
         **source,
         ureq::Error::ConnectionFailed
@@ -206,17 +208,17 @@ fn unasked(error: &CallError) -> bool {
 
 fn read(url: &str, mut answer: ureq::http::Response<ureq::Body>) -> Result<Value, CallError> {
     let status = answer.status();
-    let strange = || CallError::Strange { url: url.to_owned(), status: status.as_u16() };
-    let body: Value = answer.body_mut().read_json().map_err(|_| strange())?;
+    let unexpected = || CallError::UnexpectedResponse { url: url.to_owned(), status: status.as_u16() };
+    let body: Value = answer.body_mut().read_json().map_err(|_| unexpected())?;
     if status.is_success() {
         return Ok(body);
     }
     match (body["error"].as_str(), body["status"].as_str()) {
         (Some(error), _) if body["untried"] == true => Err(CallError::Untried(error.to_owned())),
-        (Some(error), _) if status.as_u16() == 503 => Err(CallError::NotNow(error.to_owned())),
+        (Some(error), _) if status.as_u16() == 503 => Err(CallError::Unavailable(error.to_owned())),
         (Some(error), _) => Err(CallError::Refused(error.to_owned())),
         (None, Some(state)) => Err(CallError::Refused(format!("the coordinator at {url} is {state}"))),
-        (None, None) => Err(strange()),
+        (None, None) => Err(unexpected()),
     }
 }
 

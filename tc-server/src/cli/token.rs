@@ -1,6 +1,6 @@
 //! `atone token`: creates a token for the HTTP API. Works offline and stores only a hash.
 
-use super::made::MadeError;
+use super::files::FileError;
 use crate::tokens::{Holder, Role, Token, Tokens, name};
 use clap::Subcommand;
 use std::fs::OpenOptions;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// The token commands.
 #[derive(Debug, Subcommand)]
-pub(super) enum Tokened {
+pub(super) enum TokenCommand {
     /// Create a token and print it once.
     ///
     /// Its line, which holds a hash, belongs in the `tokens_file` of every coordinator. The file is read for
@@ -28,7 +28,7 @@ pub(super) enum Tokened {
 }
 
 /// Creates the token.
-pub(super) fn run(Tokened::Create { name, role, file }: &Tokened) -> Result<String, MadeError> {
+pub(super) fn run(TokenCommand::Create { name, role, file }: &TokenCommand) -> Result<String, FileError> {
     let holder = Holder { name: name.clone(), role: *role };
     let token = Token::random();
     let line = token.line(&holder);
@@ -45,11 +45,11 @@ pub(super) fn run(Tokened::Create { name, role, file }: &Tokened) -> Result<Stri
     }
 }
 
-fn append(path: &Path, holder: &Holder, line: &str) -> Result<(), MadeError> {
-    let failed = |source| MadeError::Write { path: path.to_owned(), source };
+fn append(path: &Path, holder: &Holder, line: &str) -> Result<(), FileError> {
+    let failed = |source| FileError::Write { path: path.to_owned(), source };
     let mut file = OpenOptions::new().create(true).append(true).open(path).map_err(failed)?;
     if Tokens::open(path)?.has(&holder.name)? {
-        return Err(MadeError::Twice { path: path.to_owned(), name: holder.name.clone() });
+        return Err(FileError::Duplicate { path: path.to_owned(), name: holder.name.clone() });
     }
     let text = std::fs::read(path).map_err(failed)?;
     let separator = if text.is_empty() || text.ends_with(b"\n") { "" } else { "\n" };

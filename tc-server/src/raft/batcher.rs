@@ -4,7 +4,7 @@
 //! before any caller gets its reply.
 
 use super::TypeConfig;
-use super::node::overthrown;
+use super::node::leadership_lost;
 use crate::clock::Clock;
 use crate::metrics::NodeMetrics;
 use crate::state::{Command, Effects, Entry, Reply};
@@ -36,7 +36,7 @@ pub enum ProposeError {
 pub(super) struct Proposal {
     term: u64,
     /// Closed when the proposing leader loses leadership.
-    office: watch::Receiver<()>,
+    leadership: watch::Receiver<()>,
     entries: Vec<Entry>,
     /// Receives the command's log index and the replies.
     replies: oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>,
@@ -46,7 +46,7 @@ pub(super) struct Proposal {
 #[derive(Clone)]
 pub struct Proposer {
     term: u64,
-    office: watch::Receiver<()>,
+    leadership: watch::Receiver<()>,
     queue: mpsc::Sender<Proposal>,
     metrics: Arc<NodeMetrics>,
     answered: Arc<AtomicU64>,
@@ -65,11 +65,11 @@ impl Proposer {
 
     pub(super) fn new(
         term: u64,
-        office: watch::Receiver<()>,
+        leadership: watch::Receiver<()>,
         queue: mpsc::Sender<Proposal>,
         metrics: Arc<NodeMetrics>,
     ) -> Self {
-        Self { term, office, queue, metrics, answered: Arc::default() }
+        Self { term, leadership, queue, metrics, answered: Arc::default() }
     }
 
     /// Proposes entries that are applied one after another, and waits for the replies.
@@ -78,7 +78,7 @@ impl Proposer {
         let (replies, answer) = oneshot::channel();
         let stopped = || ProposeError::Stopped("it is shutting down".to_owned());
         self.queue
-            .send(Proposal { term: self.term, office: self.office.clone(), entries, replies })
+            .send(Proposal { term: self.term, leadership: self.leadership.clone(), entries, replies })
             .await
             .map_err(|_| stopped())?;
         let (index, replies) = answer.await.map_err(|_| stopped())??;
@@ -100,7 +100,7 @@ pub(super) struct Batcher {
     pub clock: Arc<Clock>,
     pub absorb: Box<dyn Fn(Effects) + Send + Sync>,
     /// Held while a command is in flight, and during a leadership transfer.
-    pub floor: Arc<Semaphore>,
+    pub proposal_gate: Arc<Semaphore>,
     /// The number of commands committed so far.
     pub commands: Arc<AtomicU64>,
     queue: mpsc::Receiver<Proposal>,
@@ -113,23 +113,23 @@ impl Batcher {
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
     ) -> (Self, mpsc::Sender<Proposal>) {
         let (sender, queue) = mpsc::channel(QUEUE);
-        let (floor, commands) = (Arc::new(Semaphore::new(1)), Arc::default());
-        (Self { raft, clock, absorb, floor, commands, queue }, sender)
+        let (proposal_gate, commands) = (Arc::new(Semaphore::new(1)), Arc::default());
+        (Self { raft, clock, absorb, proposal_gate, commands, queue }, sender)
     }
 
     /// Runs until every proposer is gone.
     pub(super) async fn run(mut self) {
-        let mut crowd = 0;
+        let mut previous_size = 0;
         while let Some(first) = self.queue.recv().await {
             // Several callers got their replies together. Yield, so that their next proposals join this
             // batch.
-            if crowd > 1 {
+            if previous_size > 1 {
                 tokio::task::yield_now().await;
             }
             let batch = self.gather(first);
-            crowd = batch.len();
-            let floor = Arc::clone(&self.floor);
-            let Ok(_turn) = floor.acquire().await else { return };
+            previous_size = batch.len();
+            let proposal_gate = Arc::clone(&self.proposal_gate);
+            let Ok(_permit) = proposal_gate.acquire().await else { return };
             self.write(batch).await;
         }
     }
@@ -161,13 +161,13 @@ impl Batcher {
     async fn write(&mut self, batch: Vec<Proposal>) {
         let term = batch.iter().map(|proposal| proposal.term).max().unwrap_or_default();
         let mut entries = vec![Entry::Led { term }];
-        let mut askers = Vec::new();
+        let mut callers = Vec::new();
         for mut proposal in batch {
-            if proposal.term < term || proposal.office.has_changed().is_err() {
+            if proposal.term < term || proposal.leadership.has_changed().is_err() {
                 let _ = proposal.replies.send(Err(deposed()));
                 continue;
             }
-            askers.push((proposal.entries.len(), proposal.replies));
+            callers.push((proposal.entries.len(), proposal.replies));
             entries.append(&mut proposal.entries);
         }
         let command = Command { at: self.clock.now(), entries };
@@ -175,21 +175,21 @@ impl Batcher {
             biased;
             written = self.raft.client_write(command) => match written {
                 Ok(response) => self.applied(response.data.0).map(|replies| (response.log_id.index, replies)),
-                Err(error) => Err(understand(error)),
+                Err(error) => Err(propose_error(error)),
             },
             // The caller retries with the new leader, which knows the outcome.
-            () = overthrown(&self.raft, term) => Err(deposed()),
+            () = leadership_lost(&self.raft, term) => Err(deposed()),
         };
         match replies {
             Ok((index, replies)) => {
                 let mut replies = replies.into_iter().skip(1);
-                for (count, asker) in askers {
-                    let _ = asker.send(Ok((index, replies.by_ref().take(count).collect())));
+                for (count, caller) in callers {
+                    let _ = caller.send(Ok((index, replies.by_ref().take(count).collect())));
                 }
             }
             Err(error) => {
-                for (_, asker) in askers {
-                    let _ = asker.send(Err(error.clone()));
+                for (_, caller) in callers {
+                    let _ = caller.send(Err(error.clone()));
                 }
             }
         }
@@ -217,7 +217,7 @@ fn deposed() -> ProposeError {
     ProposeError::NotLeader(String::new())
 }
 
-fn understand(error: RaftError<u64, ClientWriteError<u64, openraft::BasicNode>>) -> ProposeError {
+fn propose_error(error: RaftError<u64, ClientWriteError<u64, openraft::BasicNode>>) -> ProposeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => {
             ProposeError::NotLeader(to.leader_node.map(|node| node.addr).unwrap_or_default())

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// An exiting process, or a child between fork and exec, may hold the lock briefly.
-const PATIENCE: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,9 @@ impl Directory {
         loop {
             match lock.try_lock() {
                 Ok(()) => return Ok(Self { path: path.to_owned(), lock }),
-                Err(TryLockError::WouldBlock) if begun.elapsed() < PATIENCE => std::thread::sleep(AGAIN),
+                Err(TryLockError::WouldBlock) if begun.elapsed() < LOCK_TIMEOUT => {
+                    std::thread::sleep(RETRY_INTERVAL)
+                }
                 Err(TryLockError::WouldBlock) => return Err(DirectoryError::InUse(path.to_owned())),
                 Err(TryLockError::Error(source)) => return Err(failed(source)),
             }
@@ -62,7 +64,7 @@ impl Directory {
     }
 
     /// Reads the identity, if any, without locking the directory.
-    pub fn whose(path: &Path) -> Result<Option<Identity>, DirectoryError> {
+    pub fn read_identity(path: &Path) -> Result<Option<Identity>, DirectoryError> {
         Ok(Identity::load(path)?)
     }
 

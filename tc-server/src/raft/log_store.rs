@@ -22,17 +22,17 @@ const MESSAGE: usize = 1 << 20;
 struct Memory {
     vote: Option<Vote<u64>>,
     purged: Option<LogId<u64>>,
-    entries: BTreeMap<u64, Kept>,
+    entries: BTreeMap<u64, StoredEntry>,
 }
 
 /// An entry in encoded form, which is much smaller than the decoded one.
 #[derive(Clone)]
-struct Kept {
+struct StoredEntry {
     id: LogId<u64>,
     record: Arc<[u8]>,
 }
 
-impl Kept {
+impl StoredEntry {
     fn entry(&self) -> io::Result<Entry<TypeConfig>> {
         match postcard::from_bytes(&self.record) {
             Ok(Record::Append(entry)) => Ok(entry),
@@ -73,7 +73,7 @@ impl LogStore {
         let kept = |(index, entry): (u64, Entry<TypeConfig>)| {
             let id = entry.log_id;
             let record = encode_record(&Record::Append(entry), Vec::new())?.into();
-            Ok((index, Kept { id, record }))
+            Ok((index, StoredEntry { id, record }))
         };
         let entries = entries.into_iter().map(kept).collect::<Result<BTreeMap<_, _>, postcard::Error>>()?;
         let behind = entries.range(*covered.borrow() + 1..).map(|(_, entry)| entry.record.len() as u64).sum();
@@ -126,7 +126,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let fitting = {
             let memory = self.memory();
             let mut bytes = 0;
-            let fits = |(_, kept): &(&u64, &Kept)| {
+            let fits = |(_, kept): &(&u64, &StoredEntry)| {
                 let first = bytes == 0;
                 bytes += kept.record.len();
                 first || bytes <= MESSAGE
@@ -146,8 +146,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry<TypeConfig>>> {
-        let kept: Vec<Kept> = self.memory().entries.range(range).map(|(_, kept)| kept.clone()).collect();
-        let entries = kept.iter().map(Kept::entry);
+        let kept: Vec<StoredEntry> =
+            self.memory().entries.range(range).map(|(_, kept)| kept.clone()).collect();
+        let entries = kept.iter().map(StoredEntry::entry);
         let unreadable =
             |error| StorageError::IO { source: StorageIOError::read_logs(openraft::AnyError::new(&error)) };
         entries.collect::<io::Result<_>>().map_err(unreadable)
@@ -188,7 +189,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let (id, begins) = (entry.log_id, records.len());
             records = encode_record(&Record::Append(entry), records)
                 .map_err(|error| failed(io::Error::other(error)))?;
-            read.insert(id.index, Kept { id, record: records[begins..].into() });
+            read.insert(id.index, StoredEntry { id, record: records[begins..].into() });
             max_index = max_index.max(id.index);
         }
         // Not `append`, which rebuilds the whole map.

@@ -1,7 +1,7 @@
 //! openraft's state machine: applies commands, and builds and installs snapshots.
 
 use super::snapshot::{self, Image};
-use super::writer::{Disk, aside};
+use super::writer::{Disk, run_blocking};
 use super::{Applied, TypeConfig};
 use crate::state::State;
 use openraft::storage::RaftStateMachine;
@@ -23,14 +23,14 @@ pub(super) struct Machine {
     state: Arc<RwLock<State>>,
     applied: Option<LogId<u64>>,
     /// The applied index, for the log, which must not truncate applied entries.
-    told: Arc<AtomicU64>,
+    applied_index: Arc<AtomicU64>,
     /// The index of the snapshot on disk, for the log, which must not purge beyond it.
     covered: Arc<watch::Sender<u64>>,
     membership: Membership,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
     /// Held while a snapshot is built, which can outlast Raft's shutdown.
-    making: Arc<Mutex<()>>,
+    building: Arc<Mutex<()>>,
 }
 
 /// Builds a snapshot from a copy of the state.
@@ -39,7 +39,7 @@ pub(super) struct Builder {
     covered: Arc<watch::Sender<u64>>,
     directory: PathBuf,
     disk: Arc<dyn Disk>,
-    making: Option<OwnedMutexGuard<()>>,
+    building: Option<OwnedMutexGuard<()>>,
 }
 
 fn failed(error: impl std::error::Error + 'static) -> StorageError<u64> {
@@ -56,21 +56,24 @@ impl Machine {
     pub(super) fn new(
         image: Option<Image>,
         directory: PathBuf,
-        (told, covered): (Arc<AtomicU64>, Arc<watch::Sender<u64>>),
+        (applied_index, covered): (Arc<AtomicU64>, Arc<watch::Sender<u64>>),
         disk: Arc<dyn Disk>,
     ) -> (Self, Arc<RwLock<State>>) {
         let (meta, state) = image.map(|image| (image.meta, image.state)).unwrap_or_default();
         let state = Arc::new(RwLock::new(state));
         let (applied, membership) = (meta.last_log_id, meta.last_membership);
-        told.store(applied.map_or(0, |id| id.index), Ordering::Relaxed);
-        let making = Arc::default();
+        applied_index.store(applied.map_or(0, |id| id.index), Ordering::Relaxed);
+        let building = Arc::default();
         let shared = Arc::clone(&state);
-        (Self { state: shared, applied, told, covered, membership, directory, disk, making }, state)
+        (
+            Self { state: shared, applied, applied_index, covered, membership, directory, disk, building },
+            state,
+        )
     }
 
     /// A lock that is held while a snapshot is built.
-    pub(super) fn making(&self) -> Arc<Mutex<()>> {
-        Arc::clone(&self.making)
+    pub(super) fn building(&self) -> Arc<Mutex<()>> {
+        Arc::clone(&self.building)
     }
 
     fn image(&self) -> Image {
@@ -100,7 +103,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut replies = Vec::new();
         for entry in entries {
             self.applied = Some(entry.log_id);
-            self.told.store(entry.log_id.index, Ordering::Relaxed);
+            self.applied_index.store(entry.log_id.index, Ordering::Relaxed);
             replies.push(match entry.payload {
                 EntryPayload::Blank => Applied::default(),
                 EntryPayload::Membership(membership) => {
@@ -118,13 +121,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         // openraft builds one snapshot at a time. Even if it did not, this must not block.
-        let making = Arc::clone(&self.making).try_lock_owned().ok();
+        let building = Arc::clone(&self.building).try_lock_owned().ok();
         Builder {
             image: self.image(),
             covered: Arc::clone(&self.covered),
             directory: self.directory.clone(),
             disk: Arc::clone(&self.disk),
-            making,
+            building,
         }
     }
 
@@ -140,15 +143,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let bytes = snapshot.into_inner();
         let image = Image::decode(&bytes).map_err(failed)?;
         // A local snapshot that is being written is older, and must not replace this one.
-        let making = self.making.lock().await;
+        let building = self.building.lock().await;
         snapshot::store(&self.directory, &bytes).map_err(failed)?;
-        drop(making);
+        drop(building);
         covers(&self.covered, meta);
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
-        self.told.store(meta.last_log_id.map_or(0, |id| id.index), Ordering::Relaxed);
+        self.applied_index.store(meta.last_log_id.map_or(0, |id| id.index), Ordering::Relaxed);
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let mut next = image.state;
-        next.succeed(&state);
+        next.continue_undo_counts(&state);
         *state = next;
         Ok(())
     }
@@ -156,7 +159,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>> {
         // Sent as stored, because the receiver reads older versions too. Applying entries pauses meanwhile.
         let directory = self.directory.clone();
-        let stored = aside(&*self.disk, move || snapshot::stored(&directory)).await.map_err(failed)?;
+        let stored = run_blocking(&*self.disk, move || snapshot::stored(&directory)).await.map_err(failed)?;
         let Some((meta, bytes)) = stored.map_err(failed)? else { return Ok(None) };
         Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }))
     }
@@ -165,9 +168,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>> {
         let (image, directory) = (std::mem::take(&mut self.image), self.directory.clone());
-        let (making, covered) = (self.making.take(), Arc::clone(&self.covered));
-        let built = aside(&*self.disk, move || {
-            let _making = making;
+        let (building, covered) = (self.building.take(), Arc::clone(&self.covered));
+        let built = run_blocking(&*self.disk, move || {
+            let _building = building;
             let bytes = image.encode().map_err(std::io::Error::other)?;
             snapshot::store(&directory, &bytes)?;
             covers(&covered, &image.meta);
@@ -189,26 +192,26 @@ mod tests {
 
     /// A disk that queues work until the test runs it.
     #[derive(Default)]
-    struct Idle(Mutex<Vec<Work>>);
+    struct ManualDisk(Mutex<Vec<Work>>);
 
-    impl Disk for Idle {
+    impl Disk for ManualDisk {
         fn write(&self, _: Writer) -> io::Result<()> {
             Ok(())
         }
 
-        fn aside(&self, work: Work) {
+        fn run_blocking(&self, work: Work) {
             self.0.lock().unwrap().push(work);
         }
     }
 
     #[tokio::test]
     async fn a_snapshot_is_done_before_the_directory_is_given_up() {
-        let (directory, disk) = (tempfile::tempdir().unwrap(), Arc::new(Idle::default()));
+        let (directory, disk) = (tempfile::tempdir().unwrap(), Arc::new(ManualDisk::default()));
         let path = directory.path().to_owned();
         let (mut machine, _) = Machine::new(None, path.clone(), Default::default(), disk.clone());
-        let making = machine.making();
+        let building = machine.building();
         let mut builder = machine.get_snapshot_builder().await;
-        let building = tokio::spawn(async move { builder.build_snapshot().await.map(drop) });
+        let task = tokio::spawn(async move { builder.build_snapshot().await.map(drop) });
         let work = loop {
             tokio::task::yield_now().await;
             if let Some(work) = disk.0.lock().unwrap().pop() {
@@ -216,9 +219,9 @@ mod tests {
             }
         };
         // As if Raft had stopped and dropped the future.
-        building.abort();
-        assert!(making.try_lock().is_err());
+        task.abort();
+        assert!(building.try_lock().is_err());
         work();
-        assert!(making.try_lock().is_ok() && snapshot::stored(&path).unwrap().is_some());
+        assert!(building.try_lock().is_ok() && snapshot::stored(&path).unwrap().is_some());
     }
 }

@@ -4,8 +4,8 @@
 //! Every step is idempotent and can be repeated after a crash.
 
 use super::batcher::{ProposeError, Proposer};
-use super::letter::{Ask, Description, Letter, Said};
-use super::node::{Metrics, Node, has_others, overthrown};
+use super::message::{Description, PeerMessage, PeerReply, PeerRequest};
+use super::node::{Metrics, Node, has_others, leadership_lost};
 use super::peers::PeerError;
 use crate::state::{Entry, Reply};
 use openraft::error::{ClientWriteError, RaftError};
@@ -15,12 +15,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Timeout of a request to another node.
-const ANSWER: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new node may take to catch up before the caller is told to retry.
 const CATCH_UP: Duration = Duration::from_secs(60);
 /// Timeout of a leadership transfer. Nothing commits during it.
-const HAND_OVER: Duration = Duration::from_secs(3);
-const AGAIN: Duration = Duration::from_millis(100);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A member's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub enum ChangeError {
         "the node at {0} belongs to another cluster. If its data is not needed: stop it, empty its \
          data_dir, set join = true in its configuration, and start it again"
     )]
-    Elsewhere(String),
+    OtherCluster(String),
     #[error("the node at {0} runs release {1}, this one {2}: install the same release first")]
     Release(String, String, &'static str),
     #[error("node {0} is still catching up as a learner; repeat the command")]
@@ -75,7 +75,7 @@ pub enum ChangeError {
     #[error("node {0} is already the leader")]
     Leads(u64),
     #[error("leadership transfer to node {0} timed out after {1} s; node {2} is still the leader")]
-    NotTaken(u64, u64, u64),
+    TransferFailed(u64, u64, u64),
     #[error("{0}")]
     Raft(String),
 }
@@ -117,15 +117,15 @@ impl Node {
         self.members().into_iter().find(|member| member.node == node)
     }
 
-    async fn ask(&self, address: &str, to: u64, ask: Ask) -> Result<Said, PeerError> {
-        let letter = Letter { cluster: self.identity.cluster, from: self.identity.node, to, ask };
-        self.peers.ask(address, &letter, ANSWER).await
+    async fn ask(&self, address: &str, to: u64, request: PeerRequest) -> Result<PeerReply, PeerError> {
+        let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
+        self.peers.ask(address, &message, PEER_TIMEOUT).await
     }
 
     /// Asks the node at this address to describe itself.
     pub async fn describe(&self, address: &str) -> Result<Description, PeerError> {
-        match self.ask(address, 0, Ask::Describe).await? {
-            Said::Node(description) => Ok(description),
+        match self.ask(address, 0, PeerRequest::Describe).await? {
+            PeerReply::Node(description) => Ok(description),
             _ => Err(PeerError::Refused(format!("unexpected reply from {address}"))),
         }
     }
@@ -135,7 +135,7 @@ impl Node {
         tokio::select! {
             biased;
             changed = self.raft.change_membership(change, retain) => changed.map(drop).map_err(raft),
-            () = overthrown(&self.raft, term) => {
+            () = leadership_lost(&self.raft, term) => {
                 Err(ChangeError::Raft("leadership lost; try again".to_owned()))
             }
         }
@@ -145,9 +145,9 @@ impl Node {
     ///
     /// With other voters, the address it was added by is more reliable than its listen address. That is
     /// replaced only if `advertised` is set.
-    pub async fn tidy_members(&self, address: &str, said: bool) -> Result<(), ChangeError> {
+    pub async fn repair_membership(&self, address: &str, advertised: bool) -> Result<(), ChangeError> {
         let me = self.identity.node;
-        let knows = said || !has_others(&self.metrics().borrow());
+        let knows = advertised || !has_others(&self.metrics().borrow());
         if knows && self.member(me).is_some_and(|member| member.address != address) {
             let here = BTreeMap::from([(me, BasicNode::new(address))]);
             self.change(ChangeMembers::SetNodes(here), true).await?;
@@ -166,10 +166,10 @@ impl Node {
         if there.release != release {
             return Err(ChangeError::Release(address.to_owned(), there.release, release));
         }
-        let node = match there.belongs {
-            None => self.invite(proposer, address).await?,
+        let node = match there.member_of {
+            None => self.assign_id(proposer, address).await?,
             Some((cluster, node)) if cluster == self.identity.cluster => node,
-            Some(_) => return Err(ChangeError::Elsewhere(address.to_owned())),
+            Some(_) => return Err(ChangeError::OtherCluster(address.to_owned())),
         };
         match self.member(node) {
             Some(member) if member.address == address && member.role == Role::Voter => {
@@ -193,13 +193,13 @@ impl Node {
     }
 
     /// Assigns an id in this cluster to a node without an identity.
-    async fn invite(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
+    async fn assign_id(&self, proposer: &Proposer, address: &str) -> Result<u64, ChangeError> {
         let above = self.members().last().map_or(0, |member| member.node);
         let node = match proposer.propose(Entry::Number { above }).await? {
             Reply::Registered(node) => node,
             reply => return Err(ChangeError::Raft(format!("cannot allocate a node id: {reply:?}"))),
         };
-        self.ask(address, node, Ask::Join).await?;
+        self.ask(address, node, PeerRequest::Join).await?;
         Ok(node)
     }
 
@@ -215,7 +215,7 @@ impl Node {
         }
         tracing::info!(node, address = gone.address, "node removed from the cluster");
         if node != self.identity.node
-            && let Err(error) = self.ask(&gone.address, node, Ask::Leave).await
+            && let Err(error) = self.ask(&gone.address, node, PeerRequest::Leave).await
         {
             tracing::warn!(node, "cannot notify the removed node: {error}");
         }
@@ -227,9 +227,14 @@ impl Node {
         let voters: Vec<Member> = voters.collect();
         let mut there = 0;
         for voter in &voters {
-            let belongs = Some((self.identity.cluster, voter.node));
+            let member_of = Some((self.identity.cluster, voter.node));
             let here = voter.node == self.identity.node;
-            if here || self.describe(&voter.address).await.is_ok_and(|told| told.belongs == belongs) {
+            if here
+                || self
+                    .describe(&voter.address)
+                    .await
+                    .is_ok_and(|description| description.member_of == member_of)
+            {
                 there += 1;
             }
         }
@@ -241,7 +246,7 @@ impl Node {
     }
 
     /// The other voter with the longest log.
-    pub fn heir(&self) -> Option<u64> {
+    pub fn successor(&self) -> Option<u64> {
         let others = self.members().into_iter().filter(|member| member.node != self.identity.node);
         let voters = others.filter(|member| member.role == Role::Voter && member.behind.is_some());
         voters.min_by_key(|member| member.behind).map(|member| member.node)
@@ -249,31 +254,32 @@ impl Node {
 
     /// Transfers leadership to another voter. openraft 0.9 has no such operation, so proposals and heartbeats
     /// stop until the followers' leases expire and they can vote for the successor.
-    pub async fn hand_over(&self, to: u64) -> Result<(), ChangeError> {
-        let heir = self.member(to).filter(|member| member.role == Role::Voter);
-        let heir = heir.ok_or(ChangeError::Unknown(to))?;
+    pub async fn transfer_leadership(&self, to: u64) -> Result<(), ChangeError> {
+        let successor = self.member(to).filter(|member| member.role == Role::Voter);
+        let successor = successor.ok_or(ChangeError::Unknown(to))?;
         if to == self.identity.node {
             return Err(ChangeError::Leads(to));
         }
-        self.describe(&heir.address).await?;
-        let Ok(Ok(_quiet)) = tokio::time::timeout(HAND_OVER, self.floor.acquire()).await else {
+        self.describe(&successor.address).await?;
+        let Ok(Ok(_quiet)) = tokio::time::timeout(TRANSFER_TIMEOUT, self.proposal_gate.acquire()).await
+        else {
             return Err(ChangeError::Raft("timed out waiting for pending proposals; try again".to_owned()));
         };
         self.raft.runtime_config().heartbeat(false);
-        let deadline = Instant::now() + HAND_OVER;
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let mut taken = false;
         while !taken && Instant::now() < deadline {
             if self.member(to).is_some_and(|member| member.behind == Some(0)) {
                 // Some leases may not have expired yet, so this is repeated.
-                let _ = self.ask(&heir.address, to, Ask::Lead).await;
+                let _ = self.ask(&successor.address, to, PeerRequest::TimeoutNow).await;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             taken = self.metrics().borrow().current_leader == Some(to);
         }
         self.raft.runtime_config().heartbeat(true);
         match taken {
             true => Ok(()),
-            false => Err(ChangeError::NotTaken(to, HAND_OVER.as_secs(), self.identity.node)),
+            false => Err(ChangeError::TransferFailed(to, TRANSFER_TIMEOUT.as_secs(), self.identity.node)),
         }
     }
 

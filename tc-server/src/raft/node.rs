@@ -2,21 +2,21 @@
 //!
 //! `cluster` reacts to changes of leader, and `members` changes the membership.
 
+use super::Environment;
 use super::TypeConfig;
 use super::batcher::{Batcher, Proposal, Proposer};
 use super::directory::{Directory, DirectoryError};
-use super::elections::{Ear, LEASE, lags};
+use super::elections::{LEASE, Signals, lags};
 use super::identity::{ClusterId, Identity};
-use super::letter::{Ask, Said};
 use super::log_store::LogStore;
 use super::machine::Machine;
+use super::message::{PeerReply, PeerRequest};
 use super::peers::{Network, Peers};
-use super::prepared::Prepared;
-use super::recover::{ANEW, LogError};
+use super::recover::{LogError, REPLACE_NODE};
 use super::snapshot::{self, SnapshotError};
+use super::startup::LoadedNode;
 use super::writer::Writer;
 use crate::metrics::NodeMetrics;
-use crate::outside::Outside;
 use crate::state::{Effects, State};
 use openraft::error::{InitializeError, RaftError};
 use openraft::metrics::RaftMetrics;
@@ -30,9 +30,9 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 /// A leader that has not heard from a majority for this long may have been replaced.
-const ALONE: Duration = Duration::from_millis(900);
-const FORBEARANCE: Duration = Duration::from_millis(400);
-const LOOK: Duration = Duration::from_millis(50);
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(900);
+const QUORUM_GRACE: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The settings of a node.
@@ -42,7 +42,7 @@ pub struct Options {
     /// Bytes of log after which a snapshot is taken.
     pub snapshot_after: u64,
     /// Its clock, disk, peers and random numbers.
-    pub outside: Arc<Outside>,
+    pub environment: Arc<Environment>,
 }
 
 /// Why a node cannot start or continue.
@@ -55,9 +55,9 @@ pub enum NodeError {
     Log(#[from] LogError),
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("data_dir {}: the log starts after entry {log}, but the snapshot ends before it. {mend}", path.display(), mend = ANEW)]
+    #[error("data_dir {}: the log starts after entry {log}, but the snapshot ends before it. {remedy}", path.display(), remedy = REPLACE_NODE)]
     Gap { path: PathBuf, log: u64 },
-    #[error("{}: the first log segments are missing. {mend}", .0.display(), mend = ANEW)]
+    #[error("{}: the first log segments are missing. {remedy}", .0.display(), remedy = REPLACE_NODE)]
     Incomplete(PathBuf),
     #[error("data_dir {} belongs to node {stored}, not to node {node_id}; fix node_id or data_dir", path.display())]
     OtherNode { path: PathBuf, stored: String, node_id: u64 },
@@ -85,20 +85,20 @@ pub struct Node {
     pub(super) raft: Raft<TypeConfig>,
     pub(super) peers: Arc<Peers>,
     /// Held while a command is in flight, and during a leadership transfer.
-    pub(super) floor: Arc<Semaphore>,
-    pub(super) ear: Ear,
+    pub(super) proposal_gate: Arc<Semaphore>,
+    pub(super) signals: Signals,
     proposals: mpsc::Sender<Proposal>,
     commands: Arc<AtomicU64>,
     log: LogStore,
     /// Held while a snapshot is built.
-    making: Arc<Mutex<()>>,
+    building: Arc<Mutex<()>>,
     snapshot_after: u64,
 }
 
 /// Bytes of log kept before the snapshot point, for lagging followers and new nodes.
 const KEPT: usize = 64 << 20;
 /// The same on a single-node cluster.
-const KEPT_ALONE: usize = 1 << 20;
+const KEPT_SINGLE_NODE: usize = 1 << 20;
 
 /// Elections are timed by `elections`. openraft sends a heartbeat every 1.5 intervals, and times out
 /// AppendEntries after one.
@@ -126,51 +126,51 @@ impl Node {
     /// Starts a node on the data loaded from `directory`. The caller must run the returned future, which is
     /// the batcher. `absorb` receives the effects of applied entries.
     pub async fn start(
-        mut prepared: Prepared,
+        mut loaded: LoadedNode,
         directory: &Directory,
         options: Options,
         absorb: Box<dyn Fn(Effects) + Send + Sync>,
     ) -> Result<(Self, impl Future<Output = ()> + Send + 'static), NodeError> {
-        let Options { identity, snapshot_after, outside } = options;
-        let (clock, peers) = (Arc::clone(&outside.clock), Arc::clone(&outside.peers));
+        let Options { identity, snapshot_after, environment } = options;
+        let (clock, peers) = (Arc::clone(&environment.clock), Arc::clone(&environment.peers));
         let path = directory.path().to_owned();
         let raft_error = |error: &dyn std::fmt::Display| NodeError::Raft(error.to_string());
-        prepared.resign(identity.node);
-        let (writer, jobs) = Writer::new(prepared.segments);
+        loaded.resign(identity.node);
+        let (writer, jobs) = Writer::new(loaded.segments);
         let failed = |source| DirectoryError::Io { path: path.clone(), source };
-        outside.disk.write(writer).map_err(failed)?;
-        let covered = prepared.image.as_ref().and_then(|image| image.meta.last_log_id);
+        environment.disk.write(writer).map_err(failed)?;
+        let covered = loaded.image.as_ref().and_then(|image| image.meta.last_log_id);
         // The state machine owns the sender, so the log notices if the state machine fails.
         let (covers, covered) = watch::channel(covered.map_or(0, |id| id.index));
         let log =
-            LogStore::new(prepared.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
+            LogStore::new(loaded.recovered, jobs, covered, &path).map_err(|error| raft_error(&error))?;
         let (machine, state) = Machine::new(
-            prepared.image,
+            loaded.image,
             path,
             (Arc::clone(&log.applied), Arc::new(covers)),
-            Arc::clone(&outside.disk),
+            Arc::clone(&environment.disk),
         );
-        let making = machine.making();
+        let building = machine.building();
         let config = Arc::new(config().validate().map_err(|error| raft_error(&error))?);
         let network = Network { identity, peers: Arc::clone(&peers) };
         let raft = Raft::new(identity.node, config, network, log.clone(), machine)
             .await
             .map_err(|error| raft_error(&error))?;
         let (batcher, proposals) = Batcher::new(raft.clone(), clock, absorb);
-        let (floor, commands) = (Arc::clone(&batcher.floor), Arc::clone(&batcher.commands));
-        let (metrics, ear) = (Arc::default(), Ear::default());
+        let (proposal_gate, commands) = (Arc::clone(&batcher.proposal_gate), Arc::clone(&batcher.commands));
+        let (metrics, signals) = (Arc::default(), Signals::default());
         let node = Self {
             state,
             metrics,
             identity,
             raft,
             peers,
-            floor,
-            ear,
+            proposal_gate,
+            signals,
             proposals,
             commands,
             log,
-            making,
+            building,
             snapshot_after,
         };
         Ok((node, batcher.run()))
@@ -200,13 +200,13 @@ impl Node {
     }
 
     /// Reads the applied state.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// A proposer for this term. Closing `leadership` cancels whatever it has queued but not yet proposed.
-    pub fn proposer(&self, term: u64, office: watch::Receiver<()>) -> Proposer {
-        Proposer::new(term, office, self.proposals.clone(), Arc::clone(&self.metrics))
+    pub fn proposer(&self, term: u64, leadership: watch::Receiver<()>) -> Proposer {
+        Proposer::new(term, leadership, self.proposals.clone(), Arc::clone(&self.metrics))
     }
 
     /// Commands committed through this node since it started.
@@ -250,7 +250,7 @@ impl Node {
         loop {
             let term = {
                 let now = metrics.borrow_and_update();
-                (now.state == ServerState::Leader && !alone(&now)).then_some(now.current_term)
+                (now.state == ServerState::Leader && !lacks_quorum(&now)).then_some(now.current_term)
             };
             if let Some(term) = term
                 && self.linearize().await.is_ok()
@@ -262,7 +262,7 @@ impl Node {
             // A failed linearizable read itself changes the metrics. Without a pause this would spin while
             // the peers are unreachable.
             tokio::time::sleep(PAUSE).await;
-            let _ = tokio::time::timeout(LOOK, metrics.changed()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, metrics.changed()).await;
         }
     }
 
@@ -276,20 +276,20 @@ impl Node {
     /// disk. In the last case Raft's metrics stop changing.
     pub async fn deposed(&self, term: u64) {
         let mut metrics = self.raft.metrics();
-        let mut alone_since = None;
+        let mut no_quorum_since = None;
         while self.leads(term) {
-            let silent = tokio::time::timeout(ALONE, metrics.changed()).await.is_err();
+            let silent = tokio::time::timeout(QUORUM_TIMEOUT, metrics.changed()).await.is_err();
             let now = metrics.borrow_and_update();
             if silent && has_others(&now) {
                 return;
             }
             // Not at once: a new voter counts before its first reply arrives.
-            let since = alone(&now).then(|| *alone_since.get_or_insert_with(Instant::now));
-            if since.is_some_and(|since| since.elapsed() > FORBEARANCE) {
+            let since = lacks_quorum(&now).then(|| *no_quorum_since.get_or_insert_with(Instant::now));
+            if since.is_some_and(|since| since.elapsed() > QUORUM_GRACE) {
                 return;
             }
             if since.is_none() {
-                alone_since = None;
+                no_quorum_since = None;
             }
         }
     }
@@ -307,21 +307,23 @@ impl Node {
     }
 
     /// Handles a Raft request from another node.
-    pub async fn answer(&self, ask: Ask) -> Said {
-        self.listen(&ask);
-        match ask {
-            Ask::Append(entries) => Said::Append(self.raft.append_entries(entries).await),
-            Ask::Vote(vote) => {
-                let said = self.raft.vote(vote.clone()).await;
-                said.iter().for_each(|said| self.ear.hear(&vote, said));
-                Said::Vote(said)
+    pub async fn answer(&self, request: PeerRequest) -> PeerReply {
+        self.observe_request(&request);
+        match request {
+            PeerRequest::Append(entries) => PeerReply::Append(self.raft.append_entries(entries).await),
+            PeerRequest::Vote(vote) => {
+                let reply = self.raft.vote(vote.clone()).await;
+                reply.iter().for_each(|reply| self.signals.record_vote(&vote, reply));
+                PeerReply::Vote(reply)
             }
-            Ask::Snapshot(piece) => Said::Snapshot(self.raft.install_snapshot(piece).await),
-            Ask::Lead => match self.raft.trigger().elect().await {
-                Ok(()) => Said::Done,
-                Err(error) => Said::No(error.to_string()),
+            PeerRequest::Snapshot(piece) => PeerReply::Snapshot(self.raft.install_snapshot(piece).await),
+            PeerRequest::TimeoutNow => match self.raft.trigger().elect().await {
+                Ok(()) => PeerReply::Done,
+                Err(error) => PeerReply::Refused(error.to_string()),
             },
-            Ask::Describe | Ask::Join | Ask::Leave | Ask::Reached(_) => Said::No("not a Raft request".to_owned()),
+            PeerRequest::Describe | PeerRequest::Join | PeerRequest::Leave | PeerRequest::Acknowledged(_) => {
+                PeerReply::Refused("not a Raft request".to_owned())
+            }
         }
     }
 
@@ -354,7 +356,7 @@ impl Node {
             )
         };
         if let Some(covered) = covered
-            && let Some(surplus) = self.log.surplus(if kept { KEPT } else { KEPT_ALONE })
+            && let Some(surplus) = self.log.surplus(if kept { KEPT } else { KEPT_SINGLE_NODE })
             && let Err(error) = self.raft.trigger().purge_log(surplus.min(covered.index)).await
         {
             tracing::error!("cannot purge the log: {error}");
@@ -368,14 +370,14 @@ impl Node {
         }
         self.log.close().await;
         // The snapshot must not change after the next process has read it.
-        drop(self.making.lock().await);
+        drop(self.building.lock().await);
     }
 }
 
 /// Whether this leader has lost contact with the majority. A sole voter never has.
-fn alone(metrics: &Metrics) -> bool {
+fn lacks_quorum(metrics: &Metrics) -> bool {
     let heard = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-    has_others(metrics) && heard.is_none_or(|heard| heard > ALONE)
+    has_others(metrics) && heard.is_none_or(|heard| heard > QUORUM_TIMEOUT)
 }
 
 pub(super) fn has_others(metrics: &Metrics) -> bool {
@@ -384,7 +386,7 @@ pub(super) fn has_others(metrics: &Metrics) -> bool {
 
 /// Waits until this node is no longer the leader of this term. Pending writes may then never get a reply:
 /// openraft forgets callers whose entries a snapshot has overtaken.
-pub(super) async fn overthrown(raft: &Raft<TypeConfig>, term: u64) {
+pub(super) async fn leadership_lost(raft: &Raft<TypeConfig>, term: u64) {
     let mut metrics = raft.metrics();
     let _ = metrics.wait_for(|now| now.state != ServerState::Leader || now.current_term != term).await;
 }

@@ -4,7 +4,7 @@
 
 use super::TypeConfig;
 use super::identity::Identity;
-use super::letter::{Ask, Letter, Said, decode, encode};
+use super::message::{PeerMessage, PeerReply, PeerRequest, decode, encode};
 use atone_protocol::tls::{self, Tls};
 use atone_protocol::wire;
 use atone_protocol::wire::peers_client::PeersClient;
@@ -24,11 +24,11 @@ use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
 /// The maximum size of a peer message: a snapshot chunk, or entries of a few MB each.
-pub const MAX_LETTER: usize = 64 << 20;
+pub const MAX_PEER_MESSAGE: usize = 64 << 20;
 const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// The total timeout of AppendEntries, across openraft's retries.
-const SLOW: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ type Reply = BoxFuture<'static, Result<Vec<u8>, String>>;
 /// The other nodes, by address.
 pub struct Peers {
     /// Sends an encoded message to an address.
-    post: Box<dyn Fn(String, Vec<u8>) -> Reply + Send + Sync>,
+    transport: Box<dyn Fn(String, Vec<u8>) -> Reply + Send + Sync>,
     /// The unreachable nodes and their last error, so that only changes are logged.
     lost: Mutex<BTreeMap<u64, String>>,
 }
@@ -67,7 +67,7 @@ struct Connections {
 
 impl Connections {
     async fn ask(&self, address: &str, body: Vec<u8>) -> Result<Vec<u8>, String> {
-        let answer = self.client(address)?.ask(wire::Letter { body }).await;
+        let answer = self.client(address)?.ask(wire::PeerMessage { body }).await;
         answer.map(|answer| answer.into_inner().body).map_err(|status| tls::reason(&status))
     }
 
@@ -86,8 +86,8 @@ impl Connections {
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20);
         let client = PeersClient::new(tls::channel(&endpoint, self.tls.clone()))
-            .max_decoding_message_size(MAX_LETTER)
-            .max_encoding_message_size(MAX_LETTER);
+            .max_decoding_message_size(MAX_PEER_MESSAGE)
+            .max_encoding_message_size(MAX_PEER_MESSAGE);
         clients.insert(address.to_owned(), client.clone());
         Ok(client)
     }
@@ -104,14 +104,14 @@ impl Peers {
     }
 
     /// Peers reached through a custom transport.
-    pub fn by(post: impl Fn(String, Vec<u8>) -> Reply + Send + Sync + 'static) -> Self {
-        Self { post: Box::new(post), lost: Mutex::default() }
+    pub fn by(transport: impl Fn(String, Vec<u8>) -> Reply + Send + Sync + 'static) -> Self {
+        Self { transport: Box::new(transport), lost: Mutex::default() }
     }
 
     /// Logs when a node becomes unreachable or reachable, not every failed request.
-    fn note(&self, node: u64, address: &str, trouble: Option<String>) {
+    fn log_reachability(&self, node: u64, address: &str, failure: Option<String>) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
-        match trouble {
+        match failure {
             Some(why) if lost.get(&node) != Some(&why) => {
                 tracing::warn!(node, address, "node is unreachable: {why}");
                 lost.insert(node, why);
@@ -126,16 +126,21 @@ impl Peers {
     }
 
     /// Sends a request to the node at `address`.
-    pub async fn ask(&self, address: &str, letter: &Letter, limit: Duration) -> Result<Said, PeerError> {
+    pub async fn ask(
+        &self,
+        address: &str,
+        message: &PeerMessage,
+        limit: Duration,
+    ) -> Result<PeerReply, PeerError> {
         let failed = |why: String| PeerError::Unreachable { address: address.to_owned(), why };
-        let answer = (self.post)(address.to_owned(), encode(letter));
+        let answer = (self.transport)(address.to_owned(), encode(message));
         let answer = match tokio::time::timeout(limit, answer).await {
             Ok(answer) => answer.map_err(failed)?,
             Err(_) => return Err(failed("request timed out".to_owned())),
         };
         match decode(&answer).map_err(|error| failed(error.to_string()))? {
-            Said::No(why) => Err(PeerError::Refused(why)),
-            said => Ok(said),
+            PeerReply::Refused(why) => Err(PeerError::Refused(why)),
+            reply => Ok(reply),
         }
     }
 }
@@ -164,53 +169,52 @@ type Range = (Option<LogId<u64>>, Option<LogId<u64>>);
 struct Sent {
     entries: Range,
     /// Never locked. The mutex only makes the future `Sync`.
-    answer: Mutex<BoxFuture<'static, Result<Said, PeerError>>>,
+    answer: Mutex<BoxFuture<'static, Result<PeerReply, PeerError>>>,
 }
 
 type Failed<E = RaftError<u64>> = RPCError<u64, BasicNode, E>;
 
 impl Peer {
-    fn letter(&self, ask: Ask) -> Letter {
-        Letter { cluster: self.identity.cluster, from: self.identity.node, to: self.node, ask }
+    fn message(&self, request: PeerRequest) -> PeerMessage {
+        PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to: self.node, request }
     }
 
-    async fn ask<E: Error>(&self, ask: Ask, option: &RPCOption) -> Result<Said, Failed<E>> {
-        self.heard(self.peers.ask(&self.address, &self.letter(ask), option.hard_ttl()).await)
+    async fn ask<E: Error>(&self, request: PeerRequest, option: &RPCOption) -> Result<PeerReply, Failed<E>> {
+        self.check_reachable(self.peers.ask(&self.address, &self.message(request), option.hard_ttl()).await)
     }
 
     #[allow(clippy::result_large_err)] // openraft's type.
-    fn heard<E: Error>(&self, said: Result<Said, PeerError>) -> Result<Said, Failed<E>> {
-        self.peers.note(self.node, &self.address, said.as_ref().err().map(ToString::to_string));
-        said.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+    fn check_reachable<E: Error>(&self, reply: Result<PeerReply, PeerError>) -> Result<PeerReply, Failed<E>> {
+        self.peers.log_reachability(self.node, &self.address, reply.as_ref().err().map(ToString::to_string));
+        reply.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
     /// Sends entries, or resumes waiting if the same ones are in flight.
-    async fn send(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<Said, PeerError> {
+    async fn send(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> Result<PeerReply, PeerError> {
         let entries = (rpc.prev_log_id, rpc.entries.last().map(|entry| entry.log_id));
         if self.sent.as_ref().is_none_or(|sent| sent.entries != entries) {
             let (peers, address) = (Arc::clone(&self.peers), self.address.clone());
-            let letter = self.letter(Ask::Append(rpc));
-            let answer = async move { peers.ask(&address, &letter, SLOW).await }.boxed();
+            let message = self.message(PeerRequest::Append(rpc));
+            let answer = async move { peers.ask(&address, &message, APPEND_TIMEOUT).await }.boxed();
             self.sent = Some(Sent { entries, answer: Mutex::new(answer) });
         }
-        let said = match &mut self.sent {
+        let reply = match &mut self.sent {
             // Awaited in place, so that it survives when openraft drops this call.
             Some(sent) => sent.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await,
             None => Err(PeerError::Refused("nothing was sent".to_owned())),
         };
         self.sent = None;
-        said
+        reply
     }
 
     /// Converts the remote Raft's result. `None` stands for a reply of the wrong kind.
     #[allow(clippy::result_large_err)] // openraft's type.
-    fn told<T, E: Error>(&self, told: Option<Result<T, E>>) -> Result<T, Failed<E>> {
-        match told {
-            Some(told) => told.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error))),
+    fn remote_result<T, E: Error>(&self, result: Option<Result<T, E>>) -> Result<T, Failed<E>> {
+        match result {
+            Some(result) => result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error))),
             None => {
-                let strange =
-                    PeerError::Refused(format!("unexpected reply from node {}", self.node));
-                Err(RPCError::Unreachable(Unreachable::new(&strange)))
+                let unexpected = PeerError::Refused(format!("unexpected reply from node {}", self.node));
+                Err(RPCError::Unreachable(Unreachable::new(&unexpected)))
             }
         }
     }
@@ -231,13 +235,13 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failed> {
-        let said = if rpc.entries.is_empty() {
-            self.ask(Ask::Append(rpc), &option).await?
+        let reply = if rpc.entries.is_empty() {
+            self.ask(PeerRequest::Append(rpc), &option).await?
         } else {
-            let said = self.send(rpc).await;
-            self.heard(said)?
+            let reply = self.send(rpc).await;
+            self.check_reachable(reply)?
         };
-        self.told(if let Said::Append(told) = said { Some(told) } else { None })
+        self.remote_result(if let PeerReply::Append(result) = reply { Some(result) } else { None })
     }
 
     async fn install_snapshot(
@@ -245,13 +249,13 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: InstallSnapshotRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, Failed<RaftError<u64, InstallSnapshotError>>> {
-        let said = self.ask(Ask::Snapshot(rpc), &option).await?;
-        self.told(if let Said::Snapshot(told) = said { Some(told) } else { None })
+        let reply = self.ask(PeerRequest::Snapshot(rpc), &option).await?;
+        self.remote_result(if let PeerReply::Snapshot(result) = reply { Some(result) } else { None })
     }
 
     async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> Result<VoteResponse<u64>, Failed> {
-        let said = self.ask(Ask::Vote(rpc), &option).await?;
-        self.told(if let Said::Vote(told) = said { Some(told) } else { None })
+        let reply = self.ask(PeerRequest::Vote(rpc), &option).await?;
+        self.remote_result(if let PeerReply::Vote(result) = reply { Some(result) } else { None })
     }
 
     /// Shorter than openraft's half second, so that a node catches up quickly after a brief outage.

@@ -17,7 +17,7 @@ const HEAD: usize = 20;
 
 /// Advice for a damaged data directory. A copy of another node's directory would make two processes vote as
 /// one node.
-pub(super) const ANEW: &str = "Remove this node from its cluster (atone cluster remove), empty the data directory, and add it as a \
+pub(super) const REPLACE_NODE: &str = "Remove this node from its cluster (atone cluster remove), empty the data directory, and add it as a \
      new node (atone cluster add); never use a copy of another node's directory. A single-node \
      coordinator needs its newest data";
 
@@ -34,9 +34,9 @@ pub enum LogError {
     },
     /// Durable data is missing or corrupt.
     #[error(
-        "the log {} is damaged at byte {at}: {what}. {mend}",
+        "the log {} is damaged at byte {at}: {what}. {remedy}",
         path.display(),
-        mend = ANEW
+        remedy = REPLACE_NODE
     )]
     Damaged {
         /// The file.
@@ -156,7 +156,10 @@ pub(super) fn recover(
             Damage::Unreadable(at) => damaged((HEAD + at) as u64, "unknown record type"),
         })?;
         if frames.torn && !newest {
-            return Err(damaged((HEAD + frames.end) as u64, "the segment is truncated, but a later one exists"));
+            return Err(damaged(
+                (HEAD + frames.end) as u64,
+                "the segment is truncated, but a later one exists",
+            ));
         }
         let end = (HEAD + frames.end) as u64;
         if frames.torn {
@@ -195,7 +198,9 @@ fn list(directory: &Path) -> Result<Vec<(u64, PathBuf)>, LogError> {
             Some(first) if path.extension().is_some_and(|extension| extension == "log") => {
                 files.push((first, path));
             }
-            Some(_) | None => tracing::warn!(path = %path.display(), "ignoring a file that is not a log segment"),
+            Some(_) | None => {
+                tracing::warn!(path = %path.display(), "ignoring a file that is not a log segment")
+            }
         }
     }
     files.sort();

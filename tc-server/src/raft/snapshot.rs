@@ -1,7 +1,7 @@
 //! The snapshot file, replaced atomically: `version 1 | "ATONESN" 7 | crc32 4 | length 8 | image` (sizes in
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
-use crate::raft::recover::ANEW;
+use crate::raft::recover::REPLACE_NODE;
 use crate::state::{State, StateV1, StateV2, StateV3};
 use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
@@ -50,7 +50,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The snapshot is corrupt.
-    #[error("the snapshot is damaged: {0}. {mend}", mend = ANEW)]
+    #[error("the snapshot is damaged: {0}. {remedy}", remedy = REPLACE_NODE)]
     Damaged(&'static str),
     /// Written by a newer Atone.
     #[error("the snapshot has format version {0}; this release reads up to version {VERSION}")]
@@ -162,8 +162,8 @@ pub(super) fn stored(directory: &Path) -> Result<Option<Stored>, SnapshotError> 
         Err(source) => return Err(SnapshotError::Io { path, source }),
     };
     // The metadata comes first in every version.
-    let (meta, _) =
-        postcard::take_from_bytes(body(&bytes)?).map_err(|_| SnapshotError::Damaged("it cannot be decoded"))?;
+    let (meta, _) = postcard::take_from_bytes(body(&bytes)?)
+        .map_err(|_| SnapshotError::Damaged("it cannot be decoded"))?;
     Ok(Some((meta, bytes)))
 }
 

@@ -49,7 +49,7 @@ pub trait Disk: Send + Sync {
     fn write(&self, writer: Writer) -> io::Result<()>;
 
     /// Runs blocking work off the async threads.
-    fn aside(&self, work: Box<dyn FnOnce() + Send>);
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>);
 }
 
 /// The real implementation: a dedicated thread for the log, and tokio's blocking pool for the rest.
@@ -67,18 +67,18 @@ impl Disk for Threads {
         std::thread::Builder::new().name("atone-log".to_owned()).spawn(run).map(drop)
     }
 
-    fn aside(&self, work: Box<dyn FnOnce() + Send>) {
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(work);
     }
 }
 
 /// Runs blocking work on `disk` and awaits its result.
-pub(super) async fn aside<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, result) = oneshot::channel();
-    disk.aside(Box::new(move || drop(done.send(work()))));
+    disk.run_blocking(Box::new(move || drop(done.send(work()))));
     result.await.map_err(|_| io::Error::other("the disk task was cancelled"))
 }
 
@@ -93,14 +93,14 @@ pub struct Writer {
     segments: Option<Segments>,
     queue: mpsc::Receiver<Job>,
     /// The error that stopped all writing.
-    broken: Option<(io::ErrorKind, String)>,
+    failure: Option<(io::ErrorKind, String)>,
 }
 
 impl Writer {
     /// A writer and the sender for its jobs.
     pub(super) fn new(segments: Segments) -> (Self, mpsc::Sender<Job>) {
         let (jobs, queue) = mpsc::channel(QUEUE);
-        (Self { segments: Some(segments), queue, broken: None }, jobs)
+        (Self { segments: Some(segments), queue, failure: None }, jobs)
     }
 
     /// Blocks until there is a batch; `None` when all senders are gone.
@@ -130,29 +130,29 @@ impl Writer {
     /// Writes and syncs a batch, and notifies its senders. Returns false once it has stopped and closed the
     /// files.
     pub fn write(&mut self, batch: Batch) -> bool {
-        if let Some(segments) = self.segments.as_mut().filter(|_| self.broken.is_none())
+        if let Some(segments) = self.segments.as_mut().filter(|_| self.failure.is_none())
             && let Err(error) = write(segments, &batch.records, &batch.jobs)
         {
-            self.break_down(&error);
+            self.record_failure(&error);
         }
-        self.tell(batch)
+        self.notify(batch)
     }
 
     /// Fails a batch with a simulated disk error.
     pub fn fail(&mut self, batch: Batch, error: &io::Error) -> bool {
-        self.break_down(error);
-        self.tell(batch)
+        self.record_failure(error);
+        self.notify(batch)
     }
 
-    fn break_down(&mut self, error: &io::Error) {
+    fn record_failure(&mut self, error: &io::Error) {
         tracing::error!("cannot write the Raft log; stopping this node: {error}");
-        self.broken = Some((error.kind(), error.to_string()));
+        self.failure = Some((error.kind(), error.to_string()));
     }
 
-    fn tell(&mut self, batch: Batch) -> bool {
+    fn notify(&mut self, batch: Batch) -> bool {
         let mut stopped = None;
         for job in batch.jobs {
-            let result = match &self.broken {
+            let result = match &self.failure {
                 None => Ok(()),
                 Some((kind, why)) => Err(io::Error::new(*kind, why.clone())),
             };

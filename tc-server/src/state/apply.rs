@@ -81,7 +81,9 @@ impl State {
         }
         // A forgotten xid must not begin again: its late branches would join the new transaction.
         if xid.begun_ms() <= self.forgotten {
-            return invalid("the xid is too old to begin: the client's clock is far behind the coordinator's");
+            return invalid(
+                "the xid is too old to begin: the client's clock is far behind the coordinator's",
+            );
         }
         if xid.begun_ms() > self.clock.saturating_add(AHEAD_MS) {
             return invalid(
@@ -101,7 +103,7 @@ impl State {
             timeline: Vec::new(),
             tenant,
         };
-        tx.tell(self.clock, EventKind::Begin, None, "");
+        tx.record_event(self.clock, EventKind::Begin, None, "");
         self.transactions.insert(xid, Arc::new(tx));
         self.deadlines.insert((deadline_at, xid));
         self.totals.begun += 1;
@@ -135,9 +137,9 @@ impl State {
     fn expire(&mut self, xid: Xid, effects: &mut Effects) {
         let Some(tx) = self.transactions.get(&xid) else { return };
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
-            let whole = (tx.deadline_at - tx.begun_at) as f64 / 1000.0;
+            let seconds = (tx.deadline_at - tx.begun_at) as f64 / 1000.0;
             self.totals.timed_out += 1;
-            self.decide_rollback(xid, format!("timed out after {whole} s"), effects);
+            self.decide_rollback(xid, format!("timed out after {seconds} s"), effects);
         }
     }
 
@@ -154,7 +156,7 @@ impl State {
         self.unfinished.remove(&xid);
         let tx = Arc::make_mut(tx);
         tx.finished_at = Some(self.clock);
-        tx.tell(self.clock, EventKind::Finished, None, "");
+        tx.record_event(self.clock, EventKind::Finished, None, "");
         // Retain it for `KEEP_MS`, and until it is too old for a late Register to revive it.
         let forget_at =
             (self.clock.saturating_add(KEEP_MS)).max(xid.begun_ms().saturating_add(HORIZON_MS + 1));

@@ -13,10 +13,10 @@ impl Locks {
         &self,
         tx: &Transaction,
         resource: &str,
-        alone: &Keys,
+        exclusive: &Keys,
         shared: &Keys,
     ) -> Option<(&Key, Xid)> {
-        let fences = self.fences_around(resource, alone, shared);
+        let fences = self.fences_around(resource, exclusive, shared);
         if fences.is_empty() {
             return None;
         }
@@ -26,13 +26,13 @@ impl Locks {
         fences.into_iter().find(|(_, holder)| !within.contains(holder))
     }
 
-    fn fences_around(&self, resource: &str, alone: &Keys, shared: &Keys) -> Vec<(&Key, Xid)> {
+    fn fences_around(&self, resource: &str, exclusive: &Keys, shared: &Keys) -> Vec<(&Key, Xid)> {
         let mut found = Vec::new();
-        for (keys, alone) in [(alone, true), (shared, false)] {
+        for (keys, exclusive) in [(exclusive, true), (shared, false)] {
             let indexes = keys.chunk_by(|a, b| a.space() == b.space());
             for key in indexes.filter_map(|keys| keys.iter().find(|key| !key.is_fence())) {
                 let exists =
-                    (alone && key.index().starts_with(EXISTENCE)).then_some((key.table(), EXISTENCE));
+                    (exclusive && key.index().starts_with(EXISTENCE)).then_some((key.table(), EXISTENCE));
                 for (table, value) in [(FENCE, ""), (key.table(), "")].into_iter().chain(exists) {
                     if let Some((fence, hold)) = self.find(resource, &(table, FENCE, value.as_bytes())) {
                         found.extend(hold.holders().map(|holder| (fence, holder)));

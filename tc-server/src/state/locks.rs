@@ -1,7 +1,7 @@
 //! The global lock table. A key is held exclusively by one transaction or shared by several. Waiters are not
 //! replicated.
 
-use super::Undone;
+use super::UndoCounts;
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::{EXISTENCE, LockKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -25,26 +25,26 @@ pub struct Hold(Holders);
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Holders {
     /// The xid as two halves: the alignment of a `u128` would add 80 MB for ten million locks.
-    Alone([u64; 2]),
+    Exclusive([u64; 2]),
     /// Boxed to keep the enum small, since shared locks are rare.
     #[allow(clippy::box_collection)] // The box keeps the enum small.
     Shared(Box<BTreeSet<Xid>>),
 }
 
-fn whole([high, low]: [u64; 2]) -> Xid {
+fn join_halves([high, low]: [u64; 2]) -> Xid {
     Xid::from_u128(u128::from(high) << 64 | u128::from(low))
 }
 
 impl Hold {
-    fn alone(xid: Xid) -> Self {
+    fn exclusive(xid: Xid) -> Self {
         let xid = xid.as_u128();
-        Self(Holders::Alone([(xid >> 64) as u64, xid as u64]))
+        Self(Holders::Exclusive([(xid >> 64) as u64, xid as u64]))
     }
 
     /// All holders.
     pub fn holders(&self) -> impl Iterator<Item = Xid> {
         let (one, many) = match &self.0 {
-            Holders::Alone(xid) => (Some(whole(*xid)), None),
+            Holders::Exclusive(xid) => (Some(join_halves(*xid)), None),
             Holders::Shared(all) => (None, Some(all)),
         };
         one.into_iter().chain(many.into_iter().flat_map(|all| all.iter()).copied())
@@ -56,7 +56,7 @@ impl Hold {
     }
 
     /// The holders that conflict with a shared or exclusive request by `xid`.
-    pub fn against(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
+    pub fn conflicting(&self, xid: Option<Xid>, shared: bool) -> impl Iterator<Item = Xid> {
         let none = shared && self.is_shared();
         self.holders().filter(move |who| !none && Some(*who) != xid)
     }
@@ -64,7 +64,7 @@ impl Hold {
     /// Whether `xid` is a holder.
     pub fn is_by(&self, xid: Xid) -> bool {
         match &self.0 {
-            Holders::Alone(who) => whole(*who) == xid,
+            Holders::Exclusive(who) => join_halves(*who) == xid,
             Holders::Shared(all) => all.contains(&xid),
         }
     }
@@ -78,21 +78,21 @@ pub struct Locks {
     existence: BTreeMap<String, BTreeSet<Key>>,
     /// Interned table and index names.
     spaces: BTreeSet<Arc<Space>>,
-    undone: Undone,
+    undone: UndoCounts,
 }
 
 impl Locks {
-    pub(super) fn undone(&self) -> &Undone {
+    pub(super) fn undo_counts(&self) -> &UndoCounts {
         &self.undone
     }
 
-    pub(super) fn set_undone(&mut self, undone: Undone) {
+    pub(super) fn set_undo_counts(&mut self, undone: UndoCounts) {
         self.undone = undone;
     }
 
     /// Counts a completed undo in the tables of these keys.
-    pub(super) fn note_undone(&mut self, resource: &str, keys: &Keys) {
-        self.undone.note(resource, keys.iter().map(Key::table));
+    pub(super) fn count_undo(&mut self, resource: &str, keys: &Keys) {
+        self.undone.record(resource, keys.iter().map(Key::table));
     }
 
     /// The holders of a key.
@@ -115,22 +115,22 @@ impl Locks {
         let keys = self.resources.get(resource)?.range::<dyn Identity, _>(from);
         keys.take_while(|(key, _)| key.table() == table)
             .filter(|(key, _)| !key.is_fence())
-            .find_map(|(key, hold)| Some((key, hold.against(but, false).next()?)))
+            .find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
     }
 
     /// The first existence lock in a table that another transaction holds exclusively.
-    pub fn held_alone_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
+    pub fn held_exclusively_in(&self, resource: &str, table: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let first = first_of(table);
         let from: (Bound<&dyn Identity>, _) = (Bound::Included(&first), Bound::Unbounded);
-        let mut alone = self.existence.get(resource)?.range::<dyn Identity, _>(from);
-        let mut alone = alone.by_ref().take_while(|key| key.table() == table);
-        alone.find_map(|key| Some((key, self.hold_of(resource, key)?.against(but, true).next()?)))
+        let mut exclusive = self.existence.get(resource)?.range::<dyn Identity, _>(from);
+        let mut exclusive = exclusive.by_ref().take_while(|key| key.table() == table);
+        exclusive.find_map(|key| Some((key, self.hold_of(resource, key)?.conflicting(but, true).next()?)))
     }
 
     /// The first key of a resource that another transaction holds.
     pub fn held_at(&self, resource: &str, but: Option<Xid>) -> Option<(&Key, Xid)> {
         let mut all = self.resources.get(resource)?.iter().filter(|(key, _)| !key.is_fence());
-        all.find_map(|(key, hold)| Some((key, hold.against(but, false).next()?)))
+        all.find_map(|(key, hold)| Some((key, hold.conflicting(but, false).next()?)))
     }
 
     /// Every held lock, in order.
@@ -157,7 +157,7 @@ impl Locks {
         xid: Xid,
     ) -> Option<(&'k Key, Xid)> {
         let held = self.resources.get(resource)?;
-        keys.iter().find_map(|key| Some((key, held.get(key)?.against(Some(xid), shared).next()?)))
+        keys.iter().find_map(|key| Some((key, held.get(key)?.conflicting(Some(xid), shared).next()?)))
     }
 
     /// Locks keys that have no conflict. Afterwards `keys` shares its allocations with the table.
@@ -181,10 +181,10 @@ impl Locks {
             }
             let hold = locks.entry(key.clone()).or_insert_with(|| Hold(Holders::Shared(Box::default())));
             match &mut hold.0 {
-                Holders::Alone(_) => {}
+                Holders::Exclusive(_) => {}
                 Holders::Shared(all) if shared => drop(all.insert(xid)),
                 Holders::Shared(_) => {
-                    *hold = Hold::alone(xid);
+                    *hold = Hold::exclusive(xid);
                     if key.index().starts_with(EXISTENCE) {
                         self.existence.entry(resource.to_owned()).or_default().insert(key.clone());
                     }
@@ -207,7 +207,7 @@ impl Locks {
         if locks.is_empty() {
             self.resources.remove(resource);
         }
-        self.not_alone(resource, key);
+        self.unindex_existence(resource, key);
         true
     }
 
@@ -216,14 +216,14 @@ impl Locks {
         let hold = self.resources.get_mut(resource).and_then(|locks| locks.get_mut(key));
         let Some(hold) = hold.filter(|hold| hold.is_by(xid) && !hold.is_shared()) else { return false };
         *hold = Hold(Holders::Shared(Box::new(BTreeSet::from([xid]))));
-        self.not_alone(resource, key);
+        self.unindex_existence(resource, key);
         true
     }
 
-    fn not_alone(&mut self, resource: &str, key: &Key) {
-        if let Some(alone) = self.existence.get_mut(resource)
-            && alone.remove(key)
-            && alone.is_empty()
+    fn unindex_existence(&mut self, resource: &str, key: &Key) {
+        if let Some(exclusive) = self.existence.get_mut(resource)
+            && exclusive.remove(key)
+            && exclusive.is_empty()
         {
             self.existence.remove(resource);
         }

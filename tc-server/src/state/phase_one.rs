@@ -57,7 +57,7 @@ impl State {
         let tx = Arc::make_mut(tx);
         let sequence = tx.next_sequence;
         tx.next_sequence += 1;
-        tx.tell(self.clock, EventKind::Register, Some(branch), &resource);
+        tx.record_event(self.clock, EventKind::Register, Some(branch), &resource);
         let registered_keys = (keys.len() + shared.len()) as u64;
         let reason = String::new();
         let (status, registered_at) = (BranchStatus::Registered, self.clock);
@@ -110,7 +110,7 @@ impl State {
             "" => format!("branch {branch} failed before it was registered"),
             resource => format!("branch {branch} on {resource} failed"),
         };
-        tx.tell(self.clock, EventKind::Failed, Some(branch), "");
+        tx.record_event(self.clock, EventKind::Failed, Some(branch), "");
         tx.rollback_only.get_or_insert(reason);
         release(&mut self.locks, xid, tx, branch, effects);
         Reply::Done
@@ -130,7 +130,7 @@ pub(super) fn release(
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<&Branch> = tx.branches.values().filter(|other| other.resource == resource).collect();
     if matches!(tx.decision, Some(Decision::Rollback(_))) {
-        locks.note_undone(&resource, &keys);
+        locks.count_undo(&resource, &keys);
     }
     let mut freed = Vec::new();
     for key in keys {

@@ -27,7 +27,7 @@ impl State {
         }
         let tx = Arc::make_mut(tx);
         tx.decision = Some(Decision::Commit);
-        tx.tell(self.clock, EventKind::Commit, None, "");
+        tx.record_event(self.clock, EventKind::Commit, None, "");
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
         // With several branches in one database, a reader may have seen some and not others. Count that like
@@ -35,7 +35,7 @@ impl State {
         for branch in tx.branches.values() {
             let beside = tx.branches.values().filter(|b| b.resource == branch.resource && !b.keys.is_empty());
             if beside.take(2).count() > 1 {
-                self.locks.note_undone(&branch.resource, &branch.keys);
+                self.locks.count_undo(&branch.resource, &branch.keys);
             }
         }
         // Locks are released in the same entry as the decision.
@@ -76,7 +76,7 @@ impl State {
                     branch.status = BranchStatus::Done;
                     branch.reason.clear();
                 }
-                tx.tell(self.clock, EventKind::BranchDone, Some(*id), "");
+                tx.record_event(self.clock, EventKind::BranchDone, Some(*id), "");
                 release(&mut self.locks, xid, tx, *id, effects);
             }
         }
@@ -97,7 +97,7 @@ impl State {
         let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
         if rolling_back && tx.branches.get(&branch).is_some_and(under_way) {
             let tx = Arc::make_mut(tx);
-            tx.tell(self.clock, EventKind::Blocked, Some(branch), &reason);
+            tx.record_event(self.clock, EventKind::Blocked, Some(branch), &reason);
             if let Some(branch) = tx.branches.get_mut(&branch) {
                 branch.status = BranchStatus::Blocked;
                 branch.reason = reason;
@@ -115,7 +115,7 @@ impl State {
                 branch.status = BranchStatus::Registered;
                 branch.reason.clear();
             }
-            tx.tell(self.clock, EventKind::Retry, None, "");
+            tx.record_event(self.clock, EventKind::Retry, None, "");
             effects.moved.push(xid);
         }
         self.status_reply(xid)
@@ -124,7 +124,7 @@ impl State {
     pub(super) fn decide_rollback(&mut self, xid: Xid, reason: String, effects: &mut Effects) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
         let tx = Arc::make_mut(tx);
-        tx.tell(self.clock, EventKind::Rollback, None, &reason);
+        tx.record_event(self.clock, EventKind::Rollback, None, &reason);
         tx.decision = Some(Decision::Rollback(reason));
         if planted(Bug::ReleaseAtRollbackDecision) {
             let branches: Vec<BranchId> = tx.branches.keys().copied().collect();

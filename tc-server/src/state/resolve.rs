@@ -24,7 +24,7 @@ impl State {
             return self.gone(xid, branch, by, reason, effects);
         }
         if now.status != BranchStatus::Blocked {
-            return match is_resolved_so(tx, branch, how) {
+            return match is_repeated(tx, branch, how) {
                 true => self.status_reply(xid),
                 false => invalid(&not_blocked(xid, branch, now)),
             };
@@ -39,7 +39,7 @@ impl State {
             };
             branch.reason.clear();
         }
-        tx.tell(self.clock, EventKind::Resolve, Some(branch), &story(how, by, reason));
+        tx.record_event(self.clock, EventKind::Resolve, Some(branch), &timeline_text(how, by, reason));
         effects.moved.push(xid);
         self.status_reply(xid)
     }
@@ -55,7 +55,7 @@ impl State {
         }
         match tx.branches.get(&branch) {
             Some(now) if now.status.is_open() => {}
-            Some(_) if is_resolved_so(tx, branch, how) => return self.status_reply(xid),
+            Some(_) if is_repeated(tx, branch, how) => return self.status_reply(xid),
             Some(now) => return invalid(&not_blocked(xid, branch, now)),
             None => return Reply::Refused(Refusal::Unknown),
         }
@@ -64,7 +64,7 @@ impl State {
             branch.status = BranchStatus::Done;
             branch.reason.clear();
         }
-        tx.tell(self.clock, EventKind::Resolve, Some(branch), &story(how, by, reason));
+        tx.record_event(self.clock, EventKind::Resolve, Some(branch), &timeline_text(how, by, reason));
         release(&mut self.locks, xid, tx, branch, effects);
         effects.moved.push(xid);
         self.finish_if_done(xid);
@@ -72,15 +72,15 @@ impl State {
     }
 }
 
-/// The timeline text. It is replicated, and `is_resolved_so` parses its first word, so the format must not
+/// The timeline text. It is replicated, and `is_repeated` parses its first word, so the format must not
 /// change.
-fn story(how: Resolution, by: &str, reason: &str) -> String {
+fn timeline_text(how: Resolution, by: &str, reason: &str) -> String {
     let because = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     format!("{} by {by}{because}", how.as_str())
 }
 
 /// Whether this repeats the last resolution of the branch.
-fn is_resolved_so(tx: &Transaction, branch: BranchId, how: Resolution) -> bool {
+fn is_repeated(tx: &Transaction, branch: BranchId, how: Resolution) -> bool {
     let about = |kind| kind == EventKind::Resolve || kind == EventKind::Blocked;
     let last = tx.timeline.iter().rev().find(|e| e.branch == Some(branch) && about(e.kind));
     last.is_some_and(|e| e.kind == EventKind::Resolve && e.detail.split(' ').next() == Some(how.as_str()))

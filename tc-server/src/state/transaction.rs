@@ -217,7 +217,13 @@ impl Transaction {
         }
     }
 
-    pub(super) fn tell(&mut self, at: Millis, kind: EventKind, branch: Option<BranchId>, detail: &str) {
+    pub(super) fn record_event(
+        &mut self,
+        at: Millis,
+        kind: EventKind,
+        branch: Option<BranchId>,
+        detail: &str,
+    ) {
         if self.timeline.len() < MAX_EVENTS {
             self.timeline.push(Event { at, kind, branch, detail: detail.to_owned() });
         }

@@ -118,7 +118,9 @@ impl State {
     pub fn check(&self) -> Result<(), String> {
         for (resource, key, hold) in self.locks.iter() {
             for xid in hold.holders() {
-                let tx = self.transaction(xid).ok_or(format!("a lock is held by the unknown transaction {xid}"))?;
+                let tx = self
+                    .transaction(xid)
+                    .ok_or(format!("a lock is held by the unknown transaction {xid}"))?;
                 if tx.decision == Some(Decision::Commit) {
                     return Err(format!("{xid} is committed and holds a lock"));
                 }
@@ -134,8 +136,8 @@ impl State {
             for (id, branch) in &tx.branches {
                 let hold = |key: &Key| self.locks.hold_of(&branch.resource, key);
                 let holds = |key: &Key| hold(key).is_some_and(|hold| hold.is_by(xid));
-                let alone = |key: &Key| holds(key) && hold(key).is_some_and(|hold| !hold.is_shared());
-                if !branch.keys.iter().all(alone) || !branch.shared.iter().all(holds) {
+                let exclusive = |key: &Key| holds(key) && hold(key).is_some_and(|hold| !hold.is_shared());
+                if !branch.keys.iter().all(exclusive) || !branch.shared.iter().all(holds) {
                     return Err(format!("branch {id} of {xid} lost a lock"));
                 }
             }

@@ -63,7 +63,7 @@ async fn each_way_ends_the_branch_and_is_told_and_noted() {
         // The same again is answered the same, another decision comes too late.
         assert_eq!(post(&running, &format!("{page}/resolve"), &body(how)).await.0, 200);
         let (code, late) = post(&running, &format!("{page}/resolve"), &body("retry")).await;
-        assert!(code == 409 && late["error"].as_str().unwrap().contains("done already"), "{late}");
+        assert!(code == 409 && late["error"].as_str().unwrap().contains("already done"), "{late}");
     }
     running.stop().await;
 }
@@ -144,7 +144,7 @@ async fn what_makes_no_sense_is_refused_and_changes_nothing() {
         let why = answer["error"].as_str().unwrap_or_default();
         assert!(found == code && why.contains(word), "{body}: {found} {answer}");
     };
-    refused(&page, "", 400, "say how").await;
+    refused(&page, "", 400, "is required: one of").await;
     refused(&page, r#"{"how":"undo","by":"anna"}"#, 400, "keep-current").await;
     refused(&page, r#"{"how":"retry"}"#, 400, "--by").await;
     refused(&page, r#"{"how":"restore","by":"anna"}"#, 400, "--reason").await;
@@ -238,14 +238,14 @@ async fn rows_that_nobody_can_read_are_an_error_that_says_so() {
         let (code, answer) = get(&running, &page).await;
         assert!(code == 503 && answer["error"].as_str().unwrap().contains(word), "{code} {answer}");
     };
-    failed("no proxy that reaches 'orders' is connected").await;
+    failed("on 'orders': no proxy is connected").await;
     let mut near = proxy(&running);
     begin(&near.client).await;
     let dies = async {
         near.task().await;
         near.kill();
     };
-    tokio::join!(failed("has gone"), dies);
+    tokio::join!(failed("disconnected"), dies);
     let mut near = proxy(&running);
     begin(&near.client).await;
     let cannot = async {
@@ -258,7 +258,7 @@ async fn rows_that_nobody_can_read_are_an_error_that_says_so() {
         let task = near.task().await;
         near.client.report(task.id, looked(&task), "p0");
     };
-    tokio::join!(failed("another primary"), late);
+    tokio::join!(failed("primary has changed"), late);
     running.stop().await;
 }
 
@@ -281,7 +281,7 @@ async fn nothing_is_done_by_force_that_cannot_be_noted() {
         let (code, answer) = post(&running, &path, &body).await;
         let why = answer["error"].as_str().unwrap();
         assert!(
-            code == 503 && why.contains(".log cannot be written") && why.contains("was not begun"),
+            code == 503 && why.contains(".log cannot be written") && why.contains("was not started"),
             "{path}: {answer}"
         );
     }

@@ -4,7 +4,7 @@ use crate::common::load::Load;
 use crate::common::process::{Coordinator, atone, printed, refused};
 use crate::common::*;
 use atone_protocol::wire::{self, peers_client::PeersClient};
-use atone_tc_server::raft::{Ask, Directory, Letter, Said, decode, encode};
+use atone_tc_server::raft::{Directory, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use serde_json::Value;
@@ -35,7 +35,7 @@ impl Nodes {
         let mut arguments = vec!["cluster", "init"];
         arguments.extend(grpc[1..].iter().map(String::as_str));
         let begun = printed(&atone(&running[0].http, &arguments));
-        assert!(begun.ends_with(&format!("has begun, of {count} nodes\n")), "{begun}");
+        assert!(begun.ends_with(&format!("created with {count} nodes\n")), "{begun}");
         Self { directories, running: running.into_iter().map(Some).collect(), grpc }
     }
 
@@ -65,13 +65,18 @@ impl Nodes {
 
     /// A node tells its term to whom claims to lead in an earlier one.
     async fn term(&self, index: usize) -> u64 {
-        let me = Directory::whose(&self.directories[index].path().join("data")).unwrap().unwrap();
+        let me = Directory::read_identity(&self.directories[index].path().join("data")).unwrap().unwrap();
         let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
-        let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
-        let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
+        let ask = PeerRequest::Append(AppendEntriesRequest {
+            vote,
+            entries,
+            prev_log_id: None,
+            leader_commit: None,
+        });
+        let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
         let mut peer = PeersClient::connect(format!("http://{}", self.grpc[index])).await.unwrap();
-        match decode(&peer.ask(wire::Letter { body }).await.unwrap().into_inner().body).unwrap() {
-            Said::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
+        match decode(&peer.ask(wire::PeerMessage { body }).await.unwrap().into_inner().body).unwrap() {
+            PeerReply::Append(Ok(AppendEntriesResponse::HigherVote(vote))) => vote.leader_id.term,
             other => panic!("{other:?}"),
         }
     }
@@ -233,21 +238,24 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
     assert_eq!(
         printed(&atone(&emptied_first, &["cluster", "remove", "3"])).split(';').next(),
-        Some("node 3 is removed")
+        Some("node 3 removed")
     );
     let added = printed(&atone(&emptied_first, &["cluster", "add", &nodes.grpc[2]]));
-    assert_eq!(added, format!("{} is node 4\n", nodes.grpc[2]));
+    assert_eq!(added, format!("{} added as node 4\n", nodes.grpc[2]));
     nodes.whole().await;
     let again = atone(&nodes.http(), &["cluster", "add", &nodes.grpc[2]]);
     assert!(
-        String::from_utf8_lossy(&again.stderr).contains("is node 4 of this cluster already"),
+        String::from_utf8_lossy(&again.stderr).contains("is already node 4 of this cluster"),
         "{again:?}"
     );
 
     // The lead goes where it is told to, and the leader itself can be removed.
-    assert_eq!(printed(&atone(&nodes.http(), &["cluster", "transfer-leader", "4"])), "node 4 leads\n");
+    assert_eq!(
+        printed(&atone(&nodes.http(), &["cluster", "transfer-leader", "4"])),
+        "node 4 is the leader\n"
+    );
     begin(&proxy.client).await;
-    assert!(printed(&atone(&nodes.http(), &["cluster", "remove", "4"])).starts_with("node 4 is removed"));
+    assert!(printed(&atone(&nodes.http(), &["cluster", "remove", "4"])).starts_with("node 4 removed"));
     begin(&proxy.client).await;
     let left = nodes.running[2].take().unwrap();
     assert_eq!(left.ended().await.code(), Some(1));
@@ -273,7 +281,7 @@ async fn without_a_majority_nothing_is_decided_and_with_it_all_goes_on() {
     let error = proxy.client.commit(xid).await.unwrap_err();
     assert!(matches!(error, atone_protocol::CallError::Unavailable(_)), "{error}");
     let refused = atone(&nodes.http(), &["tx", "list"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("no node leads"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("has no leader"), "{refused:?}");
     assert!(
         !atone(&nodes.http(), &["health"]).status.success(),
         "the one that is left takes itself for the leader"
@@ -360,12 +368,13 @@ async fn a_cluster_begins_though_its_founder_is_elected_anew() {
     let init = tokio::task::spawn_blocking(move || atone(&server, &["cluster", "init", &address]));
     let health = || http("GET", format!("http://{}/v1/health", founder.http), None);
     until("it leads", || async { (health().await.0 == 200).then_some(()) }).await;
-    let me = Directory::whose(&directories[0].path().join("data")).unwrap().unwrap();
+    let me = Directory::read_identity(&directories[0].path().join("data")).unwrap().unwrap();
     // It hears of a later term, and wins the next.
     let (vote, entries) = (Vote::new_committed(5, 9), Vec::new());
-    let ask = Ask::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
-    let body = encode(&Letter { cluster: me.cluster, from: 9, to: me.node, ask });
-    peer.ask(wire::Letter { body }).await.unwrap();
+    let ask =
+        PeerRequest::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });
+    let body = encode(&PeerMessage { cluster: me.cluster, from: 9, to: me.node, request: ask });
+    peer.ask(wire::PeerMessage { body }).await.unwrap();
     other.signal("CONT");
-    assert!(printed(&init.await.unwrap()).ends_with("has begun, of 2 nodes\n"));
+    assert!(printed(&init.await.unwrap()).ends_with("created with 2 nodes\n"));
 }

@@ -44,7 +44,7 @@ async fn another_database_of_a_name_that_is_served_is_refused() {
     let why = second.client.commit(xid).await.unwrap_err();
     let CallError::Unavailable(why) = why else { panic!("{why}") };
     for word in
-        ["orders", "p1:3306", "p2:3306", "00000000000000a1", "00000000000000b2", "give one another name"]
+        ["orders", "p1:3306", "p2:3306", "00000000000000a1", "00000000000000b2", "duplicate resource name"]
     {
         assert!(why.contains(word), "no {word} in: {why}");
     }
@@ -62,7 +62,7 @@ async fn whose_name_it_is_may_be_away_for_a_moment() {
     connected(&first.client).await;
     let stranger = proxy(&grpc, "p2", 0xb2);
     until("the stranger is refused", async || {
-        stranger.client.trouble().filter(|why| why.contains("one another name"))
+        stranger.client.trouble().filter(|why| why.contains("duplicate resource name"))
     })
     .await;
     first.kill();
@@ -134,7 +134,7 @@ async fn a_branch_whose_database_is_gone_is_ended_by_a_person() {
         let (code, answer) = post(&running, &page, &gone).await;
         assert!(code == 409 && answer["error"].as_str().unwrap().contains(word), "{answer}");
     };
-    refused("a proxy is connected").await;
+    refused("a connected proxy serves").await;
     first.kill();
     let second = proxy(&grpc, "p2", 0xb2);
     connected(&second.client).await;
@@ -145,7 +145,7 @@ async fn a_branch_whose_database_is_gone_is_ended_by_a_person() {
     let waits = &shown["branches"][0];
     assert_eq!(waits["lineage"], "00000000000000a1");
     let why = waits["reason"].as_str().unwrap();
-    assert!(why.contains("another server") && why.contains("atone tx resolve --gone"), "{why}");
+    assert!(why.contains("another database") && why.contains("atone tx resolve --gone"), "{why}");
     assert_eq!(shown["locks"].as_array().unwrap().len(), 1);
     let (code, answer) = post(&running, &page, &gone).await;
     assert_eq!(

@@ -111,7 +111,7 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
     let running = atone_tc_server::start(at(before.path())).await.unwrap();
     begin(&proxy.client).await;
     running.stop().await;
-    for (directory, why) in [(&old, "restored from an old backup"), (&new, "one of the two has begun anew")] {
+    for (directory, why) in [(&old, "restored from an old backup"), (&new, "cluster id mismatch")] {
         let running = atone_tc_server::start(at(directory.path())).await.unwrap();
         until(why, || async { proxy.client.trouble().filter(|told| told.contains(why)) }).await;
         running.stop().await;

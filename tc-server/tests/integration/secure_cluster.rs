@@ -3,7 +3,7 @@
 use crate::common::certs::{Place, atone, printed, refused};
 use crate::common::*;
 use atone_protocol::tls;
-use atone_protocol::wire::{Letter, peers_client::PeersClient};
+use atone_protocol::wire::{PeerMessage, peers_client::PeersClient};
 use atone_tc_server::Config;
 use tonic::transport::Endpoint;
 
@@ -30,7 +30,7 @@ async fn nodes_with_certificates_are_a_cluster() {
         atone(&[&first, arguments].concat())
     };
     let address = two.grpc.to_string();
-    assert!(printed(&ask(&one, &["cluster", "init", &address])).contains("of 2 nodes"));
+    assert!(printed(&ask(&one, &["cluster", "init", &address])).contains("with 2 nodes"));
     // The other node sends people on, and proxies too.
     let xid = printed(&ask(&two, &["tx", "begin"]));
     let proxy = Proxy::with(&address, place.tls("shop"));
@@ -39,11 +39,11 @@ async fn nodes_with_certificates_are_a_cluster() {
 
     let stranger =
         atone(&["--server", &url(&two), "--authority", &authority.display().to_string(), "cluster", "init"]);
-    assert!(refused(&stranger).contains("this needs a token"));
+    assert!(refused(&stranger).contains("a token is required"));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut false_node = PeersClient::new(tls::channel(&endpoint, place.tls("shop")));
-    let told = false_node.ask(Letter::default()).await.unwrap_err();
-    assert!(told.message().contains("this is for nodes of the coordinator"), "{told}");
+    let told = false_node.ask(PeerMessage::default()).await.unwrap_err();
+    assert!(told.message().contains("a node certificate is required"), "{told}");
     one.stop().await;
     two.stop().await;
 }

@@ -33,11 +33,11 @@ async fn others_read_why_they_are_not() {
     let running = place.coordinator().await;
     let grpc = running.grpc.to_string();
     for (tls, why) in [
-        (None, "this coordinator speaks TLS: the proxy needs [coordinator_tls]"),
-        (place.tls("tc1"), "your certificate is a node's: make one with `atone certs proxy`"),
-        (elsewhere.tls("shop"), "its certificate is of another authority than ours"),
-        (Some(expired(&place)), "it refuses our certificate, which has expired"),
-        (Some(of_two(&elsewhere, &place)), "it refuses our certificate, which is of another authority"),
+        (None, "this coordinator requires TLS: a proxy needs [coordinator_tls]"),
+        (place.tls("tc1"), "this is a node certificate: use `atone certs proxy`"),
+        (elsewhere.tls("shop"), "the peer's certificate is from an unknown CA"),
+        (Some(expired(&place)), "rejected our certificate as expired"),
+        (Some(of_two(&elsewhere, &place)), "rejected our certificate as from an unknown CA"),
     ] {
         let told = trouble(&grpc, tls).await;
         assert!(told.contains(why), "{told}");
@@ -59,7 +59,7 @@ async fn a_certificates_tenant_is_that_of_all_its_transactions() {
     assert!(trusted.client.status(xid).await.unwrap().is_some());
     let liar = Proxy::for_tenant(&grpc, place.tls("acme"), "rival");
     let told = until("a reason", || async { liar.client.trouble().filter(|why| !why.is_empty()) }).await;
-    assert!(told.contains("speaks for the tenant 'rival', and its certificate is of 'acme'"), "{told}");
+    assert!(told.contains("tenant 'rival', but its certificate is for 'acme'"), "{told}");
     running.stop().await;
 }
 
@@ -87,7 +87,7 @@ async fn a_proxy_with_a_certificate_trusts_no_coordinator_without_one() {
     let place = Place::new();
     let plain = start(&place.path("plain")).await;
     let told = trouble(&plain.grpc.to_string(), place.tls("shop")).await;
-    assert!(told.contains("it does not speak TLS"), "{told}");
+    assert!(told.contains("does not use TLS"), "{told}");
     plain.stop().await;
     // A proxy's certificate does not make a coordinator.
     let config = Config { tls: Some(place.files("shop")), ..config(&place.path("false")) };
@@ -118,7 +118,7 @@ async fn inside_a_proxy_only_people_are_asked_who_they_are() {
     let url = format!("https://{}", running.http);
     let authority = place.path("authority.pem").display().to_string();
     let told = refused(&atone(&["--server", &url, "--authority", &authority, "tx", "list"]));
-    assert!(told.contains("this needs a token"), "{told}");
+    assert!(told.contains("a token is required"), "{told}");
     running.stop().await;
 }
 
@@ -137,10 +137,10 @@ fn certificates_are_written_once_and_keys_for_their_owner() {
     let before = std::fs::read(place.path("shop.key")).unwrap();
     let dir = place.path("").display().to_string();
     let again = refused(&atone(&["certs", "proxy", "--name", "shop", "--dir", &dir]));
-    assert!(again.contains("shop.key is there already, and nothing is written over"), "{again}");
+    assert!(again.contains("shop.key already exists"), "{again}");
     assert_eq!(std::fs::read(place.path("shop.key")).unwrap(), before);
     let early = refused(&atone(&["certs", "node", "--host", "tc1", "--dir", &format!("{dir}/none")]));
-    assert!(early.contains("the authority comes first: atone certs authority"), "{early}");
+    assert!(early.contains("create the CA first: atone certs authority"), "{early}");
 }
 
 /// A coordinator with TLS and tokens, and the tokens of somebody who looks and somebody who operates.
@@ -193,10 +193,10 @@ async fn people_do_what_the_role_of_their_token_allows() {
     };
     assert!(!printed(&ask(None, &["--json", "health"])).contains("proxies"));
     assert!(printed(&ask(Some(&bob), &["--json", "health"])).contains("proxies"));
-    assert!(refused(&ask(None, &["tx", "list"])).contains("this needs a token"));
+    assert!(refused(&ask(None, &["tx", "list"])).contains("a token is required"));
     assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains("no transactions"));
     let told = refused(&ask(Some(&bob), &["tx", "begin"]));
-    assert!(told.contains("the token of bob has the role view, and this needs operate"), "{told}");
+    assert!(told.contains("token bob has the role view, but this needs operate"), "{told}");
     let xid = printed(&ask(Some(&ada), &["tx", "begin", "--by", "eve"]));
     let audit = printed(&ask(Some(&bob), &["--json", "audit", "--xid", xid.trim()]));
     assert!(audit.contains("\"who\": \"ada (eve)\""), "{audit}");
@@ -205,7 +205,7 @@ async fn people_do_what_the_role_of_their_token_allows() {
     // A line that is gone is a token that is void, at once.
     let tokens = std::fs::read_to_string(place.path("tokens")).unwrap();
     std::fs::write(place.path("tokens"), tokens.lines().next().unwrap()).unwrap();
-    assert!(refused(&ask(Some(&ada), &["tx", "list"])).contains("this token is not known here"));
+    assert!(refused(&ask(Some(&ada), &["tx", "list"])).contains("unknown or revoked token"));
     assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains(xid.trim()));
     std::fs::write(place.path("tokens"), "bob").unwrap();
     assert!(refused(&ask(Some(&bob), &["tx", "list"])).contains("cannot read its tokens_file"));
@@ -219,19 +219,22 @@ async fn http_and_https_are_told_apart_in_words() {
     let port = running.http.port();
     let ask = |url: String, more: &[&str]| refused(&atone(&[&["--server", &url, "health"], more].concat()));
     let told = ask(format!("http://127.0.0.1:{port}"), &[]);
-    assert!(told.contains("this port speaks TLS: use https://"), "{told}");
+    assert!(told.contains("this port requires TLS: use https://"), "{told}");
     let told = ask(format!("https://127.0.0.1:{port}"), &[]);
-    assert!(told.contains("its certificate is of another authority than ours"), "{told}");
+    assert!(told.contains("the peer's certificate is from an unknown CA"), "{told}");
     running.stop().await;
     let plain = start(&place.path("plain")).await;
     let told = ask(format!("https://{}", plain.http), &[]);
-    assert!(told.contains("it does not speak TLS"), "{told}");
+    assert!(told.contains("does not use TLS"), "{told}");
     plain.stop().await;
     // A token is not sent where others could read it.
     let token = place.path("token");
     std::fs::write(&token, "atone_0123456789\n").unwrap();
     let told = ask("http://tc1.example:7091".to_owned(), &["--token-file", &token.display().to_string()]);
-    assert!(told.contains("the token would travel unencrypted") && !told.contains("0123456789"), "{told}");
+    assert!(
+        told.contains("refusing to send the token unencrypted") && !told.contains("0123456789"),
+        "{told}"
+    );
 }
 
 #[test]

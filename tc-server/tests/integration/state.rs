@@ -356,7 +356,7 @@ fn a_blocked_branch_ends_as_a_person_decides_and_keeps_its_locks_until_then() {
             state.apply(T0, resolve(xid(1), b, how)).0,
             Reply::Status(TxStatus::RolledBack, String::new())
         );
-        refused(&mut state, b, other, "done already");
+        refused(&mut state, b, other, "already done");
         assert_eq!(state.check(), Ok(()));
     }
 }

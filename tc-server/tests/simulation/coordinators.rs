@@ -5,9 +5,9 @@ use crate::truth::Truth;
 use crate::world::{Place, World, while_alive};
 use atone_tc_server::Config;
 use atone_tc_server::parts::{
-    Caller, Clock, Cluster, Drain, Outside, Peers, Place as Address, Spawner, drain,
+    Addresses, Clock, Cluster, Drain, Environment, LeaderRef, Peers, Spawner, drain,
 };
-use atone_tc_server::raft::{ChangeError, Letter, decode, encode};
+use atone_tc_server::raft::{ChangeError, PeerMessage, decode, encode};
 use futures_util::FutureExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -97,7 +97,7 @@ impl Coordinators {
     }
 
     /// Whoever believes that he leads.
-    pub fn leaders(&self) -> impl Iterator<Item = (usize, Caller)> + '_ {
+    pub fn leaders(&self) -> impl Iterator<Item = (usize, LeaderRef)> + '_ {
         self.all().filter_map(|(node, running)| Some((node, running.cluster.leader()?)))
     }
 
@@ -111,12 +111,12 @@ impl Coordinators {
         self.nodes[node].skew.store(ahead_ms, Ordering::Relaxed);
     }
 
-    fn outside(
+    fn environment(
         self: &Arc<Self>,
         node: usize,
         alive: &CancellationToken,
         disk: Arc<SimulatedDisk>,
-    ) -> Outside {
+    ) -> Environment {
         let (world, skew) = (Arc::clone(&self.world), Arc::clone(&self.nodes[node].skew));
         let clock = Clock::by(move || {
             let now = EPOCH + world.age().as_millis() as u64;
@@ -136,11 +136,11 @@ impl Coordinators {
             .boxed()
         });
         let chance = Arc::clone(&self.world);
-        Outside {
+        Environment {
             clock: Arc::new(clock),
             peers: Arc::new(peers),
             disk,
-            chance: Arc::new(move || chance.any(0..=u64::MAX)),
+            rng: Arc::new(move || chance.any(0..=u64::MAX)),
         }
     }
 
@@ -167,7 +167,7 @@ impl Coordinators {
 
     async fn deliver(&self, to: usize, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let there = self.running(to)?;
-        let letter: Letter = decode(&bytes).ok()?;
+        let letter: PeerMessage = decode(&bytes).ok()?;
         while_alive(&there.alive, there.cluster.answer(letter)).await.map(|said| encode(&said))
     }
 
@@ -176,9 +176,9 @@ impl Coordinators {
         if self.running(node).is_some() || self.nodes[node].leaving.load(Ordering::Relaxed) {
             return;
         }
-        let place = Address {
+        let place = Addresses {
             grpc: format!("node-{}", node + 1),
-            said: true,
+            advertised: true,
             http: format!("node-{}:http", node + 1),
         };
         let alive = CancellationToken::new();
@@ -189,8 +189,8 @@ impl Coordinators {
             snapshot_after: SNAPSHOT_AFTER,
             ..Config::default()
         };
-        let outside = self.outside(node, &alive, Arc::clone(&disk));
-        let cluster = match Cluster::open(&config, place, outside) {
+        let environment = self.environment(node, &alive, Arc::clone(&disk));
+        let cluster = match Cluster::open(&config, place, environment) {
             Ok(cluster) => Arc::new(cluster),
             Err(error) => return self.world.violate(|| format!("node {} does not start: {error}", node + 1)),
         };
@@ -256,7 +256,7 @@ impl Coordinators {
     /// Takes a node out of the cluster, wipes its machine, and takes it in again, as another one.
     pub async fn replace(self: &Arc<Self>, node: usize) {
         let address = format!("node-{}", node + 1);
-        let member = |leader: &Caller| leader.node().members().into_iter().find(|m| m.address == address);
+        let member = |leader: &LeaderRef| leader.node().members().into_iter().find(|m| m.address == address);
         let Some(member) = self.leaders().find_map(|(_, leader)| member(&leader)) else { return };
         self.nodes[node].leaving.store(true, Ordering::Relaxed);
         // Only what a leader has surely done counts: a node that was not removed must not be wiped.
@@ -290,7 +290,7 @@ impl Coordinators {
     /// Lets another lead, and restarts it, as for maintenance.
     pub async fn maintain(self: &Arc<Self>, node: usize) {
         let Some(running) = self.running(node) else { return };
-        while_alive(&running.alive, running.cluster.hand_over()).await;
+        while_alive(&running.alive, running.cluster.transfer_leadership()).await;
         self.kill(node);
         self.start(node);
     }

@@ -59,7 +59,7 @@ impl Disk for SimulatedDisk {
     }
 
     /// At once: a thread would make every run another.
-    fn aside(&self, work: Box<dyn FnOnce() + Send>) {
+    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) {
         if !self.alive.is_cancelled() {
             work();
         }

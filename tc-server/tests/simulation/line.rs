@@ -4,7 +4,7 @@ use crate::coordinators::{Coordinators, Running};
 use crate::world::{Place, World, while_alive};
 use atone_protocol::Task;
 use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
-use atone_tc_server::parts::{Caller, SessionId};
+use atone_tc_server::parts::{LeaderRef, SessionId};
 use atone_tc_server::state::State;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub struct Stream {
     node: usize,
     running: Arc<Running>,
-    leader: Caller,
+    leader: LeaderRef,
     id: SessionId,
     /// Ends with the stream, as the proxy sees it.
     open: CancellationToken,
@@ -70,7 +70,7 @@ impl Line {
         &self,
         node: usize,
         running: Arc<Running>,
-        leader: Caller,
+        leader: LeaderRef,
         resources: Vec<Resource>,
         tasks: &mpsc::Sender<Task>,
     ) {
@@ -98,7 +98,7 @@ impl Line {
             tokio::select! {
                 biased;
                 () = stream.running.alive.cancelled() => break,
-                () = leader.over() => break,
+                () = leader.leadership_lost() => break,
                 said = unasked.recv() => match said {
                     Some(ToProxy::Task(task)) => {
                         if !self.world.travel(there, self.here()).await || tasks.try_send(task).is_err() {
@@ -188,7 +188,7 @@ impl Line {
     }
 
     /// Says something that is not answered.
-    pub fn say(&self, what: impl FnOnce(&Caller, SessionId) + Send + 'static) {
+    pub fn say(&self, what: impl FnOnce(&LeaderRef, SessionId) + Send + 'static) {
         let Some(stream) = self.stream.borrow().clone() else { return };
         let there = self.carry(&stream, true);
         tokio::spawn(async move {
@@ -203,7 +203,7 @@ impl Line {
     }
 
     /// The same, and it is there at once.
-    pub fn say_at_once(&self, what: impl FnOnce(&Caller, SessionId)) {
+    pub fn say_at_once(&self, what: impl FnOnce(&LeaderRef, SessionId)) {
         if let Some(stream) = self.stream.borrow().as_ref().filter(|s| !s.running.alive.is_cancelled()) {
             what(&stream.leader, stream.id);
         }

@@ -136,12 +136,12 @@ impl Proxy {
         let resource = self.resource(database, life);
         if at_once {
             self.overtook[database].store(life, Relaxed);
-            return self.line.say_at_once(|leader, id| leader.sees(id, resource));
+            return self.line.say_at_once(|leader, id| leader.report_primary(id, resource));
         }
         let overtook = Arc::clone(&self.overtook);
         self.line.say(move |leader, id| {
             if life >= overtook[database].load(Relaxed) {
-                leader.sees(id, resource);
+                leader.report_primary(id, resource);
             }
         });
     }
@@ -319,7 +319,7 @@ impl Proxy {
 
     fn hint(&self, (xid, branch): Branch, database: usize, life: u64) {
         let (name, primary) = (self.databases[database].name(), self.primary(life));
-        self.line.say(move |leader, _| leader.settled(xid, branch, &name, &primary));
+        self.line.say(move |leader, _| leader.report_committed(xid, branch, &name, &primary));
     }
 
     /// In the background, as whoever waits need not know.

@@ -53,7 +53,7 @@ fn a_disk_that_fails_is_never_answered_for() {
         }
         assert!(!coordinator.wait_for_end().unwrap().success());
         let log = coordinator.log();
-        assert!(log.contains("the log cannot be written, this node stops"), "{log}");
+        assert!(log.contains("cannot write the Raft log"), "{log}");
         coordinator.restart().unwrap();
         assert!(!answered.is_empty());
         answered.iter().for_each(|xid| assert_eq!(api.status(xid).unwrap(), "active"));

@@ -402,7 +402,7 @@ async fn a_database_that_is_refused_does_not_cut_off_the_others() {
     std::fs::write(&file, text.clone() + &taken).unwrap();
     signal("HUP", proxy.pid().unwrap());
     reported(&mut proxy, "nothing is changed").await;
-    assert!(proxy.log().contains("these are two servers"), "{}", proxy.log());
+    assert!(proxy.log().contains("duplicate resource name"), "{}", proxy.log());
     let client = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
     for _ in 0..3 {
         postgres::sql::begin(&client).await.unwrap();

@@ -107,14 +107,13 @@ async fn another_server_of_the_name_is_refused_and_the_first_goes_on() {
         let mut two = proxy(&coordinator, kind, second.port());
         let refused = Session::app(kind, &two).await.one("SELECT atone_begin()").await.unwrap_err();
         let places = [first.port(), second.port()].map(|port| format!("127.0.0.1:{port}"));
-        for word in [kind.resource(), &places[0], &places[1], "these are two servers; give one another name"]
-        {
+        for word in [kind.resource(), &places[0], &places[1], "duplicate resource name"] {
             assert!(refused.contains(word), "{kind:?}: no {word} in: {refused}");
             assert!(two.log().contains(word), "{kind:?}: {word} is not in the proxy's log");
         }
         let (_, health) = two.http().get("/v1/health").unwrap();
         let trouble = health["coordinator_trouble"].as_str().unwrap_or_default();
-        assert!(trouble.contains("these are two servers"), "{kind:?}: {health}");
+        assert!(trouble.contains("duplicate resource name"), "{kind:?}: {health}");
         let committed = coordinator.api().commit(&xid).unwrap();
         assert_eq!(committed.0, 200, "{kind:?}: {committed:?}");
         assert_eq!((number(&first).await.as_str(), number(&second).await.as_str()), ("11", "10"), "{kind:?}");
@@ -138,10 +137,7 @@ async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
         .await;
         let (code, answer) = api.commit(&kept).unwrap();
         let why = answer.to_string();
-        assert!(
-            code == 503 && why.contains("it ran on another server that was called"),
-            "{kind:?}: {code} {why}"
-        );
+        assert!(code == 503 && why.contains("ran on another database named"), "{kind:?}: {code} {why}");
         assert_eq!(api.status(&kept).unwrap(), "active", "{kind:?}");
         two.kill9();
         one.restart().unwrap();
@@ -164,7 +160,7 @@ async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
         assert_eq!(code / 100, 2, "{kind:?}: {answer}");
         let (_, shown, _) = atone(&coordinator.url(), &["tx", "show", &undone]).unwrap();
         assert!(
-            shown.contains("atone tx resolve --gone") && shown.contains("another name"),
+            shown.contains("atone tx resolve --gone") && shown.contains("rename that database"),
             "{kind:?}: {shown}"
         );
         assert_eq!(api.status(&undone).unwrap(), "rolling_back", "{kind:?}");

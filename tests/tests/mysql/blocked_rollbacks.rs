@@ -113,7 +113,7 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
         let lines: Vec<String> =
             out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for wanted in [
-            "3 rows in the way, 1 row as the branch left them, 1 row as before the branch",
+            "3 rows with a dirty write, 1 row as the branch left them, 1 row as before the branch",
             "shop_resolved_rows.t 1 was changed by someone else",
             "* v 10 11 99",
             "* s 'one' 'é ' NULL",
@@ -228,7 +228,7 @@ async fn a_retry_undoes_what_was_mended_and_nothing_else() {
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
         let (code, out) = resolve(&schema, &xid, &b, "--restore");
-        assert!(code == 1 && out.contains("done already"), "{kind:?}: {out}");
+        assert!(code == 1 && out.contains("already done"), "{kind:?}: {out}");
         let (_, audit, _) = atone(&schema.fixture.coordinator.url(), &["audit", "--xid", &xid]).unwrap();
         let deeds: Vec<_> = audit.lines().skip(1).collect();
         assert!(

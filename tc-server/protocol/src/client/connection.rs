@@ -3,7 +3,7 @@
 //! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
 //! the same order. Reports are sent once.
 
-use super::{Again, ClientOptions, MAX_REQUEST, Reached, Shared};
+use super::{ClientOptions, MAX_REQUEST, Reached, RetryReason, Shared};
 use crate::convert::{answer_from_wire, proxy_to_wire, task_from_wire, whose_from_wire, yield_from_wire};
 use crate::messages::{Answer, Errand, FromProxy, Resource, Task, TaskOutcome};
 use crate::tls;
@@ -31,19 +31,19 @@ const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const ALIVE: Duration = Duration::from_millis(1_500);
 /// Maximum leader redirects before the list of coordinators is tried again.
-const HOPS: usize = 3;
+const MAX_REDIRECTS: usize = 3;
 /// For this long, redirects to an unreachable node are ignored: followers may still take it for the leader.
-const SHUNNED: Duration = Duration::from_secs(1);
+const REDIRECT_BACKOFF: Duration = Duration::from_secs(1);
 /// Pause after a coordinator's log was rejected.
-const DENIED: Duration = Duration::from_secs(2);
+const REJECTED_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a coordinator refused a database because its name is in use.
-const TAKEN: Duration = Duration::from_secs(15);
+const NAME_IN_USE_PAUSE: Duration = Duration::from_secs(15);
 
 pub(super) enum Outgoing {
     /// Expects an answer. `reply` is closed when the caller stops waiting.
     Call { id: u64, body: Body, reply: oneshot::Sender<Answer> },
     /// Expects no answer.
-    Note(wire::ProxyMessage),
+    Report(wire::ProxyMessage),
 }
 
 /// The encoded size of a request.
@@ -74,7 +74,7 @@ struct Waiting {
 }
 
 /// Queues for the messages that the coordinator initiates: tasks and deadlock requests.
-type Unasked = (mpsc::Sender<Task>, mpsc::Sender<Errand>);
+type Inbound = (mpsc::Sender<Task>, mpsc::Sender<Errand>);
 
 type Calls = Mutex<BTreeMap<u64, Waiting>>;
 
@@ -82,12 +82,12 @@ pub(super) struct Connection {
     options: ClientOptions,
     shared: Arc<Shared>,
     queue: mpsc::Receiver<Outgoing>,
-    unasked: Unasked,
+    pushed: Inbound,
     waiting: Calls,
     /// A coordinator has accepted this proxy at least once.
     known: bool,
     /// A coordinator's log was rejected, and none has been accepted since.
-    denied: bool,
+    rejected: bool,
 }
 
 /// How a stream ended.
@@ -95,13 +95,13 @@ enum End {
     /// The last client is gone.
     NoClient,
     /// The node is not the leader and redirects to this address.
-    Follow(String),
+    Redirect(String),
     /// The stream must be reopened with a new hello.
-    Anew,
+    Reconnect,
     /// Another database uses the name of one of ours.
-    Taken(String),
+    NameInUse(String),
     /// The coordinator's log was rejected.
-    Denied(String),
+    Rejected(String),
     Broken(String),
 }
 
@@ -110,9 +110,9 @@ impl Connection {
         options: ClientOptions,
         shared: Arc<Shared>,
         queue: mpsc::Receiver<Outgoing>,
-        unasked: Unasked,
+        pushed: Inbound,
     ) -> Self {
-        Self { options, shared, queue, unasked, waiting: Mutex::default(), known: false, denied: false }
+        Self { options, shared, queue, pushed, waiting: Mutex::default(), known: false, rejected: false }
     }
 
     /// Connects and reconnects until no client is left.
@@ -120,33 +120,34 @@ impl Connection {
         let addresses = self.options.coordinators.clone();
         let mut backoff = Backoff::default();
         // The last error logged for each address.
-        let mut told = BTreeMap::new();
+        let mut logged = BTreeMap::new();
         let mut failed = BTreeMap::new();
         loop {
             let (mut hops, mut taken) = (0, false);
             let mut rest: VecDeque<String> = addresses.iter().cloned().collect();
             while let Some(address) = rest.pop_front() {
-                let why = match self.converse(&address, &mut backoff, &mut told).await {
+                let why = match self.run_stream(&address, &mut backoff, &mut logged).await {
                     End::NoClient => return,
-                    End::Anew => {
+                    End::Reconnect => {
                         rest.push_front(address);
                         continue;
                     }
-                    End::Follow(leader) => {
-                        let shunned = failed.get(&leader).is_some_and(|at: &Instant| at.elapsed() < SHUNNED);
-                        if hops < HOPS && !shunned {
+                    End::Redirect(leader) => {
+                        let recently_failed =
+                            failed.get(&leader).is_some_and(|at: &Instant| at.elapsed() < REDIRECT_BACKOFF);
+                        if hops < MAX_REDIRECTS && !recently_failed {
                             hops += 1;
                             rest.retain(|address| *address != leader);
                             rest.push_front(leader);
                         }
                         continue;
                     }
-                    End::Taken(why) => {
+                    End::NameInUse(why) => {
                         taken = true;
                         why
                     }
-                    End::Denied(why) => {
-                        self.denied = true;
+                    End::Rejected(why) => {
+                        self.rejected = true;
                         why
                     }
                     End::Broken(why) => why,
@@ -154,11 +155,11 @@ impl Connection {
                 failed.insert(address.clone(), Instant::now());
                 // Warn once per distinct error. Repeats are logged at debug level.
                 self.shared.trouble().clone_from(&why);
-                if told.get(&address) == Some(&why) {
+                if logged.get(&address) == Some(&why) {
                     tracing::debug!(%address, "no coordinator connection: {why}");
                 } else {
                     tracing::warn!(%address, "no coordinator connection: {why}; retrying");
-                    told.insert(address, why);
+                    logged.insert(address, why);
                 }
             }
             if self.queue.is_closed() && self.queue.is_empty() {
@@ -166,23 +167,23 @@ impl Connection {
             }
             // The proxies that own the name may be disconnected briefly, and must find it free when they
             // return. A proxy that was accepted before is such an owner, so it does not wait.
-            let pause = match (taken && !self.known, self.denied) {
-                (true, _) => TAKEN,
-                (false, true) => DENIED,
+            let pause = match (taken && !self.known, self.rejected) {
+                (true, _) => NAME_IN_USE_PAUSE,
+                (false, true) => REJECTED_PAUSE,
                 (false, false) => backoff.next(),
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.shared.anew.notified(), if taken || self.denied => {}
+                () = self.shared.reconnect.notified(), if taken || self.rejected => {}
             }
         }
     }
 
-    async fn converse(
+    async fn run_stream(
         &mut self,
         address: &str,
         backoff: &mut Backoff,
-        told: &mut BTreeMap<String, String>,
+        logged: &mut BTreeMap<String, String>,
     ) -> End {
         let (frames, written) = mpsc::channel(FRAMES);
         let inbound = match self.open(address, &frames, written).await {
@@ -191,13 +192,13 @@ impl Connection {
         };
         tracing::info!(%address, "connected to the coordinator");
         *backoff = Backoff::default();
-        told.clear();
+        logged.clear();
         self.shared.connected.store(true, Ordering::Release);
-        (self.known, self.denied) = (true, false);
+        (self.known, self.rejected) = (true, false);
         let end = tokio::select! {
             end = write(&mut self.queue, &self.waiting, (&frames, &self.shared)) => end,
-            end = read(inbound, &self.waiting, &self.unasked, (&frames, &self.shared)) => end,
-            () = self.shared.anew.notified() => End::Anew,
+            end = read(inbound, &self.waiting, &self.pushed, (&frames, &self.shared)) => end,
+            () = self.shared.reconnect.notified() => End::Reconnect,
         };
         self.shared.connected.store(false, Ordering::Release);
         end
@@ -214,7 +215,7 @@ impl Connection {
         // This hello is current, so clear any pending request for a new one.
         tokio::select! {
             biased;
-            () = self.shared.anew.notified() => {}
+            () = self.shared.reconnect.notified() => {}
             () = std::future::ready(()) => {}
         }
         let resources = self.shared.primaries.now(tokio::time::Instant::now());
@@ -226,13 +227,13 @@ impl Connection {
             .max_decoding_message_size(4 * MAX_REQUEST)
             .max_encoding_message_size(4 * MAX_REQUEST);
         match tokio::time::timeout(2 * CONNECT, client.session(ReceiverStream::new(written))).await {
-            Ok(Ok(response)) => match self.objection(response.metadata()).await {
-                Some(why) => Err(End::Denied(why)),
+            Ok(Ok(response)) => match self.verify_log(response.metadata()).await {
+                Some(why) => Err(End::Rejected(why)),
                 None => Ok(response.into_inner()),
             },
             Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
-                Some(leader) => Err(End::Follow(leader.to_owned())),
-                None if status.code() == Code::AlreadyExists => Err(End::Taken(tls::reason(&status))),
+                Some(leader) => Err(End::Redirect(leader.to_owned())),
+                None if status.code() == Code::AlreadyExists => Err(End::NameInUse(tls::reason(&status))),
                 None => Err(broken(tls::reason(&status))),
             },
             Err(_) => Err(broken("connection timed out".to_owned())),
@@ -262,19 +263,19 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, String> {
 impl Connection {
     /// Why this coordinator must not be used: its log contradicts a position that this proxy or a database
     /// has recorded.
-    async fn objection(&self, metadata: &MetadataMap) -> Option<String> {
+    async fn verify_log(&self, metadata: &MetadataMap) -> Option<String> {
         let now = Reached::read(metadata.get(LOG)?.to_str().ok()?)?;
-        let denies = |before: &Reached| now.denies(before);
-        if let Some(why) = self.shared.log().as_ref().and_then(denies) {
+        let contradicts = |before: &Reached| now.contradicts(before);
+        if let Some(why) = self.shared.log().as_ref().and_then(contradicts) {
             return Some(why);
         }
         // Each leader is verified once, unless a new check is requested meanwhile.
         let same = self.shared.log().as_ref().is_some_and(|before| before.run == now.run);
-        if !(self.shared.vouched.swap(true, Ordering::AcqRel) && same)
-            && let Some(witness) = self.shared.witness.get()
-            && let Err(why) = witness(now.clone()).await
+        if !(self.shared.verified.swap(true, Ordering::AcqRel) && same)
+            && let Some(verifier) = self.shared.verifier.get()
+            && let Err(why) = verifier(now.clone()).await
         {
-            self.shared.vouched.store(false, Ordering::Release);
+            self.shared.verified.store(false, Ordering::Release);
             return Some(why);
         }
         *self.shared.log() = Some(now);
@@ -293,7 +294,7 @@ async fn write(
 ) -> End {
     let gone = || End::Broken("the stream was closed".to_owned());
     for frame in unanswered(waiting) {
-        shared.repeats(Again::Lost, frame.messages.len());
+        shared.count_retries(RetryReason::Lost, frame.messages.len());
         if frames.send(frame).await.is_err() {
             return gone();
         }
@@ -327,7 +328,7 @@ async fn write(
 /// Records a call as waiting and returns its message; `None` if the caller has given up.
 fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
     match outgoing {
-        Outgoing::Note(message) => Some(message),
+        Outgoing::Report(message) => Some(message),
         Outgoing::Call { reply, .. } if reply.is_closed() => None,
         Outgoing::Call { id, body, reply } => {
             let message = wire::ProxyMessage { id, body: Some(body.clone()) };
@@ -363,11 +364,11 @@ fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
 async fn read(
     mut inbound: Streaming<wire::ToProxy>,
     waiting: &Calls,
-    (tasks, errands): &Unasked,
+    (tasks, deadlock_requests): &Inbound,
     (frames, shared): (&mpsc::Sender<wire::FromProxy>, &Shared),
 ) -> End {
     // Dropped when the queue is full: the coordinator repeats the requests it still needs.
-    let ask = |errand| drop(errands.try_send(errand));
+    let ask = |request| drop(deadlock_requests.try_send(request));
     loop {
         let frame = match inbound.message().await {
             Ok(Some(frame)) => frame,
@@ -385,13 +386,13 @@ async fn read(
                     }
                 }),
                 Some(coordinator_message::Body::Task(task)) => {
-                    task_from_wire(task).map(|task| give(task, tasks, frames))
+                    task_from_wire(task).map(|task| queue_task(task, tasks, frames))
                 }
                 Some(coordinator_message::Body::Whose(whose)) => {
                     ask(whose_from_wire(whose));
                     Ok(())
                 }
-                Some(coordinator_message::Body::Yield(told)) => yield_from_wire(told).map(ask),
+                Some(coordinator_message::Body::Yield(victim)) => yield_from_wire(victim).map(ask),
                 None => Ok(()),
             };
             if let Err(error) = handled {
@@ -402,7 +403,7 @@ async fn read(
 }
 
 /// Queues a task for the proxy. A full queue must not delay the answers that follow.
-fn give(task: Task, tasks: &mpsc::Sender<Task>, frames: &mpsc::Sender<wire::FromProxy>) {
+fn queue_task(task: Task, tasks: &mpsc::Sender<Task>, frames: &mpsc::Sender<wire::FromProxy>) {
     if let Err(refused) = tasks.try_send(task) {
         let task = refused.into_inner().id;
         let busy = TaskOutcome::Retry("the proxy's task queue is full".to_owned());

@@ -8,20 +8,20 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A hello names a primary only if it was probed this recently. An older one may have been replaced.
-const FRESH: Duration = Duration::from_secs(3);
+const MAX_AGE: Duration = Duration::from_secs(3);
 /// Minimum interval between reports of an unchanged primary.
-const AGAIN: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-struct Sight {
+struct PrimaryInfo {
     lineage: Option<Lineage>,
     address: String,
     primary: String,
     at: Instant,
-    told: Instant,
+    reported_at: Instant,
 }
 
 /// Keyed by resource name.
-pub(super) struct Primaries(Mutex<BTreeMap<String, Sight>>);
+pub(super) struct Primaries(Mutex<BTreeMap<String, PrimaryInfo>>);
 
 impl Primaries {
     pub(super) fn new(resources: &[Resource]) -> Self {
@@ -33,31 +33,31 @@ impl Primaries {
     /// Replaces all resources with these, which were just probed.
     pub(super) fn serve(&self, resources: &[Resource]) {
         let now = Instant::now();
-        let sight = |r: &Resource| {
+        let info = |r: &Resource| {
             let (lineage, address, primary) = (r.lineage, r.address.clone(), r.primary.clone());
-            (r.name.clone(), Sight { lineage, address, primary, at: now, told: now })
+            (r.name.clone(), PrimaryInfo { lineage, address, primary, at: now, reported_at: now })
         };
-        *self.sights() = resources.iter().map(sight).collect();
+        *self.infos() = resources.iter().map(info).collect();
     }
 
-    fn sights(&self) -> MutexGuard<'_, BTreeMap<String, Sight>> {
+    fn infos(&self) -> MutexGuard<'_, BTreeMap<String, PrimaryInfo>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a probe's result. Returns whether to report it.
     pub(super) fn seen(&self, now: Instant, resource: &str, primary: &str) -> bool {
-        let mut sights = self.sights();
-        match sights.get_mut(resource) {
-            Some(sight) if sight.primary == primary => {
-                sight.at = now;
-                let tell = now.duration_since(sight.told) >= AGAIN;
-                if tell {
-                    sight.told = now;
+        let mut infos = self.infos();
+        match infos.get_mut(resource) {
+            Some(info) if info.primary == primary => {
+                info.at = now;
+                let report = now.duration_since(info.reported_at) >= REPORT_INTERVAL;
+                if report {
+                    info.reported_at = now;
                 }
-                tell
+                report
             }
-            Some(sight) => {
-                (sight.primary, sight.at, sight.told) = (primary.to_owned(), now, now);
+            Some(info) => {
+                (info.primary, info.at, info.reported_at) = (primary.to_owned(), now, now);
                 true
             }
             None => false,
@@ -66,16 +66,16 @@ impl Primaries {
 
     /// All resources for a hello, each with its primary if that was probed recently.
     pub(super) fn now(&self, now: Instant) -> Vec<Resource> {
-        let fresh = |sight: &Sight| {
-            if now.duration_since(sight.at) < FRESH { sight.primary.clone() } else { String::new() }
+        let fresh = |info: &PrimaryInfo| {
+            if now.duration_since(info.at) < MAX_AGE { info.primary.clone() } else { String::new() }
         };
-        self.sights()
+        self.infos()
             .iter()
-            .map(|(name, sight)| Resource {
+            .map(|(name, info)| Resource {
                 name: name.clone(),
-                primary: fresh(sight),
-                lineage: sight.lineage,
-                address: sight.address.clone(),
+                primary: fresh(info),
+                lineage: info.lineage,
+                address: info.address.clone(),
             })
             .collect()
     }
@@ -98,9 +98,9 @@ mod tests {
         assert_eq!(primaries.now(start), [resource("p1")]);
         assert!(!primaries.seen(start, "orders", "p1"), "just told");
         assert!(primaries.seen(start, "orders", "p2"));
-        let later = start + AGAIN;
+        let later = start + REPORT_INTERVAL;
         assert!(primaries.seen(later, "orders", "p2"));
         assert_eq!(primaries.now(later), [resource("p2")]);
-        assert_eq!(primaries.now(later + FRESH), [resource("")]);
+        assert_eq!(primaries.now(later + MAX_AGE), [resource("")]);
     }
 }

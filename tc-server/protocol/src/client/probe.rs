@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of a successful probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,8 +27,8 @@ pub struct Probed {
 /// Sends a hello without databases and disconnects. The error says why a proxy would be refused.
 pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result<Probed, String> {
     let hello = hello("atone doctor", Vec::new(), tenant);
-    say(address, tls, hello).await.map_err(|unfit| match unfit {
-        Unfit::Refused(why) | Unfit::Unreached(why) => why,
+    send_hello(address, tls, hello).await.map_err(|unfit| match unfit {
+        HelloError::Refused(why) | HelloError::Unreachable(why) => why,
     })
 }
 
@@ -36,39 +36,43 @@ pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result
 /// `Ok(None)` if no leader answers.
 pub async fn accepts(options: &ClientOptions) -> Result<Option<Reached>, String> {
     let mut rest = options.coordinators.clone();
-    let mut asked = BTreeSet::new();
+    let mut requested = BTreeSet::new();
     while let Some(address) = rest.pop() {
-        if !asked.insert(address.clone()) {
+        if !requested.insert(address.clone()) {
             continue;
         }
         let hello = hello(&options.proxy, options.resources.clone(), &options.tenant);
-        match say(&address, options.tls.clone(), hello).await {
+        match send_hello(&address, options.tls.clone(), hello).await {
             Ok(Probed { leader: None, log, .. }) => return Ok(log),
             Ok(Probed { leader, .. }) => rest.extend(leader.filter(|leader| !leader.is_empty())),
-            Err(Unfit::Refused(why)) => return Err(why),
-            Err(Unfit::Unreached(_)) => {}
+            Err(HelloError::Refused(why)) => return Err(why),
+            Err(HelloError::Unreachable(_)) => {}
         }
     }
     Ok(None)
 }
 
 /// Why a hello failed.
-enum Unfit {
+enum HelloError {
     /// The coordinator refused it for this reason.
     Refused(String),
     /// The coordinator was unreachable, or failed for another reason.
-    Unreached(String),
+    Unreachable(String),
 }
 
-async fn say(address: &str, tls: Option<Arc<Tls>>, hello: wire::ProxyMessage) -> Result<Probed, Unfit> {
-    let endpoint = endpoint(address).map_err(Unfit::Unreached)?;
+async fn send_hello(
+    address: &str,
+    tls: Option<Arc<Tls>>,
+    hello: wire::ProxyMessage,
+) -> Result<Probed, HelloError> {
+    let endpoint = endpoint(address).map_err(HelloError::Unreachable)?;
     let mut client = CoordinatorClient::new(tls::channel(&endpoint, tls));
     let hello = wire::FromProxy { messages: vec![hello] };
-    match tokio::time::timeout(PATIENCE, client.session(tokio_stream::once(hello))).await {
+    match tokio::time::timeout(TIMEOUT, client.session(tokio_stream::once(hello))).await {
         Ok(Ok(response)) => {
-            let told = response.metadata();
-            let log = told.get(LOG).and_then(|log| Reached::read(log.to_str().ok()?));
-            Ok(Probed { leader: None, ahead: ahead(told), log })
+            let metadata = response.metadata();
+            let log = metadata.get(LOG).and_then(|log| Reached::read(log.to_str().ok()?));
+            Ok(Probed { leader: None, ahead: ahead(metadata), log })
         }
         Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
             Some(leader) => {
@@ -80,11 +84,11 @@ async fn say(address: &str, tls: Option<Arc<Tls>>, hello: wire::ProxyMessage) ->
                 Code::AlreadyExists | Code::FailedPrecondition | Code::PermissionDenied
             ) =>
             {
-                Err(Unfit::Refused(tls::reason(&status)))
+                Err(HelloError::Refused(tls::reason(&status)))
             }
-            None => Err(Unfit::Unreached(tls::reason(&status))),
+            None => Err(HelloError::Unreachable(tls::reason(&status))),
         },
-        Err(_) => Err(Unfit::Unreached(format!("no answer within {} s", PATIENCE.as_secs()))),
+        Err(_) => Err(HelloError::Unreachable(format!("no answer within {} s", TIMEOUT.as_secs()))),
     }
 }
 

@@ -30,7 +30,7 @@ fn mark() -> impl Strategy<Value = UndoMark> {
     any::<(u64, u64)>().prop_map(|(run, count)| UndoMark { run, count })
 }
 
-fn said() -> impl Strategy<Value = FromProxy> {
+fn message() -> impl Strategy<Value = FromProxy> {
     let time = || any::<u64>().prop_map(Duration::from_millis);
     let outcome = prop_oneof![
         Just(TaskOutcome::Done),
@@ -115,13 +115,13 @@ fn said() -> impl Strategy<Value = FromProxy> {
             tenant,
         }),
         (any::<u64>(), request).prop_map(|(id, request)| FromProxy::Request(id, request)),
-        (ids(), ".*", ".*").prop_map(|((xid, branch), resource, primary)| FromProxy::Settled {
+        (ids(), ".*", ".*").prop_map(|((xid, branch), resource, primary)| FromProxy::BranchReport {
             xid,
             branch,
             resource,
             primary,
         }),
-        resource().prop_map(FromProxy::Sees),
+        resource().prop_map(FromProxy::Primary),
         (".*", any::<u64>(), prop::option::of(ids()), prop::collection::vec(any::<u64>(), 0..3)).prop_map(
             |(resource, session, ids, by)| {
                 let xid = ids.map(|(xid, _)| xid);
@@ -170,12 +170,12 @@ fn answer() -> impl Strategy<Value = Answer> {
 
 proptest! {
     #[test]
-    fn what_is_said_is_understood(said in said()) {
-        prop_assert_eq!(proxy_from_wire(proxy_to_wire(said.clone())), Ok(said));
+    fn proxy_messages_round_trip(message in message()) {
+        prop_assert_eq!(proxy_from_wire(proxy_to_wire(message.clone())), Ok(message));
     }
 
     #[test]
-    fn what_is_answered_is_understood(id: u64, answer in answer()) {
+    fn answers_round_trip(id: u64, answer in answer()) {
         let message = answer_to_wire(id, answer.clone());
         prop_assert_eq!(message.id, id);
         let Some(coordinator_message::Body::Answer(wire)) = message.body else { panic!("no answer") };
@@ -184,26 +184,26 @@ proptest! {
 }
 
 #[test]
-fn every_errand_is_understood() {
+fn deadlock_requests_round_trip() {
     let resource = "orders".to_owned();
     let whose = Errand::Whose { resource: resource.clone(), sessions: vec![1, 2] };
-    let Some(coordinator_message::Body::Whose(wire)) = unasked_to_wire(ToProxy::Errand(whose.clone())).body
+    let Some(coordinator_message::Body::Whose(wire)) = push_to_wire(ToProxy::Errand(whose.clone())).body
     else {
         panic!("no question")
     };
     assert_eq!(whose_from_wire(wire), whose);
     let circle = vec!["a".to_owned(), "b".to_owned()];
-    let told = Errand::Yield(Yield { resource, xid: Xid::from_u128(8), chain: vec![3, 4], circle });
-    let Some(coordinator_message::Body::Yield(wire)) = unasked_to_wire(ToProxy::Errand(told.clone())).body
+    let victim = Errand::Yield(Yield { resource, xid: Xid::from_u128(8), chain: vec![3, 4], circle });
+    let Some(coordinator_message::Body::Yield(wire)) = push_to_wire(ToProxy::Errand(victim.clone())).body
     else {
         panic!("nobody yields")
     };
-    assert_eq!(yield_from_wire(wire.clone()), Ok(told));
+    assert_eq!(yield_from_wire(wire.clone()), Ok(victim));
     assert!(yield_from_wire(wire::Yield { xid: "x".to_owned(), ..wire }).is_err());
 }
 
 #[test]
-fn a_message_without_sense_is_an_error() {
+fn a_malformed_message_is_an_error() {
     assert!(proxy_from_wire(wire::ProxyMessage { id: 1, body: None }).is_err());
     let commit = wire::Commit { xid: "x".to_owned() };
     let message = wire::ProxyMessage { id: 1, body: Some(proxy_message::Body::Commit(commit)) };
@@ -211,7 +211,7 @@ fn a_message_without_sense_is_an_error() {
 }
 
 #[test]
-fn every_task_is_understood() {
+fn tasks_round_trip() {
     for kind in [
         TaskKind::Resolve,
         TaskKind::RollBack,
@@ -222,7 +222,7 @@ fn every_task_is_understood() {
     ] {
         let (id, xid, branch) = (TaskId(7), Xid::from_u128(8), BranchId::new(9));
         let task = Task { id, xid, branch, resource: "orders".into(), kind };
-        let Some(coordinator_message::Body::Task(wire)) = unasked_to_wire(task.clone().into()).body else {
+        let Some(coordinator_message::Body::Task(wire)) = push_to_wire(task.clone().into()).body else {
             panic!("no task")
         };
         assert_eq!(task_from_wire(wire), Ok(task));

@@ -30,30 +30,30 @@ pub enum TlsError {
     },
     /// The key does not match the certificate.
     #[error("certificate = \"{}\" and key = \"{}\" do not match; use the two files that were created together", certificate.display(), key.display())]
-    Apart {
+    KeyMismatch {
         /// The certificate.
         certificate: PathBuf,
         /// The key.
         key: PathBuf,
     },
     /// The certificate has the wrong role.
-    #[error("certificate = \"{}\" is {whose}; create one for this program with `{mend}`", path.display())]
+    #[error("certificate = \"{}\" is {whose}; create one for this program with `{remedy}`", path.display())]
     Role {
         /// The certificate.
         path: PathBuf,
         /// Its actual role.
         whose: &'static str,
         /// The command that creates the right one.
-        mend: &'static str,
+        remedy: &'static str,
     },
 }
 
 impl Files {
-    pub(super) fn role(&self, whose: &'static str, mend: &'static str) -> TlsError {
-        TlsError::Role { path: self.certificate.clone(), whose, mend }
+    pub(super) fn role(&self, whose: &'static str, remedy: &'static str) -> TlsError {
+        TlsError::Role { path: self.certificate.clone(), whose, remedy }
     }
 
-    pub(super) fn apart(&self) -> TlsError {
-        TlsError::Apart { certificate: self.certificate.clone(), key: self.key.clone() }
+    pub(super) fn key_mismatch(&self) -> TlsError {
+        TlsError::KeyMismatch { certificate: self.certificate.clone(), key: self.key.clone() }
     }
 }

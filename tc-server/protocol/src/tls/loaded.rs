@@ -1,7 +1,7 @@
 //! One version of the TLS files, and the rustls configurations built from it.
 
+use super::errors::day;
 use super::peer::Holder;
-use super::words::day;
 use super::{Files, TlsError};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -35,7 +35,7 @@ pub(super) struct Loaded {
     /// The earlier expiry of the certificate and the CA certificate.
     pub(super) expires: i64,
     pub(super) peers: Arc<ServerConfig>,
-    pub(super) people: Arc<ServerConfig>,
+    pub(super) operators: Arc<ServerConfig>,
     pub(super) nodes: Arc<ClientConfig>,
 }
 
@@ -54,22 +54,22 @@ impl Loaded {
             authorities.add(authority).map_err(|error| theirs(error.to_string()))?;
         }
         let expires = expires.min(holder.expires);
-        let made = Made {
+        let material = Material {
             chain,
             key,
             authorities: Arc::new(authorities),
             provider: Arc::new(aws_lc_rs::default_provider()),
         };
-        let apart = |error| match error {
-            rustls::Error::InconsistentKeys(_) => files.apart(),
+        let key_mismatch = |error| match error {
+            rustls::Error::InconsistentKeys(_) => files.key_mismatch(),
             error => own(error.to_string()),
         };
         Ok(Self {
             holder,
             expires,
-            peers: made.peers().map_err(apart)?,
-            people: made.people().map_err(apart)?,
-            nodes: made.nodes().map_err(apart)?,
+            peers: material.peers().map_err(key_mismatch)?,
+            operators: material.operators().map_err(key_mismatch)?,
+            nodes: material.nodes().map_err(key_mismatch)?,
         })
     }
 
@@ -115,11 +115,9 @@ fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'st
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(key, path)?).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) | Err(_) => Err(TlsError::File {
-            key,
-            path: path.to_owned(),
-            why: "no PEM certificate found".to_owned(),
-        }),
+        Ok(_) | Err(_) => {
+            Err(TlsError::File { key, path: path.to_owned(), why: "no PEM certificate found".to_owned() })
+        }
     }
 }
 
@@ -132,14 +130,14 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     })
 }
 
-struct Made {
+struct Material {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     authorities: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Made {
+impl Material {
     /// TLS 1.3 only: all peers are Atone programs of the same or an adjacent release.
     fn peers(&self) -> Result<Arc<ServerConfig>, rustls::Error> {
         let verifier = WebPkiClientVerifier::builder_with_provider(
@@ -158,7 +156,7 @@ impl Made {
         Ok(Arc::new(config))
     }
 
-    fn people(&self) -> Result<Arc<ServerConfig>, rustls::Error> {
+    fn operators(&self) -> Result<Arc<ServerConfig>, rustls::Error> {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()

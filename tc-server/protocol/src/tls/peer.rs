@@ -14,7 +14,7 @@ const SCHEME: &str = "atone://";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// An unauthenticated client on a port without TLS. Such a port is on loopback unless `insecure` is set.
-    Anybody,
+    Anonymous,
     /// A coordinator node.
     Node,
     /// A proxy.
@@ -46,8 +46,8 @@ impl Peer {
                 ))
             }
             Self::Proxy { tenant: own } if !own.is_empty() => Ok(own.clone()),
-            Self::Proxy { .. } | Self::Anybody if named.is_empty() => Ok(String::new()),
-            Self::Proxy { .. } | Self::Anybody => tenant(named),
+            Self::Proxy { .. } | Self::Anonymous if named.is_empty() => Ok(String::new()),
+            Self::Proxy { .. } | Self::Anonymous => tenant(named),
             Self::Node => Err("a node certificate has no tenant".to_owned()),
         }
     }
@@ -55,7 +55,7 @@ impl Peer {
     /// The URI that represents this role in a certificate.
     pub fn uri(&self) -> String {
         match self {
-            Self::Anybody => String::new(),
+            Self::Anonymous => String::new(),
             Self::Node => format!("{SCHEME}node"),
             Self::Proxy { tenant } if tenant.is_empty() => format!("{SCHEME}proxy"),
             Self::Proxy { tenant } => format!("{SCHEME}proxy/{tenant}"),
@@ -67,7 +67,9 @@ impl Peer {
             Some(("node", "")) => Ok(Self::Node),
             Some(("proxy", "")) => Ok(Self::Proxy { tenant: String::new() }),
             Some(("proxy", tenant)) => Ok(Self::Proxy { tenant: self::tenant(tenant)? }),
-            _ => Err(format!("invalid role '{uri}'; use atone://node, atone://proxy or atone://proxy/TENANT")),
+            _ => {
+                Err(format!("invalid role '{uri}'; use atone://node, atone://proxy or atone://proxy/TENANT"))
+            }
         }
     }
 }
@@ -84,7 +86,7 @@ pub fn tenant(name: &str) -> Result<String, String> {
 /// A gRPC interceptor that rejects proxies.
 pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anybody | Peer::Node) => Ok(request),
+        Some(Peer::Anonymous | Peer::Node) => Ok(request),
         Some(Peer::Proxy { .. }) | None => Err(Status::permission_denied(
             "a node certificate is required, but this is a proxy certificate: use `atone certs node`",
         )),
@@ -94,7 +96,7 @@ pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
 /// A gRPC interceptor that rejects nodes.
 pub fn only_proxies(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anybody | Peer::Proxy { .. }) => Ok(request),
+        Some(Peer::Anonymous | Peer::Proxy { .. }) => Ok(request),
         Some(Peer::Node) | None => Err(Status::permission_denied(
             "a proxy certificate is required, but this is a node certificate: use `atone certs proxy`",
         )),
@@ -111,8 +113,9 @@ pub(super) struct Holder {
 impl Holder {
     pub(super) fn of(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         let parsed = parse(certificate)?;
-        let names =
-            parsed.subject_alternative_name().map_err(|error| format!("invalid subject alternative names: {error}"))?;
+        let names = parsed
+            .subject_alternative_name()
+            .map_err(|error| format!("invalid subject alternative names: {error}"))?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
         let mut roles = names.filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
@@ -126,7 +129,9 @@ impl Holder {
                         .to_owned(),
                 );
             }
-            (Some(one), Some(other)) => return Err(format!("the certificate has two roles, {one} and {other}")),
+            (Some(one), Some(other)) => {
+                return Err(format!("the certificate has two roles, {one} and {other}"));
+            }
         };
         Ok(Self { peer, expires: parsed.validity().not_after.timestamp() })
     }
@@ -138,8 +143,8 @@ impl Holder {
 }
 
 fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, String> {
-    let parsed =
-        X509Certificate::from_der(certificate).map_err(|error| format!("cannot parse the certificate: {error}"))?;
+    let parsed = X509Certificate::from_der(certificate)
+        .map_err(|error| format!("cannot parse the certificate: {error}"))?;
     Ok(parsed.1)
 }
 
@@ -162,11 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn a_certificates_tenant_has_the_last_word() {
+    fn the_certificates_tenant_takes_precedence() {
         let proxy = |tenant: &str| Peer::Proxy { tenant: tenant.to_owned() };
         for (peer, named, speaks_for) in [
-            (Peer::Anybody, "", Some("")),
-            (Peer::Anybody, "acme", Some("acme")),
+            (Peer::Anonymous, "", Some("")),
+            (Peer::Anonymous, "acme", Some("acme")),
             (proxy(""), "acme", Some("acme")),
             (proxy("acme"), "", Some("acme")),
             (proxy("acme"), "acme", Some("acme")),
@@ -179,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn who_did_not_come_by_a_port_of_ours_is_nobody() {
+    fn a_request_without_a_peer_is_rejected() {
         assert!(only_nodes(Request::new(())).is_err());
         assert!(only_proxies(Request::new(())).is_err());
     }

@@ -1,0 +1,94 @@
+//! Handles requests from other nodes.
+
+use super::Cluster;
+use crate::raft::{ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest};
+
+impl Cluster {
+    /// Answers one peer message.
+    pub async fn answer(&self, message: PeerMessage) -> PeerReply {
+        let me = self.identity();
+        let addressed = me.is_some_and(|me| (me.cluster, me.node) == (message.cluster, message.to));
+        match message.request {
+            PeerRequest::Describe => PeerReply::Node(self.describe()),
+            PeerRequest::Join => self.join(message.cluster, message.to),
+            _ if !addressed => PeerReply::Refused(format!(
+                "{} is not node {} of cluster {}: its data directory has changed",
+                self.addresses.grpc, message.to, message.cluster
+            )),
+            PeerRequest::Leave => self.leave(),
+            PeerRequest::Acknowledged(reached) => {
+                self.reached.hear(&reached);
+                PeerReply::Done
+            }
+            request @ (PeerRequest::Append(_)
+            | PeerRequest::Vote(_)
+            | PeerRequest::Snapshot(_)
+            | PeerRequest::TimeoutNow) => match self.node() {
+                Some(node) => node.answer(request).await,
+                None => PeerReply::Refused("the node is starting".to_owned()),
+            },
+        }
+    }
+
+    fn describe(&self) -> Description {
+        Description {
+            member_of: self.identity().map(|me| (me.cluster, me.node)),
+            http: self.addresses.http.clone(),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+            applied: self.node().map_or(0, |node| node.applied()),
+            reached: self.reached.known(),
+        }
+    }
+
+    /// Takes the identity that a cluster's leader has assigned.
+    fn join(&self, cluster: ClusterId, node: u64) -> PeerReply {
+        self.become_node(Identity { cluster, node, founder: false, removed: false })
+    }
+
+    /// Creates a new cluster, if this node has no identity.
+    pub fn found(&self) -> Result<(), String> {
+        let me = Identity { cluster: ClusterId::random(), node: 1, founder: true, removed: false };
+        match self.become_node(me) {
+            PeerReply::Refused(why) => Err(why),
+            _ => Ok(()),
+        }
+    }
+
+    fn become_node(&self, me: Identity) -> PeerReply {
+        let mut reply = PeerReply::Done;
+        self.identity.send_if_modified(|identity| {
+            match identity {
+                // A retry after a lost reply.
+                Some(now) if *now == me => return false,
+                Some(now) => {
+                    let (node, cluster) = (now.node, now.cluster);
+                    reply =
+                        PeerReply::Refused(format!("the node is already node {node} of cluster {cluster}"));
+                    return false;
+                }
+                None => {}
+            }
+            if let Err(error) = self.directory.become_node(&me) {
+                reply = PeerReply::Refused(error.to_string());
+                return false;
+            }
+            *identity = Some(me);
+            true
+        });
+        reply
+    }
+
+    /// Marks the directory as removed and stops the process.
+    fn leave(&self) -> PeerReply {
+        let Some(me) = self.identity() else { return PeerReply::Done };
+        if let Err(error) = self.directory.become_node(&Identity { removed: true, ..me }) {
+            return PeerReply::Refused(error.to_string());
+        }
+        let path = self.directory.path().display();
+        self.end(format!(
+            "node {} was removed from its cluster; empty {path} to use it as a new node",
+            me.node
+        ));
+        PeerReply::Done
+    }
+}

@@ -1,0 +1,148 @@
+//! Global commit. It is proposed only when every registered branch is known to be locally committed on the
+//! current primary.
+
+use super::Leader;
+use super::proxies::TaskTarget;
+use super::requests::{Watch, plain, unavailable};
+use crate::state::{Entry, Reply};
+use atone_protocol::messages::Answer;
+use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long to resolve unreported branches before answering that the outcome is unknown.
+const RESOLVE: Duration = Duration::from_secs(10);
+
+/// While this guard lives, the transaction's unreported branches get Resolve tasks.
+struct Committing {
+    leader: Arc<Leader>,
+    xid: Xid,
+}
+
+impl Committing {
+    fn new(leader: &Arc<Leader>, xid: Xid) -> Self {
+        leader.with(|state, memory| {
+            *memory.committing.entry(xid).or_default() += 1;
+            memory.refresh(state, xid);
+        });
+        leader.inbox.wake.notify_one();
+        Self { leader: Arc::clone(leader), xid }
+    }
+}
+
+impl Drop for Committing {
+    fn drop(&mut self) {
+        self.leader.with(|state, memory| {
+            let left = memory.committing.get_mut(&self.xid).map(|count| {
+                *count -= 1;
+                *count
+            });
+            if left == Some(0) {
+                memory.committing.remove(&self.xid);
+                memory.refresh(state, self.xid);
+            }
+        });
+    }
+}
+
+/// Whether the local outcome of every branch is known.
+enum Known {
+    /// Propose the commit with these branches. The state still validates it.
+    All(Vec<BranchId>),
+    /// The unresolved branches, each with its resource and the reason for the delay.
+    Unknown(Vec<(BranchId, String, String)>),
+}
+
+impl Leader {
+    /// Commits, or returns the actual outcome.
+    pub async fn commit(self: &Arc<Self>, xid: Xid) -> Answer {
+        let mut watch = Watch::new(self, xid);
+        let deadline = Instant::now() + RESOLVE;
+        let answer = self.decide_commit(xid, &mut watch, deadline).await;
+        // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
+        // restored.
+        match answer {
+            Answer::Refused(Refusal::Finished { .. }) => match self.undone(xid, &mut watch, deadline).await {
+                Answer::Status(status, reason) => Answer::Refused(Refusal::Finished { status, reason }),
+                _ => answer,
+            },
+            Answer::Refused(Refusal::RollbackOnly { .. }) => {
+                self.undone(xid, &mut watch, deadline).await;
+                answer
+            }
+            answer => answer,
+        }
+    }
+
+    async fn decide_commit(self: &Arc<Self>, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
+        let mut asking: Option<Committing> = None;
+        loop {
+            let unknown = match self.known(xid) {
+                Known::All(branches) => {
+                    failpoint::reach("tc.before_decide").await;
+                    let reply = self.proposer.propose(Entry::Commit { xid, branches }).await;
+                    failpoint::reach("tc.after_decide").await;
+                    match reply {
+                        Ok(Reply::BranchesChanged) if Instant::now() < deadline => continue,
+                        Ok(reply) => return plain(reply),
+                        Err(error) => return unavailable(error),
+                    }
+                }
+                Known::Unknown(unknown) => unknown,
+            };
+            match &asking {
+                None => asking = Some(Committing::new(self, xid)),
+                // A branch may have registered, or the primary may have changed, since resolution began.
+                Some(_) => {
+                    self.with(|state, memory| memory.refresh(state, xid));
+                    self.inbox.wake.notify_one();
+                }
+            }
+            if tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+                return Answer::Unavailable(not_known(&unknown));
+            }
+        }
+    }
+
+    fn known(&self, xid: Xid) -> Known {
+        self.with(|state, memory| {
+            let Some(tx) = state.transaction(xid) else { return Known::All(Vec::new()) };
+            // Already decided or rollback-only: the state replies without looking at the branches.
+            if tx.status() != TxStatus::Active || tx.rollback_only.is_some() {
+                return Known::All(Vec::new());
+            }
+            let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
+            let unknown: Vec<_> = tx
+                .registered()
+                .filter(|(id, branch)| !is_committed(*id, &branch.resource))
+                .map(|(id, branch)| {
+                    let job = memory.jobs.table.get(&(xid, id));
+                    let unreached = memory.proxies.unreached(&TaskTarget::of(tx, branch));
+                    let why = match job.map(|job| job.why.clone()).filter(|why| !why.is_empty()) {
+                        Some(why) if unreached.is_none() => why,
+                        Some(_) | None => unreached.unwrap_or_else(|| "no proxy has reported yet".to_owned()),
+                    };
+                    (id, branch.resource.clone(), why)
+                })
+                .collect();
+            if unknown.is_empty() {
+                Known::All(tx.registered().map(|(id, _)| id).collect())
+            } else {
+                Known::Unknown(unknown)
+            }
+        })
+    }
+}
+
+fn not_known(unknown: &[(BranchId, String, String)]) -> String {
+    let (branch, resource, why) = match unknown {
+        [first, ..] => first,
+        [] => return "commit timed out before a decision; retry".to_owned(),
+    };
+    format!(
+        "commit not decided: the local outcome of branch {branch} on {resource} ({why}) and of {} other \
+         branches is unknown; the transaction stays active until its timeout; retry the commit",
+        unknown.len() - 1
+    )
+}

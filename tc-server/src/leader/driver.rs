@@ -1,0 +1,267 @@
+//! The leader's background loops: handling effects and reports, waking waiters, assigning tasks, and
+//! timeouts.
+
+use super::Leader;
+use super::jobs::Phase;
+use super::memory::Memory;
+use super::proxies::SessionId;
+use super::wait::LockRequest;
+use crate::metrics::RetryReason;
+use crate::state::{Decision, Effects, Entry, Lock, State};
+use atone_protocol::messages::ToProxy;
+use atone_protocol::{
+    Bound, BranchId, Refusal, Resource, Stuck, TaskId, TaskKind, TaskOutcome, Xid, failpoint,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+/// The resolution of transaction timeouts.
+const TICK: Duration = Duration::from_millis(50);
+/// How long to batch reports that no caller waits for.
+const REPORT_DELAY: Duration = Duration::from_millis(10);
+/// The driver's polling interval when nothing happens.
+const IDLE: Duration = Duration::from_secs(1);
+
+impl Leader {
+    /// Handles effects and assigns tasks, forever.
+    pub async fn drive(&self) {
+        loop {
+            let effects = self.inbox.take();
+            let can_assign = self.with(|state, memory| {
+                self.node.metrics.observe_finished(state, &effects);
+                absorb(state, memory, effects);
+                let late = memory.jobs.expire(Instant::now());
+                self.node.metrics.count_retries(RetryReason::NoReport, late.len());
+                for (session, task) in late {
+                    memory.release(session, task);
+                }
+                memory.can_assign()
+            });
+            if can_assign {
+                failpoint::reach("tc.before_dispatch").await;
+                self.memory().assign_tasks(Instant::now());
+            }
+            let idle = Instant::now() + IDLE;
+            let due = self.memory().jobs.next_due().unwrap_or(idle).min(idle);
+            let _ = tokio::time::timeout_at(due, self.inbox.wake.notified()).await;
+        }
+    }
+
+    /// Proposes the proxies' task reports in batches, forever.
+    pub async fn propose_reports(&self) {
+        loop {
+            // No caller waits for the deletion of undo records. Batch these reports, so that they do not cost
+            // current requests an extra fsync.
+            if self.memory().only_forgets() {
+                tokio::time::sleep(REPORT_DELAY).await;
+            }
+            let reports = std::mem::take(&mut self.memory().reports);
+            if reports.is_empty() {
+                self.reported.notified().await;
+                continue;
+            }
+            let (entries, keys): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
+            if let Err(error) = self.proposer.propose_all(gather(entries)).await {
+                tracing::warn!("cannot log task reports; the tasks will be retried: {error}");
+                let mut memory = self.memory();
+                keys.into_iter().for_each(|key| memory.jobs.requeue(key));
+            }
+        }
+    }
+
+    /// Proposes a tick whenever a timeout or the end of retention is due, forever. An idle cluster logs
+    /// nothing.
+    pub async fn tick(&self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let now = self.now();
+            if self.node.read(|state| state.due(now))
+                && let Err(error) = self.proposer.propose(Entry::Tick).await
+            {
+                tracing::debug!("cannot propose a tick: {error}");
+            }
+        }
+    }
+
+    /// Adds a proxy. Fails if it serves a different database under a name that is in use.
+    pub fn connect(
+        &self,
+        who: (String, Arc<str>),
+        resources: Vec<Resource>,
+        outbox: mpsc::Sender<ToProxy>,
+    ) -> Result<SessionId, String> {
+        let id = self.memory().proxies.connect(who, resources, outbox)?;
+        self.inbox.wake.notify_one();
+        Ok(id)
+    }
+
+    /// Removes a proxy whose stream has ended.
+    pub fn disconnect(&self, id: SessionId) {
+        let left = self.memory().disconnect(id);
+        self.node.metrics.count_retries(RetryReason::ProxyGone, left);
+        self.inbox.wake.notify_one();
+    }
+
+    /// Handles a proxy's report of a database's primary.
+    pub fn report_primary(&self, id: SessionId, resource: Resource) {
+        self.memory().proxies.report_primary(id, &resource.name, &resource.primary);
+    }
+
+    /// Handles a report of a row-lock wait, and breaks any deadlock it completes.
+    pub fn report_row_wait(&self, id: SessionId, stuck: Stuck) {
+        self.with(|state, memory| {
+            if let Some(who) = memory.waiters.graph.report_row_wait(id, stuck) {
+                memory.waiters.break_cycles_of(&who, state);
+            }
+        });
+    }
+
+    /// Handles a report of a blocking connection's binding, and breaks any deadlock it completes.
+    pub fn report_binding(&self, id: SessionId, bound: Bound) {
+        self.with(|state, memory| {
+            if let Some(who) = memory.waiters.graph.bound(id, bound) {
+                memory.waiters.break_cycles_of(&who, state);
+            }
+        });
+    }
+
+    /// Handles a report that a branch is locally committed. Only a registered branch of an undecided
+    /// transaction needs it.
+    pub fn report_committed(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
+        self.with(|state, memory| {
+            let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_none()) else { return };
+            if tx.registered().any(|(id, b)| id == branch && b.resource == resource) {
+                memory.proxies.record_commit(xid, branch, resource, primary);
+                memory.notify(xid);
+            }
+        });
+    }
+
+    /// Handles a task's outcome. It counts even if the task has been reassigned meanwhile, but not if it ran
+    /// on a former primary.
+    pub fn report(&self, session: SessionId, task: TaskId, outcome: TaskOutcome, primary: &str) {
+        self.with(|state, memory| {
+            memory.release(session, task);
+            let Memory { inspections, proxies, .. } = &mut *memory;
+            let is_primary = |resource: &str| proxies.is_primary(resource, primary);
+            let Some(outcome) = inspections.answer(task, outcome, is_primary) else { return };
+            let Some(key) = memory.jobs.find(task) else { return };
+            handle_outcome(state, memory, key, outcome, primary);
+            if memory.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Backoff) {
+                self.node.metrics.count_retries(RetryReason::Postponed, 1);
+            }
+        });
+        self.reported.notify_one();
+        self.inbox.wake.notify_one();
+    }
+}
+
+fn handle_outcome(
+    state: &State,
+    memory: &mut Memory,
+    key: (Xid, BranchId),
+    outcome: TaskOutcome,
+    primary: &str,
+) {
+    let (xid, branch) = key;
+    let Some(job) = memory.jobs.table.get(&key) else { return };
+    let resource = job.target.resource.clone();
+    let tried = matches!(outcome, TaskOutcome::Retry(_));
+    if !tried && !memory.proxies.is_primary(&resource, primary) {
+        tracing::warn!(%xid, %branch, resource, primary, "task {:?} ran on a former primary; retrying", job.kind);
+        memory.jobs.postpone(key, "the task ran on a former primary".to_owned(), Instant::now());
+        return;
+    }
+    let entry = match (job.kind, outcome) {
+        (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::Forget, TaskOutcome::Done) => {
+            Entry::Done { xid, branches: vec![branch] }
+        }
+        (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::Blocked(reason)) => {
+            tracing::warn!(%xid, %branch, resource, "rollback is blocked and needs an operator: {reason}");
+            Entry::Blocked { xid, branch, reason }
+        }
+        (TaskKind::Resolve, TaskOutcome::Committed) => {
+            memory.proxies.record_commit(xid, branch, &resource, primary);
+            memory.refresh(state, xid);
+            memory.notify(xid);
+            return;
+        }
+        (TaskKind::Resolve, TaskOutcome::Guarded) => {
+            Entry::Rollback { xid, reason: format!("branch {branch} on {resource} never committed locally") }
+        }
+        (kind, TaskOutcome::Retry(why)) => {
+            tracing::debug!(%xid, %branch, resource, ?kind, "task postponed: {why}");
+            memory.jobs.postpone(key, why, Instant::now());
+            return;
+        }
+        (
+            kind @ (TaskKind::Resolve
+            | TaskKind::RollBack
+            | TaskKind::Forget
+            | TaskKind::Restore
+            | TaskKind::Keep
+            | TaskKind::Look { .. }),
+            outcome @ (TaskOutcome::Done
+            | TaskOutcome::Committed
+            | TaskOutcome::Guarded
+            | TaskOutcome::Blocked(_)
+            | TaskOutcome::Looked(_)),
+        ) => {
+            tracing::warn!(%xid, %branch, resource, "task {kind:?} has unexpected outcome {outcome:?}; retrying");
+            memory.jobs.postpone(key, format!("unexpected outcome {outcome:?}"), Instant::now());
+            return;
+        }
+    };
+    memory.jobs.reported(key, Instant::now());
+    memory.reports.push((entry, key));
+}
+
+/// Merges the `Done` entries of each transaction into one.
+fn gather(entries: Vec<Entry>) -> Vec<Entry> {
+    let mut done: BTreeMap<Xid, Vec<BranchId>> = BTreeMap::new();
+    let mut others = Vec::new();
+    for entry in entries {
+        match entry {
+            Entry::Done { xid, mut branches } => done.entry(xid).or_default().append(&mut branches),
+            other => others.push(other),
+        }
+    }
+    others.extend(done.into_iter().map(|(xid, branches)| Entry::Done { xid, branches }));
+    others
+}
+
+fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
+    let no_waiters = memory.waiters.len() + memory.checks.len() == 0;
+    for xid in &effects.decided {
+        memory.proxies.drop_branch_reports(*xid);
+        let Some(tx) = state.transaction(*xid) else { continue };
+        if no_waiters {
+            continue;
+        }
+        let own = Refusal::Finished { status: tx.status(), reason: tx.reason().to_owned() };
+        memory.waiters.decided(*xid, &own);
+        if let Some(Decision::Rollback(_)) = &tx.decision {
+            let rows = state.locks_of(*xid);
+            let holds: Vec<LockRequest> =
+                rows.iter().map(|row| LockRequest { lock: row.lock(), shared: row.shared }).collect();
+            memory.waiters.rolls_back(*xid, &holds);
+            memory.checks.rolls_back(*xid, &holds);
+        }
+    }
+    for xid in effects.decided.iter().chain(&effects.moved).chain(&effects.forgotten) {
+        memory.refresh(state, *xid);
+        memory.notify(*xid);
+    }
+    if no_waiters {
+        return;
+    }
+    let freed = effects.freed.iter().flat_map(|(resource, keys)| {
+        keys.iter().map(|key| Lock { resource: resource.clone(), key: key.to_lock_key() })
+    });
+    let freed: Vec<Lock> = freed.collect();
+    memory.waiters.wake_next(&freed, state);
+    freed.iter().for_each(|lock| memory.checks.freed(lock));
+}

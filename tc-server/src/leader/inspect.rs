@@ -1,0 +1,131 @@
+//! Inspection of a branch's rows for an operator. The request goes to one proxy, is not retried, and its
+//! result is not stored.
+
+use super::Leader;
+use super::proxies::SessionId;
+use super::proxies::TaskTarget;
+use atone_protocol::{BranchId, Looked, Task, TaskId, TaskKind, TaskOutcome, Xid};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Maximum concurrent inspections.
+const MAX_INSPECTIONS: usize = 16;
+/// How long a proxy may take.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why an inspection failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InspectError(String);
+
+struct PendingInspection {
+    session: SessionId,
+    resource: String,
+    reply: oneshot::Sender<TaskOutcome>,
+}
+
+/// The inspections in progress.
+#[derive(Default)]
+pub(super) struct Inspections(BTreeMap<TaskId, PendingInspection>);
+
+impl Inspections {
+    /// Delivers an outcome to the waiting caller, or returns it if it belongs to another kind of task. Rows
+    /// read from a former primary are discarded.
+    pub fn answer(
+        &mut self,
+        task: TaskId,
+        outcome: TaskOutcome,
+        is_primary: impl FnOnce(&str) -> bool,
+    ) -> Option<TaskOutcome> {
+        let Some(inspection) = self.0.remove(&task) else { return Some(outcome) };
+        let outcome = match outcome {
+            TaskOutcome::Looked(_) if !is_primary(&inspection.resource) => {
+                TaskOutcome::Retry("the database's primary has changed".to_owned())
+            }
+            outcome => outcome,
+        };
+        let _ = inspection.reply.send(outcome);
+        None
+    }
+
+    /// Fails the inspections assigned to a disconnected proxy.
+    pub fn disconnect(&mut self, session: SessionId) {
+        self.0.retain(|_, inspection| inspection.session != session);
+    }
+}
+
+/// Removes the inspection when its caller stops waiting.
+struct InspectionGuard<'a>(&'a Leader, TaskId);
+
+impl Drop for InspectionGuard<'_> {
+    fn drop(&mut self) {
+        self.0.memory().inspections.0.remove(&self.1);
+    }
+}
+
+impl Leader {
+    /// Reads the rows of a branch through a proxy that serves its database.
+    pub async fn inspect_rows(
+        &self,
+        (xid, branch): (Xid, BranchId),
+        target: TaskTarget,
+        (rows, all): (u32, bool),
+    ) -> Result<Looked, InspectError> {
+        let resource = &target.resource;
+        let (reply, answer) = oneshot::channel();
+        let id = TaskId(rand::random());
+        self.assign_inspection(
+            Task { id, xid, branch, resource: resource.to_owned(), kind: TaskKind::Look { rows, all } },
+            &target,
+            reply,
+        )?;
+        let _guard = InspectionGuard(self, id);
+        match tokio::time::timeout(TIMEOUT, answer).await {
+            Ok(Ok(TaskOutcome::Looked(looked))) => Ok(*looked),
+            Ok(Ok(TaskOutcome::Retry(why))) => Err(InspectError(format!(
+                "cannot read the rows of branch {branch} on {resource}: {why}; try again"
+            ))),
+            Ok(Ok(
+                outcome @ (TaskOutcome::Done
+                | TaskOutcome::Committed
+                | TaskOutcome::Guarded
+                | TaskOutcome::Blocked(_)),
+            )) => Err(InspectError(format!("unexpected reply to an inspection on {resource}: {outcome:?}"))),
+            Ok(Err(_)) => Err(InspectError(format!(
+                "the proxy disconnected while reading rows on {resource}; try again"
+            ))),
+            Err(_) => Err(InspectError(format!(
+                "reading rows on {resource} timed out after {} s; try again",
+                TIMEOUT.as_secs()
+            ))),
+        }
+    }
+
+    fn assign_inspection(
+        &self,
+        task: Task,
+        target: &TaskTarget,
+        reply: oneshot::Sender<TaskOutcome>,
+    ) -> Result<(), InspectError> {
+        let mut memory = self.memory();
+        let resource = &task.resource;
+        if memory.inspections.0.len() >= MAX_INSPECTIONS {
+            return Err(InspectError(format!(
+                "too many concurrent row inspections (limit {MAX_INSPECTIONS}); try again"
+            )));
+        }
+        if let Some(why) = memory.proxies.unreached(target) {
+            return Err(InspectError(format!("cannot read rows on '{resource}': {why}")));
+        }
+        let busy = || InspectError(format!("all proxies for '{resource}' are busy; try again"));
+        let chosen = memory.proxies.choose(target, None).ok_or_else(busy)?;
+        let session = memory.proxies.sessions.get(&chosen).ok_or_else(busy)?;
+        session.outbox.try_send(task.clone().into()).map_err(|_| busy())?;
+        memory
+            .inspections
+            .0
+            .insert(task.id, PendingInspection { session: chosen, resource: task.resource, reply });
+        Ok(())
+    }
+}

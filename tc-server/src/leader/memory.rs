@@ -1,0 +1,200 @@
+//! The parts of the leader's memory, behind one lock. Each part has its own file.
+
+use super::checks::Checks;
+use super::inspect::Inspections;
+use super::jobs::{Jobs, Phase, wanted};
+use super::proxies::{Proxies, Session, SessionId, TaskTarget};
+use super::reads::Readers;
+use super::wait::{LockRequest, LockTable};
+use super::waiters::Waiters;
+use super::{Leader, jobs};
+use crate::state::{Entry, Lock, State};
+use atone_protocol::{BranchId, LockKey, Task, TaskId, TaskKind, TxStatus, Xid};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+pub(super) struct Memory {
+    pub proxies: Proxies,
+    pub waiters: Waiters,
+    pub checks: Checks,
+    pub readers: Readers,
+    pub jobs: Jobs,
+    pub inspections: Inspections,
+    /// Transactions with a pending commit request, and the number of such requests.
+    pub committing: BTreeMap<Xid, usize>,
+    /// Task outcomes to propose, each with its job. Bounded by the outstanding tasks.
+    pub reports: Vec<(Entry, jobs::Key)>,
+    /// Callers that wait for a change to a transaction.
+    pub watchers: BTreeMap<Xid, watch::Sender<()>>,
+}
+
+/// Current counts, for metrics.
+#[derive(Debug, Clone, Copy)]
+pub struct Counts {
+    /// Requests waiting for locks.
+    pub waiters: usize,
+    /// Connected proxies.
+    pub proxies: usize,
+    /// Outstanding phase-two tasks.
+    pub tasks: usize,
+}
+
+/// Counts the waiters of each lock.
+pub struct Waiting<'a>(&'a Waiters, &'a Checks);
+
+impl Waiting<'_> {
+    /// The number of waiters for one key.
+    pub fn of(&self, resource: &str, key: &LockKey) -> usize {
+        self.0.waiting_for(resource, key) + self.1.waiting_for(resource, key)
+    }
+}
+
+impl LockTable for State {
+    fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)> {
+        let status = |who| (who, self.transaction(who).map_or(TxStatus::Active, |tx| tx.status()));
+        let hold = self.locks().hold(&want.lock.resource, &want.lock.key);
+        hold.into_iter().flat_map(|hold| hold.conflicting(xid, want.shared)).map(status).collect()
+    }
+
+    fn holds(&self, lock: &Lock, xid: Xid) -> bool {
+        self.locks().hold(&lock.resource, &lock.key).is_some_and(|hold| hold.is_by(xid))
+    }
+}
+
+impl Memory {
+    /// Empty memory. `seed` determines task ids and jitter.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            proxies: Proxies::default(),
+            waiters: Waiters::default(),
+            checks: Checks::default(),
+            readers: Readers::default(),
+            jobs: Jobs::new(seed),
+            inspections: Inspections::default(),
+            committing: BTreeMap::new(),
+            reports: Vec::new(),
+            watchers: BTreeMap::new(),
+        }
+    }
+
+    /// Reconciles a transaction's tasks with its state.
+    pub fn refresh(&mut self, state: &State, xid: Xid) {
+        let tasks = match state.transaction(xid) {
+            Some(tx) => {
+                let committing = self.committing.contains_key(&xid);
+                wanted(tx, committing, |id, resource| self.proxies.is_committed(xid, id, resource))
+            }
+            None => BTreeMap::new(),
+        };
+        for (session, task) in self.jobs.reconcile(xid, tasks) {
+            self.release(session, task);
+        }
+    }
+
+    /// Removes a task from a proxy's outstanding set.
+    pub fn release(&mut self, session: SessionId, task: TaskId) {
+        if let Some(session) = self.proxies.sessions.get_mut(&session) {
+            session.outstanding.remove(&task);
+        }
+    }
+
+    /// Assigns queued tasks to proxies, as far as they have capacity.
+    pub fn assign_tasks(&mut self, now: Instant) {
+        for target in self.jobs.ready_targets() {
+            while let Some(key) = self.jobs.first_ready(&target)
+                && self.assign(&target, key, now)
+            {}
+        }
+    }
+
+    fn assign(&mut self, target: &TaskTarget, key: jobs::Key, now: Instant) -> bool {
+        let Some(job) = self.jobs.table.get(&key) else { return false };
+        let Some(chosen) = self.proxies.choose(target, job.last) else { return false };
+        let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };
+        let task =
+            Task { id: job.id, xid: key.0, branch: key.1, resource: target.resource.clone(), kind: job.kind };
+        if session.outbox.try_send(task.into()).is_err() {
+            return false;
+        }
+        session.outstanding.insert(job.id);
+        self.jobs.sent(key, chosen, now);
+        true
+    }
+
+    /// Whether there are reports, and all are deletions of undo records after a commit.
+    pub fn only_forgets(&self) -> bool {
+        let forgets = |key| self.jobs.table.get(key).is_none_or(|job| job.kind == TaskKind::Forget);
+        !self.reports.is_empty() && self.reports.iter().all(|(_, key)| forgets(key))
+    }
+
+    /// Whether a queued task has a connected proxy.
+    pub fn can_assign(&self) -> bool {
+        self.jobs.ready_targets().iter().any(|target| self.proxies.reach(target))
+    }
+
+    /// Requeues the tasks of a disconnected proxy at once, and returns their number.
+    pub fn disconnect(&mut self, id: SessionId) -> usize {
+        self.waiters.graph.forget(id);
+        self.inspections.disconnect(id);
+        let Some(session) = self.proxies.sessions.remove(&id) else { return 0 };
+        let mut left = 0;
+        for task in session.outstanding {
+            if let Some(key) = self.jobs.find(task)
+                && self.jobs.table.get(&key).is_some_and(|job| job.phase == Phase::Sent(id))
+            {
+                self.jobs.requeue(key);
+                left += 1;
+            }
+        }
+        left
+    }
+
+    /// Wakes the watchers of a transaction.
+    pub fn notify(&mut self, xid: Xid) {
+        if let Some(watchers) = self.watchers.get(&xid) {
+            watchers.send_replace(());
+        }
+        self.readers.notify(xid);
+    }
+
+    pub fn watch(&mut self, xid: Xid) -> watch::Receiver<()> {
+        self.watchers.entry(xid).or_insert_with(|| watch::channel(()).0).subscribe()
+    }
+
+    /// Called when a watcher is dropped.
+    pub fn unwatch(&mut self, xid: Xid) {
+        if self.watchers.get(&xid).is_some_and(|watchers| watchers.receiver_count() == 0) {
+            self.watchers.remove(&xid);
+        }
+    }
+}
+
+impl Leader {
+    /// Counts, for metrics.
+    pub fn counts(&self) -> Counts {
+        let memory = self.memory();
+        let waiters = memory.waiters.len() + memory.checks.len() + memory.readers.len();
+        let proxies = memory.proxies.sessions.len();
+        Counts { waiters, proxies, tasks: memory.jobs.table.len() }
+    }
+
+    /// Reads the state together with the waiter counts, for the list of locks.
+    pub fn read_locks<T>(&self, look: impl FnOnce(&State, Waiting<'_>) -> T) -> T {
+        self.with(|state, memory| look(state, Waiting(&memory.waiters, &memory.checks)))
+    }
+
+    /// The connected proxies and their resources.
+    pub fn proxies(&self) -> Vec<(String, BTreeSet<String>)> {
+        let memory = self.memory();
+        let names = |s: &Session| s.resources.keys().cloned().collect();
+        memory.proxies.sessions.values().map(|s| (s.name.clone(), names(s))).collect()
+    }
+
+    /// Why a branch's phase two is delayed: its task was postponed, or no proxy serves its database.
+    pub fn delay_reason(&self, xid: Xid, branch: BranchId) -> Option<String> {
+        let memory = self.memory();
+        let job = memory.jobs.table.get(&(xid, branch))?;
+        memory.proxies.unreached(&job.target).or_else(|| Some(job.why.clone())).filter(|why| !why.is_empty())
+    }
+}

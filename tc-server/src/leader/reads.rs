@@ -1,0 +1,227 @@
+//! Read-committed checks. A proxy buffers a result until no transaction that wrote those tables is undecided.
+//!
+//! Locks are taken before a local commit. They are released by the commit decision, or when the undo is done.
+//! So any undecided row that a read saw was locked at that time, and at the check one of three cases holds:
+//!
+//! * The lock is still held. The check waits for the holders of that moment, and not for later ones.
+//! * A commit released it, so the row is committed.
+//! * An undo released it. `State::undone` has counted that, and the read must be repeated.
+
+use super::Leader;
+use super::deadlock::WaitingRead;
+use super::requests::MAX_LOCK_WAIT;
+use super::wait::{Connection, Party, Wakeup, conflict};
+use super::waiters::MAX_WAITERS;
+use crate::state::{Decision, Key, Lock, State, Transaction};
+use atone_protocol::messages::Answer;
+use atone_protocol::{CheckRead, Refusal, TxStatus, UndoMark, Xid, failpoint};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Maximum tables in one check.
+const MAX_TABLES: usize = 10_000;
+
+/// All waiting readers, by the transactions they wait for.
+#[derive(Debug, Default)]
+pub(super) struct Readers {
+    next: u64,
+    by_xid: BTreeMap<Xid, BTreeMap<u64, Arc<Wakeup>>>,
+    count: usize,
+}
+
+impl Readers {
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Wakes the readers that wait for a transaction.
+    pub fn notify(&self, xid: Xid) {
+        self.by_xid.get(&xid).into_iter().flat_map(BTreeMap::values).for_each(|wakeup| wakeup.wake());
+    }
+
+    fn join(&mut self, behind: &BTreeSet<Xid>, wakeup: &Arc<Wakeup>) -> u64 {
+        let id = self.next;
+        self.next += 1;
+        self.count += 1;
+        for xid in behind {
+            self.by_xid.entry(*xid).or_default().insert(id, Arc::clone(wakeup));
+        }
+        id
+    }
+
+    fn leave(&mut self, behind: &BTreeSet<Xid>, id: u64) {
+        self.count -= 1;
+        for xid in behind {
+            if let Some(wakeups) = self.by_xid.get_mut(xid) {
+                wakeups.remove(&id);
+                if wakeups.is_empty() {
+                    self.by_xid.remove(xid);
+                }
+            }
+        }
+    }
+}
+
+/// A waiting reader. Dropping it ends the wait.
+struct WaitGuard {
+    leader: Arc<Leader>,
+    id: u64,
+    who: Option<Party>,
+    wakeup: Arc<Wakeup>,
+    /// The transactions that were undecided when the check arrived.
+    behind: BTreeSet<Xid>,
+    /// The same, plus the reader's own transaction.
+    watched: BTreeSet<Xid>,
+}
+
+impl Drop for WaitGuard {
+    fn drop(&mut self) {
+        let mut memory = self.leader.memory();
+        memory.readers.leave(&self.watched, self.id);
+        if let Some(who) = &self.who {
+            memory.waiters.graph.reader_stop_waiting(who, self.id);
+        }
+    }
+}
+
+/// The first exclusive key of `tx` in the tables that were read, if `tx` may still be undone.
+fn obstacle<'t>(tx: &'t Transaction, check: &CheckRead) -> Option<&'t Key> {
+    if matches!(tx.decision, Some(Decision::Commit)) {
+        return None;
+    }
+    tx.branches.values().filter(|branch| branch.resource == check.resource).find_map(|branch| {
+        match check.everything {
+            true => branch.keys.first(),
+            false => check.tables.iter().find_map(|table| branch.keys.first_of(table)),
+        }
+    })
+}
+
+/// The other transactions that hold keys in the tables that were read.
+fn undecided(state: &State, check: &CheckRead) -> BTreeSet<Xid> {
+    let open = state.active().chain(state.unfinished());
+    let others = open.filter(|(xid, _)| Some(*xid) != check.xid);
+    others.filter(|(_, tx)| obstacle(tx, check).is_some()).map(|(xid, _)| xid).collect()
+}
+
+/// Refuses if the reader's own transaction is decided, because its own changes may have been undone.
+fn over(state: &State, check: &CheckRead) -> Option<Answer> {
+    let own = state.transaction(check.xid?).filter(|own| own.decision.is_some())?;
+    let (status, reason) = (own.status(), own.reason().to_owned());
+    Some(Answer::Refused(Refusal::Finished { status, reason }))
+}
+
+fn refusal(key: &Key, check: &CheckRead, xid: Xid, status: TxStatus) -> Refusal {
+    conflict(&Lock { resource: check.resource.clone(), key: key.to_lock_key() }, xid, status)
+}
+
+/// The transactions in `behind` that are still undecided. Fails if the reader must not wait.
+fn remaining(
+    state: &State,
+    check: &CheckRead,
+    behind: &BTreeSet<Xid>,
+    in_time: bool,
+) -> Result<BTreeSet<Xid>, Box<Refusal>> {
+    let mut left = BTreeSet::new();
+    for xid in behind {
+        let Some(tx) = state.transaction(*xid) else { continue };
+        let Some(key) = obstacle(tx, check) else { continue };
+        let waits = match tx.status() {
+            TxStatus::Active => true,
+            // Its undo may be waiting for the reader's row locks.
+            TxStatus::RollingBack => !check.holds_rows,
+            TxStatus::Blocked | TxStatus::Committed | TxStatus::RolledBack => false,
+        };
+        if !waits || !in_time {
+            return Err(Box::new(refusal(key, check, *xid, tx.status())));
+        }
+        left.insert(*xid);
+    }
+    Ok(left)
+}
+
+impl Leader {
+    fn mark(&self, state: &State) -> UndoMark {
+        UndoMark { run: self.run, count: state.undo_counts().count() }
+    }
+
+    /// Whether one of the tables may have been undone since the reader's mark.
+    fn undone_since(&self, state: &State, check: &CheckRead) -> bool {
+        let tables = (!check.everything).then_some(check.tables.as_slice());
+        let known = check.since.filter(|since| since.run == self.run);
+        known.is_none_or(|since| state.undo_counts().since(since.count, &check.resource, tables))
+    }
+
+    fn checked(&self, state: &State, check: &CheckRead) -> Answer {
+        Answer::ReadChecked { mark: self.mark(state), again: self.undone_since(state, check) }
+    }
+
+    /// Checks a read, by a linearizable read of the state.
+    pub(super) async fn check_read(self: &Arc<Self>, check: CheckRead) -> Answer {
+        if check.tables.len() > MAX_TABLES {
+            let why = format!("{} tables in one check exceed the limit of {MAX_TABLES}", check.tables.len());
+            return Answer::Refused(Refusal::Invalid(why));
+        }
+        let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
+        failpoint::reach("tc.before_check_read").await;
+        if let Err(why) = self.node.linearize().await {
+            return Answer::Unavailable(why);
+        }
+        let standing = match self.begin_to_wait(&check) {
+            Ok(standing) => standing,
+            Err(answer) => return *answer,
+        };
+        loop {
+            let woken = tokio::time::timeout_at(deadline, standing.wakeup.woken()).await;
+            if let Ok(Some(refusal)) = woken {
+                return Answer::Refused(refusal);
+            }
+            let answer = self.node.read(|state| {
+                let left = remaining(state, &check, &standing.behind, woken.is_ok());
+                over(state, &check).or_else(|| match left {
+                    Ok(left) if left.is_empty() => Some(self.checked(state, &check)),
+                    Ok(_) => None,
+                    Err(refusal) => Some(Answer::Refused(*refusal)),
+                })
+            });
+            if let Some(answer) = answer {
+                return answer;
+            }
+        }
+    }
+
+    /// Starts the wait. The error is the final answer when waiting is unnecessary or pointless.
+    fn begin_to_wait(self: &Arc<Self>, check: &CheckRead) -> Result<WaitGuard, Box<Answer>> {
+        self.with(|state, memory| {
+            if let Some(over) = over(state, check) {
+                return Err(Box::new(over));
+            }
+            let answer = self.checked(state, check);
+            // The read must be repeated anyway, and the undecided transactions may be decided by then.
+            if matches!(answer, Answer::ReadChecked { again: true, .. }) {
+                return Err(Box::new(answer));
+            }
+            let behind = undecided(state, check);
+            let in_time = !check.wait.is_zero() && memory.readers.len() < MAX_WAITERS;
+            let left = remaining(state, check, &behind, in_time);
+            let behind = left.map_err(|refusal| Box::new(Answer::Refused(*refusal)))?;
+            let first =
+                behind.first().and_then(|xid| Some((*xid, obstacle(state.transaction(*xid)?, check)?)));
+            let Some((holder, key)) = first else { return Err(Box::new(answer)) };
+            let refusal = refusal(key, check, holder, TxStatus::Active);
+            let wakeup = Arc::new(Wakeup::default());
+            let watched: BTreeSet<Xid> = behind.iter().copied().chain(check.xid).collect();
+            let id = memory.readers.join(&watched, &wakeup);
+            let connection = Connection::new(&check.resource, check.session);
+            let who = check.xid.map(Party::Global).or_else(|| connection.map(Party::Local));
+            if let Some(who) = &who {
+                let wakeup = Arc::clone(&wakeup);
+                let reading = WaitingRead { behind: behind.clone(), refusal, wakeup, locks: false };
+                memory.waiters.graph.reader_waits(who.clone(), id, reading);
+                memory.waiters.break_cycles_of(who, state);
+            }
+            Ok(WaitGuard { leader: Arc::clone(self), id, who, wakeup, behind, watched })
+        })
+    }
+}

@@ -1,0 +1,471 @@
+//! Handlers for the requests of proxies and operators. Answers come only from applied entries.
+
+use super::Leader;
+use super::checks::Waiting;
+use super::deadlock::WaitingRead;
+use super::wait::{Connection, LockRequest, LockTable, Party, conflict};
+use super::waiters::QueuePosition;
+use crate::raft::ProposeError;
+use crate::state::{DEFAULT_TIMEOUT_MS, Entry, Lock, MAX_TIMEOUT_MS, Reply, State, Transaction};
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The maximum lock wait.
+pub(super) const MAX_LOCK_WAIT: Duration = Duration::from_secs(3);
+/// The maximum wait for a rollback to finish.
+const MAX_ROLLBACK_WAIT: Duration = Duration::from_secs(60);
+/// Maximum keys in one branch.
+const MAX_KEYS: usize = 100_000;
+
+/// A shared handle on the leader.
+pub type LeaderRef = Arc<Leader>;
+
+pub(super) fn unavailable(error: ProposeError) -> Answer {
+    match error {
+        ProposeError::NotLeader(leader) => Answer::NotLeader(leader),
+        ProposeError::Stopped(why) => Answer::Unavailable(why),
+    }
+}
+
+pub(super) fn plain(reply: Reply) -> Answer {
+    match reply {
+        Reply::Done => Answer::Done,
+        Reply::Registered(sequence) => Answer::Registered(sequence),
+        Reply::Status(status, reason) => Answer::Status(status, reason),
+        Reply::Refused(refusal) => Answer::Refused(refusal),
+        Reply::BranchesChanged => {
+            Answer::Unavailable("branches kept registering during the commit".to_owned())
+        }
+        Reply::Deposed => Answer::NotLeader(String::new()),
+    }
+}
+
+/// A subscription to the changes of a transaction. Dropping it unsubscribes.
+pub(super) struct Watch {
+    leader: Arc<Leader>,
+    xid: Xid,
+    changes: Option<watch::Receiver<()>>,
+}
+
+impl Watch {
+    pub(super) fn new(leader: &Arc<Leader>, xid: Xid) -> Self {
+        let changes = Some(leader.memory().watch(xid));
+        Self { leader: Arc::clone(leader), xid, changes }
+    }
+
+    /// Waits until the transaction has changed since the last call.
+    pub(super) async fn changed(&mut self) {
+        if let Some(changes) = &mut self.changes {
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.changes = None;
+        self.leader.memory().unwatch(self.xid);
+    }
+}
+
+/// A position in the lock queue. Dropping it leaves the queue.
+struct QueueGuard {
+    leader: Arc<Leader>,
+    place: QueuePosition,
+    since: Instant,
+}
+
+impl Drop for QueueGuard {
+    fn drop(&mut self) {
+        self.leader.node.metrics.lock_waits.observe(self.since.elapsed());
+        self.leader.with(|state, memory| memory.waiters.leave(self.place.id, state));
+    }
+}
+
+/// A check that waits for one key. Dropping it ends the wait.
+struct WaitGuard {
+    leader: Arc<Leader>,
+    waiting: Waiting,
+    xid: Option<Xid>,
+    connection: Option<Connection>,
+    since: Instant,
+}
+
+/// Checks and readers number themselves separately. This bit keeps their ids apart in the wait-for graph.
+const OF_CHECKS: u64 = 1 << 63;
+
+impl Drop for WaitGuard {
+    fn drop(&mut self) {
+        self.leader.node.metrics.lock_waits.observe(self.since.elapsed());
+        let mut memory = self.leader.memory();
+        memory.checks.leave(&self.waiting);
+        let graph = &mut memory.waiters.graph;
+        match (self.xid, &self.connection) {
+            (Some(xid), connection) => {
+                graph.reader_stop_waiting(&Party::Global(xid), self.waiting.id | OF_CHECKS);
+                connection.iter().for_each(|connection| graph.stop_waiting(connection));
+            }
+            (None, Some(connection)) => graph.local_stop_waiting(connection),
+            (None, None) => {}
+        }
+    }
+}
+
+impl Leader {
+    /// Answers a request. Dropping the future ends any wait, but an entry that was already proposed is still
+    /// applied.
+    pub async fn answer(self: &Arc<Self>, request: Request) -> Answer {
+        match request {
+            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, "").await,
+            Request::Register(register) => {
+                failpoint::reach("tc.before_register").await;
+                let answer = self.register(register).await;
+                failpoint::reach("tc.after_register").await;
+                answer
+            }
+            Request::Check(check) => self.check(check).await,
+            Request::CheckRead(check) => self.check_read(check).await,
+            Request::Failed { xid, branch } => {
+                let answer = self.propose(Entry::Failed { xid, branch }).await;
+                // The transaction is now rollback-only, so fail the lock waits of its other sessions.
+                self.with(|state, memory| {
+                    let reason = state.transaction(xid).and_then(|tx| tx.rollback_only.clone());
+                    if let Some(reason) = reason {
+                        memory.waiters.decided(xid, &Refusal::RollbackOnly { reason });
+                    }
+                });
+                answer
+            }
+            Request::Commit { xid } => self.commit(xid).await,
+            Request::Rollback { xid, reason, wait } => self.rollback(xid, reason, wait).await,
+            Request::StatusOf { xid } => self.status_of(xid).await,
+        }
+    }
+
+    async fn propose(&self, entry: Entry) -> Answer {
+        self.proposer.propose(entry).await.map_or_else(unavailable, plain)
+    }
+
+    pub(super) async fn begin(&self, xid: Xid, name: String, timeout: Duration, tenant: &str) -> Answer {
+        let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
+            0 => DEFAULT_TIMEOUT_MS,
+            ms if ms > MAX_TIMEOUT_MS => {
+                let why = format!("timeout of {ms} ms exceeds the limit of {MAX_TIMEOUT_MS} ms");
+                return Answer::Refused(Refusal::Invalid(why));
+            }
+            ms => ms,
+        };
+        if name.len() > 256 {
+            return Answer::Refused(Refusal::Invalid("the transaction name exceeds 256 bytes".to_owned()));
+        }
+        let tenant = tenant.to_owned();
+        self.propose(Entry::BeginFor { xid, name, timeout_ms, tenant }).await
+    }
+
+    /// The status of a transaction. A final outcome never changes; any other status needs a linearizable
+    /// read.
+    pub async fn status_of(&self, xid: Xid) -> Answer {
+        let look = || self.node.read(|state| state.status(xid));
+        if let Some((status @ (TxStatus::Committed | TxStatus::RolledBack), reason)) = look() {
+            return Answer::Status(status, reason);
+        }
+        if let Err(why) = self.node.linearize().await {
+            return Answer::Unavailable(why);
+        }
+        match look() {
+            Some((status, reason)) => Answer::Status(status, reason),
+            None => Answer::Refused(Refusal::Unknown),
+        }
+    }
+
+    async fn register(self: &Arc<Self>, register: Register) -> Answer {
+        let Register { xid, branch, resource, lineage, keys, shared, wait, session } = register;
+        let count = keys.len() + shared.len();
+        if count > MAX_KEYS {
+            let why = format!("{count} locks in one branch exceed the limit of {MAX_KEYS}");
+            return Answer::Refused(Refusal::Invalid(why));
+        }
+        let deadline = Instant::now() + wait.min(MAX_LOCK_WAIT);
+        let connection = Connection::new(&resource, session);
+        let wants = || wants(&resource, &keys, &shared).collect();
+        let at = (resource.clone(), keys.clone(), shared.clone());
+        let entry = match (lineage, at) {
+            (Some(lineage), (resource, keys, shared)) => {
+                Entry::RegisterOn { xid, branch, resource, lineage, keys, shared }
+            }
+            (None, (resource, keys, shared)) => Entry::RegisterShared { xid, branch, resource, keys, shared },
+        };
+        let queued = self.memory().waiters.len() > 0;
+        // The renewal of a fence must not queue behind the requests that the fence blocks.
+        let renews = wait.is_zero() && shared.first().is_some_and(LockKey::is_fence);
+        let behind = (queued && !renews).then(wants).filter(|wants: &Vec<LockRequest>| {
+            self.with(|state, memory| memory.waiters.must_queue(xid, wants, state))
+        });
+        let mut wants = match behind {
+            Some(wants) => wants,
+            None => match self.propose(entry.clone()).await {
+                Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. })
+                    if !wait.is_zero() =>
+                {
+                    wants()
+                }
+                answer => {
+                    if queued && !keys.is_empty() {
+                        self.with(|state, memory| memory.waiters.granted(xid, state));
+                    }
+                    return answer;
+                }
+            },
+        };
+        loop {
+            let answer = self.wait_for_locks(xid, &wants, connection.clone(), &entry, deadline).await;
+            let Some(key) = new_fence(&answer, &wants) else { return answer };
+            // Queue as if for an exclusive lock on the fence's key, so that later fences queue behind this
+            // request.
+            wants.push(LockRequest {
+                lock: Lock { resource: resource.clone(), key: key.clone() },
+                shared: false,
+            });
+        }
+    }
+
+    async fn wait_for_locks(
+        self: &Arc<Self>,
+        xid: Xid,
+        wants: &[LockRequest],
+        connection: Option<Connection>,
+        entry: &Entry,
+        deadline: Instant,
+    ) -> Answer {
+        let joined = self.with(|state, memory| {
+            // Decided in the meantime: nothing would wake this request.
+            if let Some(tx) = state.transaction(xid).filter(|tx| tx.decision.is_some()) {
+                let (status, reason) = (tx.status(), tx.reason().to_owned());
+                return Err(Box::new(Refusal::Finished { status, reason }));
+            }
+            if let Some(reason) = state.transaction(xid).and_then(|tx| tx.rollback_only.clone()) {
+                return Err(Box::new(Refusal::RollbackOnly { reason }));
+            }
+            let holds = |tx: &Transaction| tx.branches.values().any(|b| b.every_key().next().is_some());
+            let holds_locks = state.transaction(xid).is_some_and(holds);
+            memory.waiters.join(xid, holds_locks, wants.to_vec(), connection, state)
+        });
+        let ticket = match joined {
+            Ok(place) => QueueGuard { leader: Arc::clone(self), place, since: Instant::now() },
+            Err(refusal) => return Answer::Refused(*refusal),
+        };
+        loop {
+            match tokio::time::timeout_at(deadline, ticket.place.wakeup.woken()).await {
+                Ok(Some(refusal)) => return Answer::Refused(refusal),
+                Ok(None) => {}
+                Err(_) => {
+                    let obstacle = self
+                        .with(|state, memory| memory.waiters.obstacle(xid, wants, ticket.place.id, state));
+                    return match obstacle {
+                        Some(refusal) => Answer::Refused(refusal),
+                        None => self.propose(entry.clone()).await,
+                    };
+                }
+            }
+            match self.propose(entry.clone()).await {
+                answer if new_fence(&answer, wants).is_some() => return answer,
+                Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }) => {}
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Waits until no other transaction holds a conflicting lock, by linearizable reads. The caller holds the
+    /// row locks in the database, so no transaction can lock those keys afterwards.
+    async fn check(self: &Arc<Self>, check: Check) -> Answer {
+        let count = check.keys.len() + check.shared.len();
+        if count > MAX_KEYS {
+            let why = format!("{count} keys in one check exceed the limit of {MAX_KEYS}");
+            return Answer::Refused(Refusal::Invalid(why));
+        }
+        let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
+        let connection = Connection::new(&check.resource, check.session);
+        let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
+        let more = tables || count > 1;
+        loop {
+            if let Err(why) = self.node.linearize().await {
+                return Answer::Unavailable(why);
+            }
+            let joined = self.with(|state, memory| {
+                #[cfg(feature = "planted-bugs")]
+                if super::stale::was_free(state, &check) {
+                    return Ok(None);
+                }
+                let Some((want, who)) = obstacle(state, &check) else { return Ok(None) };
+                if check.wait.is_zero() || Instant::now() >= deadline {
+                    let status = state.transaction(who).map_or(TxStatus::Active, Transaction::status);
+                    return Err(Box::new(conflict(&want.lock, who, status)));
+                }
+                if let Some(tx) =
+                    check.xid.and_then(|xid| state.transaction(xid)).filter(|tx| tx.decision.is_some())
+                {
+                    let (status, reason) = (tx.status(), tx.reason().to_owned());
+                    return Err(Box::new(Refusal::Finished { status, reason }));
+                }
+                let waiting = memory.checks.join(want, check.xid, more, state)?;
+                if let Some(xid) = check.xid {
+                    let want = &waiting.want;
+                    let reading = WaitingRead {
+                        behind: state.others(want, Some(xid)).into_iter().map(|(who, _)| who).collect(),
+                        refusal: conflict(&want.lock, who, TxStatus::Active),
+                        wakeup: Arc::clone(&waiting.wakeup),
+                        locks: true,
+                    };
+                    let graph = &mut memory.waiters.graph;
+                    connection.iter().for_each(|connection| graph.waits(connection.clone(), xid));
+                    graph.reader_waits(Party::Global(xid), waiting.id | OF_CHECKS, reading);
+                    memory.waiters.break_cycles_of(&Party::Global(xid), state);
+                } else if let Some(connection) = connection.clone() {
+                    let wakeup = Arc::clone(&waiting.wakeup);
+                    memory.waiters.graph.local_waits(connection.clone(), waiting.want.clone(), wakeup);
+                    if memory.waiters.graph.has_row_lock_waits() {
+                        memory.waiters.break_cycles_of(&Party::Local(connection), state);
+                    }
+                }
+                Ok(Some(waiting))
+            });
+            let standing = match joined {
+                Ok(None) => return Answer::Done,
+                Ok(Some(waiting)) => WaitGuard {
+                    leader: Arc::clone(self),
+                    waiting,
+                    xid: check.xid,
+                    connection: connection.clone(),
+                    since: Instant::now(),
+                },
+                Err(refusal) => return Answer::Refused(*refusal),
+            };
+            // Otherwise the key is free or the time is up. Check once more.
+            if let Ok(Some(refusal)) =
+                tokio::time::timeout_at(deadline, standing.waiting.wakeup.woken()).await
+            {
+                return Answer::Refused(refusal);
+            }
+        }
+    }
+
+    /// Decides to roll back, retries any blocked branches, and waits for the undo.
+    pub async fn rollback(self: &Arc<Self>, xid: Xid, reason: String, wait: Duration) -> Answer {
+        let mut watch = Watch::new(self, xid);
+        let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
+        failpoint::reach("tc.before_decide").await;
+        let mut answer = self.propose(Entry::Rollback { xid, reason: truncate_reason(reason) }).await;
+        failpoint::reach("tc.after_decide").await;
+        if let Answer::Status(TxStatus::Blocked, _) = answer {
+            answer = self.propose(Entry::Retry { xid }).await;
+        }
+        match answer {
+            Answer::Status(TxStatus::RollingBack, _) => {
+                self.undone(xid, &mut watch, Instant::now() + wait.min(MAX_ROLLBACK_WAIT)).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Waits until a rollback is finished or blocked, or the time is up.
+    pub(super) async fn undone(&self, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
+        loop {
+            match self.node.read(|state| state.status(xid)) {
+                Some((TxStatus::RollingBack, reason)) => {
+                    if tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
+                        return Answer::Status(TxStatus::RollingBack, reason);
+                    }
+                }
+                Some((status, reason)) => return Answer::Status(status, reason),
+                None => return Answer::Refused(Refusal::Unknown),
+            }
+        }
+    }
+}
+
+/// The fence that refused a request, unless the request already waits for it.
+fn new_fence<'a>(answer: &'a Answer, wants: &[LockRequest]) -> Option<&'a LockKey> {
+    let Answer::Refused(Refusal::Conflict { key, .. }) = answer else { return None };
+    (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
+}
+
+fn wants(resource: &str, keys: &[LockKey], shared: &[LockKey]) -> impl Iterator<Item = LockRequest> {
+    let want = move |key: &LockKey, shared| {
+        let lock = Lock { resource: resource.to_owned(), key: key.clone() };
+        LockRequest { lock, shared }
+    };
+    keys.iter().map(move |key| want(key, false)).chain(shared.iter().map(move |key| want(key, true)))
+}
+
+/// A conflicting key and its holder. Prefers a holder that is rolling back, because its undo may need the
+/// caller's row locks.
+pub(super) fn obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
+    let first = first_obstacle(state, check)?;
+    let is_undone = |xid: Xid| state.transaction(xid).is_some_and(|tx| tx.status() != TxStatus::Active);
+    if is_undone(first.1) || !state.unfinished().any(|(xid, _)| is_undone(xid)) {
+        return Some(first);
+    }
+    let lock = |key: LockKey| Lock { resource: check.resource.clone(), key };
+    let of = |key: &LockKey, shared| {
+        let who = state
+            .locks()
+            .hold(&check.resource, key)?
+            .conflicting(check.xid, shared)
+            .find(|who| is_undone(*who))?;
+        Some((LockRequest { lock: lock(key.clone()), shared }, who))
+    };
+    let by_key = check.keys.iter().find_map(|key| of(key, false));
+    let by_key = by_key.or_else(|| check.shared.iter().find_map(|key| of(key, true)));
+    let by_table = || {
+        state.unfinished().filter(|(xid, _)| Some(*xid) != check.xid && is_undone(*xid)).find_map(
+            |(xid, tx)| {
+                let mut branches = tx.branches.values().filter(|branch| branch.resource == check.resource);
+                let key = branches.find_map(|branch| match check.everything {
+                    true => branch.keys.first(),
+                    false => check.tables.iter().find_map(|table| branch.keys.first_of(table)),
+                })?;
+                state.locks().hold(&check.resource, &key.to_lock_key()).filter(|hold| hold.is_by(xid))?;
+                Some((LockRequest { lock: lock(key.to_lock_key()), shared: false }, xid))
+            },
+        )
+    };
+    by_key.or_else(by_table).or(Some(first))
+}
+
+/// The first conflicting key and its holder.
+fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
+    let conflicting = |key: &LockKey, shared| {
+        state.locks().hold(&check.resource, key)?.conflicting(check.xid, shared).next()
+    };
+    let want = |key: LockKey, shared| {
+        let lock = Lock { resource: check.resource.clone(), key };
+        LockRequest { lock, shared }
+    };
+    let of = |keys: &[LockKey], shared| {
+        keys.iter().find_map(|key| Some((want(key.clone(), shared), conflicting(key, shared)?)))
+    };
+    of(&check.keys, false).or_else(|| of(&check.shared, true)).or_else(|| {
+        let (locks, at) = (state.locks(), &check.resource);
+        let held = match check.everything {
+            true => locks.held_at(at, check.xid),
+            false => check.tables.iter().find_map(|table| locks.held_in(at, table, check.xid)),
+        };
+        let referred =
+            || check.referred.iter().find_map(|table| locks.held_exclusively_in(at, table, check.xid));
+        let held = held.map(|held| (held, false)).or_else(|| Some((referred()?, true)));
+        held.map(|((key, who), shared)| (want(key.to_lock_key(), shared), who))
+    })
+}
+
+/// Truncates a reason, which comes from a client and is retained for an hour.
+pub(super) fn truncate_reason(mut reason: String) -> String {
+    if reason.len() > 1024 {
+        let end = (0..=1024).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or_default();
+        reason.truncate(end);
+    }
+    reason
+}

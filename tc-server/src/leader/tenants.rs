@@ -1,0 +1,60 @@
+//! Tenant isolation. A transaction is visible only to the tenant that began it. For any other tenant, it is
+//! unknown.
+
+use super::Leader;
+use atone_protocol::messages::{Answer, FromProxy, Request};
+use atone_protocol::{Refusal, Xid};
+use std::sync::Arc;
+
+impl Leader {
+    /// Answers a tenant's request.
+    pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
+        match request {
+            request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
+            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, tenant).await,
+            request => self.answer(request).await,
+        }
+    }
+
+    /// Whether this message concerns another tenant's transaction.
+    pub fn is_foreign_to(&self, tenant: &str, message: &FromProxy) -> bool {
+        self.is_foreign(tenant, xid_of_message(message))
+    }
+
+    /// A local read is enough: a transaction's tenant never changes, and the leader knows every begun
+    /// transaction.
+    fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
+        let Some(xid) = xid else { return false };
+        self.node.read(|state| match state.transaction(xid) {
+            Some(tx) => tx.tenant != tenant,
+            // Only the outcome is retained, without the tenant.
+            None => !tenant.is_empty() && state.status(xid).is_some(),
+        })
+    }
+}
+
+fn xid_of_request(request: &Request) -> Option<Xid> {
+    match request {
+        Request::Register(register) => Some(register.xid),
+        Request::Check(check) => check.xid,
+        Request::CheckRead(check) => check.xid,
+        Request::Begin { xid, .. }
+        | Request::Failed { xid, .. }
+        | Request::Commit { xid }
+        | Request::Rollback { xid, .. }
+        | Request::StatusOf { xid } => Some(*xid),
+    }
+}
+
+/// Task reports need no check: a task goes only to proxies of its tenant (`proxies`), and its id is random.
+fn xid_of_message(message: &FromProxy) -> Option<Xid> {
+    match message {
+        FromProxy::Request(_, request) => xid_of_request(request),
+        FromProxy::BranchReport { xid, .. } => Some(*xid),
+        FromProxy::Stuck(stuck) => stuck.xid,
+        FromProxy::Bound(bound) => bound.xid,
+        FromProxy::Hello { .. } | FromProxy::GiveUp(_) | FromProxy::Primary(_) | FromProxy::Report { .. } => {
+            None
+        }
+    }
+}

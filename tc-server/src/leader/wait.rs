@@ -1,0 +1,98 @@
+//! Types shared by all kinds of waiters: what is waited for, who waits, and how a waiter is woken or failed.
+
+use crate::state::Lock;
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::Notify;
+
+/// A requested lock and its mode.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LockRequest {
+    pub lock: Lock,
+    pub shared: bool,
+}
+
+/// The view of the lock table that waiters need.
+pub(super) trait LockTable {
+    /// The holders that conflict with this request by `xid` (`None`: a local transaction), with their status.
+    fn others(&self, want: &LockRequest, xid: Option<Xid>) -> Vec<(Xid, TxStatus)>;
+
+    /// Whether `xid` already holds the lock in either mode.
+    fn holds(&self, lock: &Lock, xid: Xid) -> bool;
+}
+
+/// A borrowed lock table.
+pub(super) type Held<'a> = &'a dyn LockTable;
+
+/// A connection to a database, identified by the database's connection id.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Connection {
+    pub resource: String,
+    pub number: u64,
+}
+
+impl Connection {
+    /// `None` if the id is unknown (0).
+    pub fn new(resource: &str, number: u64) -> Option<Self> {
+        (number != 0).then(|| Self { resource: resource.to_owned(), number })
+    }
+}
+
+/// A node of the wait-for graph.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Party {
+    /// A global transaction, with all its sessions.
+    Global(Xid),
+    /// A session outside any global transaction.
+    Local(Connection),
+}
+
+impl fmt::Display for Party {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Global(xid) => write!(f, "{xid}"),
+            Self::Local(Connection { resource, number }) => write!(f, "connection {number} of {resource}"),
+        }
+    }
+}
+
+/// Wakes or fails one waiter.
+#[derive(Debug, Default)]
+pub(super) struct Wakeup {
+    woken: Notify,
+    verdict: Mutex<Option<Refusal>>,
+}
+
+impl Wakeup {
+    /// Waits to be woken. `None` means try again.
+    pub async fn woken(&self) -> Option<Refusal> {
+        self.woken.notified().await;
+        self.verdict.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    /// Wakes the waiter to try again.
+    pub fn wake(&self) {
+        self.woken.notify_one();
+    }
+
+    pub fn fail(&self, refusal: Refusal) {
+        self.verdict.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(refusal);
+        self.woken.notify_one();
+    }
+}
+
+pub(super) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Refusal {
+    Refusal::Conflict { key: lock.key.clone(), holder, holder_status, deadlock: Vec::new() }
+}
+
+/// Adds the wait-for cycle to a conflict.
+pub(super) fn with_cycle(refusal: Refusal, cycle: &[Party]) -> Refusal {
+    match refusal {
+        Refusal::Conflict { key, holder, holder_status, .. } => {
+            let deadlock = cycle.iter().map(Party::to_string).collect();
+            Refusal::Conflict { key, holder, holder_status, deadlock }
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,159 @@
+//! The gRPC and HTTP listeners: accepting connections, TLS handshakes and peer identity. The services
+//! authorize requests.
+
+mod connection;
+mod plaintext;
+
+pub(crate) use connection::{Connection, RemoteAddr};
+
+use atone_protocol::socket;
+use atone_protocol::tls::{Peer, Tls, explain};
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+
+/// Maximum concurrent TLS handshakes. Further connections wait in the backlog.
+const HANDSHAKES: usize = 1024;
+/// Timeout of a handshake.
+const HANDSHAKE: Duration = Duration::from_secs(5);
+/// The same error from the same host is logged once in this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum hosts whose last error is remembered.
+const MAX_LOGGED_HOSTS: usize = 1_000;
+/// Maximum HTTP connections, so that idle clients cannot use up the file descriptors that the Raft log needs.
+const MAX_HTTP_CONNECTIONS: usize = 1000;
+/// The first byte of a TLS handshake.
+const HANDSHAKE_RECORD: u8 = 0x16;
+
+/// The clients that a port serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// Proxies and nodes, over gRPC with client certificates.
+    Peers,
+    /// Operators and monitoring, over HTTP.
+    Operators,
+}
+
+/// A listening port.
+pub(crate) struct Acceptor {
+    listener: TcpListener,
+    audience: Audience,
+    tls: Option<Arc<Tls>>,
+    handshakes: FuturesUnordered<BoxFuture<'static, Handshake>>,
+    /// The last error logged for each host, and when.
+    logged: BTreeMap<IpAddr, (String, Instant)>,
+    slots: Arc<Semaphore>,
+}
+
+/// The result of a handshake. The error is `None` if the client sent nothing, as port probes do.
+type Handshake = (SocketAddr, Result<Connection, Option<String>>);
+
+impl Acceptor {
+    pub(crate) fn new(listener: TcpListener, audience: Audience, tls: Option<Arc<Tls>>) -> Self {
+        let slots =
+            if audience == Audience::Operators { MAX_HTTP_CONNECTIONS } else { Semaphore::MAX_PERMITS };
+        let (handshakes, slots) = (FuturesUnordered::new(), Arc::new(Semaphore::new(slots)));
+        Self { listener, audience, tls, handshakes, logged: BTreeMap::new(), slots }
+    }
+
+    /// Accepts the next connection. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES => match accepted {
+                    Ok((socket, from)) => {
+                        socket::set(&socket);
+                        let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() else {
+                            self.log_refusal(from, format!("too many connections (limit {MAX_HTTP_CONNECTIONS})"));
+                            continue;
+                        };
+                        let Some(tls) = &self.tls else { return (self.configure(Connection::plain(socket, slot)), from) };
+                        let config = if self.audience == Audience::Peers { tls.for_peers() } else { tls.for_operators() };
+                        self.handshakes.push(handshake((socket, slot), from, config, self.audience).boxed());
+                    }
+                    Err(error) => {
+                        // Most likely out of file descriptors. Existing connections continue.
+                        tracing::error!(%error, "cannot accept a connection");
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                },
+                Some((from, done)) = self.handshakes.next() => match done {
+                    Ok(connection) => return (self.configure(connection), from),
+                    Err(Some(why)) => self.log_refusal(from, why),
+                    Err(None) => {}
+                },
+            }
+        }
+    }
+
+    fn configure(&self, connection: Connection) -> Connection {
+        if self.audience == Audience::Operators { connection.with_idle_timeout() } else { connection }
+    }
+
+    /// Logs a refused connection. Repeats go to debug level, because proxies keep reconnecting.
+    fn log_refusal(&mut self, from: SocketAddr, why: String) {
+        let now = Instant::now();
+        self.logged.retain(|_, (_, at)| now - *at < LOG_INTERVAL);
+        let known = self.logged.get(&from.ip()).is_some_and(|(logged, _)| *logged == why);
+        if known || self.logged.len() >= MAX_LOGGED_HOSTS {
+            tracing::debug!(%from, "connection refused: {why}");
+        } else {
+            tracing::warn!(%from, "connection refused: {why}");
+            self.logged.insert(from.ip(), (why, now));
+        }
+    }
+
+    /// The accepted connections as a stream, for tonic.
+    pub(crate) fn connections(self) -> impl Stream<Item = io::Result<Connection>> {
+        futures_util::stream::unfold(self, |mut acceptor| async {
+            Some((Ok(acceptor.next().await.0), acceptor))
+        })
+    }
+}
+
+async fn handshake(
+    (socket, slot): (TcpStream, OwnedSemaphorePermit),
+    from: SocketAddr,
+    config: Arc<ServerConfig>,
+    audience: Audience,
+) -> Handshake {
+    let mut first = [0];
+    let Ok(Ok(1)) = tokio::time::timeout(HANDSHAKE, socket.peek(&mut first)).await else {
+        return (from, Err(None));
+    };
+    let connection =
+        tokio::time::timeout(HANDSHAKE, negotiate((socket, slot), first[0], config, audience)).await;
+    let connection = connection.unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()));
+    (from, connection.map_err(Some))
+}
+
+async fn negotiate(
+    (mut socket, slot): (TcpStream, OwnedSemaphorePermit),
+    first: u8,
+    config: Arc<ServerConfig>,
+    audience: Audience,
+) -> Result<Connection, String> {
+    if first != HANDSHAKE_RECORD {
+        // The explanation is best effort.
+        let _ = plaintext::answer(&mut socket, audience).await;
+        return Err("the client does not use TLS".to_owned());
+    }
+    let stream = TlsAcceptor::from(config).accept(socket).await.map_err(|error| explain(&error))?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let peer = match (audience, shown) {
+        (Audience::Operators, _) => Peer::Anonymous,
+        (Audience::Peers, Some(certificate)) => Peer::of_certificate(certificate)?,
+        // Unreachable in practice: the handshake requires a certificate.
+        (Audience::Peers, None) => return Err("the client sent no certificate".to_owned()),
+    };
+    Ok(Connection::encrypted(stream, peer, slot))
+}

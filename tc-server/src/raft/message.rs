@@ -1,0 +1,165 @@
+//! Messages between the nodes of a cluster, encoded as a version byte and postcard. The order of fields and
+//! variants must not change.
+//!
+//! `peers` transports them, and `Node::answer` and `cluster` handle them.
+
+use super::TypeConfig;
+use super::identity::ClusterId;
+use openraft::error::{InstallSnapshotError, RaftError};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The format version. A later release must keep writing this one until all nodes are upgraded.
+pub const VERSION: u8 = 1;
+
+/// An addressed request. The address lets a wiped node, or another node at the same network address, reject
+/// it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PeerMessage {
+    /// The sender's cluster.
+    pub cluster: ClusterId,
+    /// The sender's node id.
+    pub from: u64,
+    /// The recipient's node id.
+    pub to: u64,
+    /// The request.
+    pub request: PeerRequest,
+}
+
+/// A request from one node to another.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PeerRequest {
+    /// Raft's AppendEntries. Without entries it is a heartbeat.
+    Append(AppendEntriesRequest<TypeConfig>),
+    /// Raft's RequestVote.
+    Vote(VoteRequest<u64>),
+    /// A chunk of Raft's InstallSnapshot.
+    Snapshot(InstallSnapshotRequest<TypeConfig>),
+    /// Asks a node to describe itself. `cluster`, `from` and `to` are ignored.
+    Describe,
+    /// Tells a node without an identity to become node `to` of `cluster`.
+    Join,
+    /// Tells a node that it was removed.
+    Leave,
+    /// Tells a node to start an election now, for a leadership transfer.
+    TimeoutNow,
+    /// The last committed index that each node has acknowledged.
+    Acknowledged(BTreeMap<u64, u64>),
+}
+
+/// The reply to a [`PeerRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PeerReply {
+    /// To `Append`.
+    Append(Result<AppendEntriesResponse<u64>, RaftError<u64>>),
+    /// To `Vote`.
+    Vote(Result<VoteResponse<u64>, RaftError<u64>>),
+    /// To `Snapshot`.
+    Snapshot(Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>),
+    /// To `Describe`.
+    Node(Description),
+    /// The request succeeded.
+    Done,
+    /// The request was refused for this reason, and nothing was done.
+    Refused(String),
+}
+
+/// A node as it describes itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// Its cluster id and node id; `None` while it waits to join.
+    pub member_of: Option<(ClusterId, u64)>,
+    /// Its HTTP address.
+    pub http: String,
+    /// Its software version.
+    pub release: String,
+    /// The last entry it has applied.
+    pub applied: u64,
+    /// The last committed index that it knows each node to have acknowledged.
+    pub reached: BTreeMap<u64, u64>,
+}
+
+/// Why a peer message cannot be decoded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// It has another format version.
+    #[error("the peer uses peer protocol version {0}, this node {VERSION}: upgrade one release at a time")]
+    Version(u8),
+    /// It is malformed.
+    #[error("malformed peer message")]
+    Damaged,
+}
+
+/// Encodes a request or reply.
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    // Only a type of unknown length can fail, and these messages have none. An empty result would fail to
+    // decode.
+    postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
+}
+
+/// Decodes a request or reply. Never panics.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match bytes.split_first() {
+        Some((&VERSION, body)) => postcard::from_bytes(body).map_err(|_| DecodeError::Damaged),
+        Some((other, _)) => Err(DecodeError::Version(*other)),
+        None => Err(DecodeError::Damaged),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_round_trips_and_another_version_is_reported() {
+        let reached = BTreeMap::from([(1, 70), (2, 71)]);
+        let message = PeerMessage {
+            cluster: ClusterId::random(),
+            from: 1,
+            to: 2,
+            request: PeerRequest::Acknowledged(reached.clone()),
+        };
+        let mut bytes = encode(&message);
+        let read: PeerMessage = decode(&bytes).unwrap();
+        assert!(read.cluster == message.cluster && (read.from, read.to) == (1, 2));
+        assert!(matches!(read.ask, PeerRequest::Acknowledged(decoded) if decoded == reached));
+        bytes[0] = 9;
+        assert_eq!(decode::<PeerMessage>(&bytes).unwrap_err(), DecodeError::Version(9));
+        assert_eq!(decode::<PeerMessage>(&[]).unwrap_err(), DecodeError::Damaged);
+        assert_eq!(decode::<PeerMessage>(&[VERSION, 1]).unwrap_err(), DecodeError::Damaged);
+    }
+
+    /// During a rolling upgrade, nodes of two releases exchange these bytes.
+    #[test]
+    fn the_encoding_is_stable() {
+        let cluster = ClusterId::try_from("0000000000000abc".to_owned()).unwrap();
+        let message = |request| encode(&PeerMessage { cluster, from: 1, to: 2, request });
+        let node = Description {
+            member_of: Some((cluster, 3)),
+            http: "http://a:1".into(),
+            release: "0.1.0".into(),
+            applied: 300,
+            reached: BTreeMap::from([(1, 7)]),
+        };
+        let vote = || VoteRequest { vote: openraft::Vote::new(5, 1), last_log_id: None };
+        let bytes = [
+            message(PeerRequest::Vote(vote())),
+            message(PeerRequest::Describe),
+            message(PeerRequest::Join),
+            message(PeerRequest::Leave),
+            message(PeerRequest::TimeoutNow),
+            message(PeerRequest::Acknowledged(BTreeMap::from([(1, 70)]))),
+            encode(&PeerReply::Node(node)),
+            encode(&PeerReply::Done),
+            encode(&PeerReply::Refused("why".into())),
+        ];
+        let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let decoded: Vec<String> = bytes.iter().map(hex).collect();
+        assert_eq!(decoded, include_str!("../../tests/golden/letters.txt").lines().collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,137 @@
+//! Loads and validates a data directory before the node starts, and checks with its peers that it has lost no
+//! acknowledged entry.
+
+use super::acknowledged::Acknowledged;
+use super::directory::Directory;
+use super::identity::Identity;
+use super::message::{PeerMessage, PeerReply, PeerRequest};
+use super::node::NodeError;
+use super::peers::Peers;
+use super::recover::Recovered;
+use super::segments::Segments;
+use super::snapshot::{self, Image};
+use openraft::EntryPayload;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Peers are polled at this interval without a limit: without a majority the node could do nothing anyway.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A directory's log and snapshot.
+pub struct LoadedNode {
+    pub(super) image: Option<Image>,
+    pub(super) recovered: Recovered,
+    pub(super) segments: Segments,
+}
+
+impl LoadedNode {
+    /// Reads both, and reports corruption.
+    pub fn read(directory: &Directory) -> Result<Self, NodeError> {
+        let path = directory.path();
+        let image = snapshot::load(path)?;
+        let (segments, recovered) = Segments::open(&path.join("log"))?;
+        let covered = image.as_ref().and_then(|image| image.meta.last_log_id);
+        if let Some(purged) = recovered.purged
+            && covered.is_none_or(|covered| covered.index < purged.index)
+        {
+            return Err(NodeError::Gap { path: path.to_owned(), log: purged.index });
+        }
+        let first = recovered.entries.keys().next().copied();
+        let begins = recovered.purged.map_or(0, |purged| purged.index + 1);
+        if first.is_some_and(|first| first != begins) || (image.is_some() && recovered.vote.is_none()) {
+            return Err(NodeError::Incomplete(path.join("log")));
+        }
+        Ok(Self { image, recovered, segments })
+    }
+
+    /// The voters' addresses by node id, from the latest membership.
+    pub fn voters(&self) -> BTreeMap<u64, String> {
+        let logged = self.recovered.entries.values().rev().find_map(|entry| match &entry.payload {
+            EntryPayload::Membership(membership) => Some(membership),
+            EntryPayload::Blank | EntryPayload::Normal(_) => None,
+        });
+        let kept = self.image.as_ref().map(|image| image.meta.last_membership.membership());
+        let Some(membership) = logged.or(kept) else { return BTreeMap::new() };
+        let voters: BTreeSet<u64> = membership.voter_ids().collect();
+        let nodes = membership.nodes().filter(|(id, _)| voters.contains(id));
+        nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
+    }
+
+    /// Forgets that this node won its last election, if there are other voters. Its vote for itself stays.
+    ///
+    /// Otherwise it would continue in its old term. Its heartbeats would prevent an election while it applies
+    /// its log and serves no requests.
+    pub(super) fn resign(&mut self, me: u64) {
+        let voters = self.voters();
+        if let Some(vote) = &mut self.recovered.vote
+            && vote.leader_id.node_id == me
+            && voters.contains_key(&me)
+            && voters.len() > 1
+        {
+            vote.committed = false;
+        }
+    }
+
+    /// The last index in the log or the snapshot.
+    fn last(&self) -> u64 {
+        let logged = self.recovered.entries.keys().next_back().copied();
+        let kept = self.image.as_ref().and_then(|image| image.meta.last_log_id).map(|id| id.index);
+        logged.max(kept).unwrap_or_default()
+    }
+
+    /// Waits until enough peers for a majority confirm that this node has every entry it acknowledged. A
+    /// report from the leader is also enough, because all the old peers may have been replaced.
+    pub async fn admitted(
+        &self,
+        me: Identity,
+        peers: &Peers,
+        acknowledged: &Acknowledged,
+    ) -> Result<(), NodeError> {
+        let (here, mut others) = (self.last(), self.voters());
+        let majority = others.len() / 2 + 1;
+        others.remove(&me.node);
+        let mut answered = BTreeSet::from([me.node]);
+        let mut waiting = false;
+        loop {
+            for (node, address) in &others {
+                if answered.contains(node) {
+                    continue;
+                }
+                let message = PeerMessage {
+                    cluster: me.cluster,
+                    from: me.node,
+                    to: *node,
+                    request: PeerRequest::Describe,
+                };
+                if let Ok(PeerReply::Node(there)) = peers.ask(address, &message, PEER_TIMEOUT).await {
+                    let of_ours = there.member_of.is_some_and(|(cluster, _)| cluster == me.cluster);
+                    check_not_stale(me, here, there.reached.get(&me.node).filter(|_| of_ours))?;
+                    // A different node at that address knows nothing about this one.
+                    if there.member_of == Some((me.cluster, *node)) {
+                        answered.insert(*node);
+                    }
+                }
+            }
+            if answered.len() >= majority || acknowledged.heard() {
+                return check_not_stale(me, here, acknowledged.known().get(&me.node));
+            }
+            if !waiting {
+                let waits: Vec<_> = others.values().map(String::as_str).collect();
+                tracing::info!("waiting for other nodes of the cluster: {}", waits.join(", "));
+                waiting = true;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Fails if this node's log ends at `here` but a peer knows that it acknowledged more.
+fn check_not_stale(me: Identity, here: u64, reached: Option<&u64>) -> Result<(), NodeError> {
+    match reached {
+        Some(reached) if *reached > here => {
+            Err(NodeError::Restored { node: me.node, here, reached: *reached })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
