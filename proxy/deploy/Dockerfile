@@ -1,8 +1,9 @@
-# A proxy. From the root of the repository: docker build -f proxy/deploy/Dockerfile -t atone-proxy .
-# Run it with a folder that holds proxy.toml, in which http and listen are 0.0.0.0:…, since only then the container's ports lead
-# there; paths of certificates and passwords are relative to the folder:
-# chown -R 8091 atone
-# docker run -v ./atone:/etc/atone:ro -v atone-proxy:/var/lib/atone -p 13306:13306 -p 7092:7092 atone-proxy
+# The proxy's image. Build it from the repository root:
+#   docker build -f proxy/deploy/Dockerfile -t atone-proxy .
+# Put proxy.toml into a directory ./atone. Set http and each listen to 0.0.0.0:PORT, so that published ports work.
+# Paths of certificates and passwords are relative to that directory. Then:
+#   chown -R 8091 atone
+#   docker run -v ./atone:/etc/atone:ro -v atone-proxy:/var/lib/atone -p 13306:13306 -p 7092:7092 atone-proxy
 FROM rust:1-bookworm AS build
 WORKDIR /atone
 COPY . .
@@ -13,14 +14,14 @@ RUN apt-get update && apt-get install --yes --no-install-recommends curl && rm -
 RUN useradd --uid 8091 --home-dir /var/lib/atone --create-home atone
 COPY --from=build /atone/target/release/atone-proxy /atone/target/release/atone /usr/local/bin/
 USER atone
-# The coordinator inside, if there is no other, keeps its state here: data_dir = "/var/lib/atone/data".
+# For an embedded coordinator, set data_dir = "/var/lib/atone/data".
 VOLUME /var/lib/atone
 WORKDIR /etc/atone
 # http of proxy.toml.
 EXPOSE 7092
-# Alive is enough to be left running; whether it is ready asks who sends it clients.
+# Checks liveness. Load balancers check readiness at /v1/health.
 HEALTHCHECK CMD ["curl", "--fail", "--silent", "--max-time", "3", "http://127.0.0.1:7092/v1/health/alive"]
-# More than drain_timeout_s: docker stop --time 40
+# Allow more time than drain_timeout_s: docker stop --time 40
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["atone-proxy"]
 CMD ["--config", "/etc/atone/proxy.toml"]

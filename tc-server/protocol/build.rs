@@ -1,4 +1,4 @@
-//! Compiles the wire contract. protox reads the .proto in Rust, so that no `protoc` need be installed.
+//! Compiles the protocol. protox parses the .proto in Rust, so the build needs no `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto/atone.proto");
