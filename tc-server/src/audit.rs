@@ -212,15 +212,15 @@ mod tests {
         std::mem::forget(audit.begin(&event(3)).unwrap());
         first.ended("blocked");
         drop(audit.begin(&event(1)).unwrap());
-        let told = |xid, limit| {
+        let reported = |xid, limit| {
             let events = audit.latest(xid, limit).unwrap();
             events.iter().map(|d| format!("{} {}", d["xid"], d["outcome"])).collect::<Vec<_>>()
         };
-        let all = told(None, 10);
+        let all = reported(None, 10);
         assert!(all[0].contains("did not wait"), "{all:?}");
         assert_eq!(all[1..], ["\"X3\" null", "\"X2\" \"rolled_back\"", "\"X1\" \"blocked\""]);
-        assert_eq!(told(None, 2).len(), 2);
-        assert_eq!(told(Some("X2"), 10), ["\"X2\" \"rolled_back\""]);
+        assert_eq!(reported(None, 2).len(), 2);
+        assert_eq!(reported(Some("X2"), 10), ["\"X2\" \"rolled_back\""]);
     }
 
     #[test]

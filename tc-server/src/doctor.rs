@@ -100,14 +100,14 @@ mod tests {
         assert!(fine.len() == 5 && fine.iter().all(Result::is_ok), "{fine:?}");
         let left = std::fs::read_dir(directory.path()).unwrap().count();
         assert_eq!(left, 0, "a file created by root would stop the coordinator from starting");
-        for (text, told) in [
+        for (text, reported) in [
             ("listn = 1".to_owned(), "listn"),
             (format!("{data}\nhttp = \"{at}\"\nlisten = \"127.0.0.1:0\""), "http = "),
             (format!("{data}\nlisten = \"0.0.0.0:0\"\nhttp = \"127.0.0.1:0\""), "add [tls]"),
         ] {
             let found = check_text(&text);
             let remedy: Vec<_> = found.iter().filter_map(|found| found.as_ref().err()).collect();
-            assert!(remedy.len() == 1 && remedy[0].contains(told), "{text}: {found:?}");
+            assert!(remedy.len() == 1 && remedy[0].contains(reported), "{text}: {found:?}");
         }
     }
 }

@@ -150,7 +150,7 @@ async fn negotiate(
     let stream = TlsAcceptor::from(config).accept(socket).await.map_err(|error| explain(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let peer = match (audience, shown) {
-        (Audience::Operators, _) => Peer::Anonymous,
+        (Audience::Operators, _) => Peer::Anybody,
         (Audience::Peers, Some(certificate)) => Peer::of_certificate(certificate)?,
         // Unreachable in practice: the handshake requires a certificate.
         (Audience::Peers, None) => return Err("the client sent no certificate".to_owned()),

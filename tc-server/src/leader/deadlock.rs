@@ -215,17 +215,17 @@ impl Graph {
 
     /// Drops the reports of a disconnected proxy.
     pub fn forget(&mut self, reporter: SessionId) {
-        let told = self.stuck.iter().filter(|(_, stuck)| stuck.reporter == reporter);
-        for connection in told.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
+        let reported = self.stuck.iter().filter(|(_, stuck)| stuck.reporter == reporter);
+        for connection in reported.map(|(connection, _)| connection.clone()).collect::<Vec<_>>() {
             self.remove(&connection);
         }
         self.queries.forget(reporter);
     }
 
     pub(super) fn owner(&self, connection: &Connection) -> Party {
-        let told = self.stuck.get(connection).and_then(|stuck| stuck.xid);
+        let reported = self.stuck.get(connection).and_then(|stuck| stuck.xid);
         let queued = || self.queued.get(connection).copied();
-        match told.or_else(queued).or_else(|| self.queries.bound(connection)) {
+        match reported.or_else(queued).or_else(|| self.queries.bound(connection)) {
             Some(xid) => Party::Global(xid),
             None => Party::Local(connection.clone()),
         }

@@ -127,7 +127,7 @@ mod tests {
         let mut bytes = encode(&message);
         let read: PeerMessage = decode(&bytes).unwrap();
         assert!(read.cluster == message.cluster && (read.from, read.to) == (1, 2));
-        assert!(matches!(read.ask, PeerRequest::Acknowledged(decoded) if decoded == reached));
+        assert!(matches!(read.request, PeerRequest::Acknowledged(decoded) if decoded == reached));
         bytes[0] = 9;
         assert_eq!(decode::<PeerMessage>(&bytes).unwrap_err(), DecodeError::Version(9));
         assert_eq!(decode::<PeerMessage>(&[]).unwrap_err(), DecodeError::Damaged);

@@ -1,4 +1,5 @@
-//! A person ends a blocked branch over the HTTP API: what is asked of proxies, what is refused, and what is noted.
+//! An operator resolves a blocked branch over the HTTP API: the tasks sent to proxies, the refusals, and the
+//! audit log.
 
 use crate::common;
 use crate::common::*;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
-/// A transaction whose only branch is blocked, and the page of that branch.
+/// A transaction whose only branch is blocked, and the path of that branch.
 async fn blocked(client: &Client) -> (Xid, BranchId, String) {
     let (xid, b) = (begin(client).await, branch());
     client.register(register(xid, b, &[41], Duration::ZERO)).await.unwrap();
@@ -39,7 +40,7 @@ async fn status(running: &Running, xid: Xid) -> (Value, Value) {
 }
 
 #[tokio::test]
-async fn each_way_ends_the_branch_and_is_told_and_noted() {
+async fn each_resolution_ends_the_branch_and_is_audited() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let (client, mut tasks) = proxy(&running).answering(is_blocked);
@@ -56,11 +57,13 @@ async fn each_way_ends_the_branch_and_is_told_and_noted() {
         let told = shown["timeline"].as_array().unwrap().iter().find(|e| e["event"] == "resolve").unwrap();
         assert_eq!(told["detail"], format!("{how} by anna: counted  by hand"));
         let (_, audit) = get(&running, &format!("/v1/audit?xid={xid}")).await;
-        let deed = &audit["audit"][0];
-        let seen = ["action", "who", "why", "outcome"].map(|field| deed[field].as_str().unwrap_or_default());
+        let event = &audit["audit"][0];
+        let seen = ["action", "who", "why", "outcome"].map(|field| event[field].as_str().unwrap_or_default());
         assert_eq!(seen, [&format!("resolve {how}"), "anna", "counted  by hand", "done"]);
-        assert!(deed["peer"].as_str().unwrap().starts_with("127.0.0.1:") && deed["branch"] == b.to_string());
-        // The same again is answered the same, another decision comes too late.
+        assert!(
+            event["peer"].as_str().unwrap().starts_with("127.0.0.1:") && event["branch"] == b.to_string()
+        );
+        // Repeating the resolution gives the same answer. A different one is too late.
         assert_eq!(post(&running, &format!("{page}/resolve"), &body(how)).await.0, 200);
         let (code, late) = post(&running, &format!("{page}/resolve"), &body("retry")).await;
         assert!(code == 409 && late["error"].as_str().unwrap().contains("already done"), "{late}");
@@ -98,7 +101,7 @@ async fn a_decision_outlives_the_coordinator_and_its_proxies() {
             first
         };
         let ((xid, b, page), first) = tokio::join!(blocked(&client), blocking);
-        // The proxy dies before it is told; nobody is there when the person decides.
+        // The proxy dies first, so none is connected when the operator decides.
         first.kill();
         drop(client);
         until("the proxy is gone", async || {
@@ -119,7 +122,7 @@ async fn a_decision_outlives_the_coordinator_and_its_proxies() {
         let mut second = proxy(&running);
         let task = second.task().await;
         assert_eq!((task.branch, task.kind), (b, kind));
-        // That one dies with the task; the next gets the same.
+        // That proxy dies with the task, and the next one gets it again.
         second.kill();
         let mut third = proxy(&running);
         let task = third.task().await;
@@ -134,7 +137,7 @@ async fn a_decision_outlives_the_coordinator_and_its_proxies() {
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused_and_changes_nothing() {
+async fn invalid_resolutions_change_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let (client, _tasks) = proxy(&running).answering(is_blocked);
@@ -197,13 +200,13 @@ fn looked(task: &Task) -> TaskOutcome {
 }
 
 #[tokio::test]
-async fn rows_are_told_by_a_proxy_that_reaches_them() {
+async fn rows_are_read_through_a_proxy() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let (client, _tasks) = proxy(&running).answering(looked);
     let (xid, b, page) = blocked(&client).await;
     let (code, told) = get(&running, &format!("{page}/rows?limit=7&all=true")).await;
-    // A row that is not there has no value, not even NULL.
+    // A missing row has no value, not even NULL.
     let column = json!({ "column": "v", "before": "10", "after": null, "differs": true });
     let row = json!({ "table": "shop.item", "key": "41", "state": "changed", "columns": [column] });
     let wanted = json!({ "xid": xid.to_string(), "branch": b.to_string(), "resource": "orders", "status": "blocked",
@@ -220,14 +223,14 @@ async fn rows_are_told_by_a_proxy_that_reaches_them() {
         let (found, answer) = get(&running, &path).await;
         assert!(found == code && answer["error"].is_string(), "{path}: {found} {answer}");
     }
-    // The look is no part of the story.
+    // An inspection does not appear in the timeline.
     let (_, shown) = get(&running, &format!("/v1/transactions/{xid}")).await;
     assert_eq!(shown["timeline"].as_array().unwrap().len(), 4, "{shown}");
     running.stop().await;
 }
 
 #[tokio::test]
-async fn rows_that_nobody_can_read_are_an_error_that_says_so() {
+async fn unreadable_rows_give_the_reason() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let stranger = Proxy::new(&running.grpc.to_string(), &["stock"], "p1");
@@ -253,7 +256,7 @@ async fn rows_that_nobody_can_read_are_an_error_that_says_so() {
         near.client.report(task.id, TaskOutcome::Retry("table is locked".into()), "");
     };
     tokio::join!(failed("table is locked"), cannot);
-    // What was seen on a primary of former times is nothing.
+    // Rows read from a former primary are discarded.
     let late = async {
         let task = near.task().await;
         near.client.report(task.id, looked(&task), "p0");
@@ -263,7 +266,7 @@ async fn rows_that_nobody_can_read_are_an_error_that_says_so() {
 }
 
 #[tokio::test]
-async fn nothing_is_done_by_force_that_cannot_be_noted() {
+async fn an_action_is_refused_if_it_cannot_be_audited() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let (client, _tasks) = proxy(&running).answering(is_blocked);
@@ -289,7 +292,7 @@ async fn nothing_is_done_by_force_that_cannot_be_noted() {
     assert_eq!(status(&running, active).await.0, "active");
     let (_, page) = get(&running, "/v1/transactions?status=active").await;
     assert_eq!(page["transactions"].as_array().unwrap().len(), 1);
-    // With room for it again all goes on.
+    // Once the audit log is writable, actions work again.
     [log, &requests].iter().for_each(|log| std::fs::remove_dir(log).unwrap());
     assert_eq!(post(&running, &format!("/v1/transactions/{active}/rollback"), "").await.0, 200);
     let text = std::fs::read_to_string(log).unwrap();
@@ -304,7 +307,7 @@ async fn nothing_is_done_by_force_that_cannot_be_noted() {
 }
 
 #[tokio::test]
-async fn what_programs_do_with_their_own_transactions_pushes_no_deed_out() {
+async fn application_requests_have_their_own_log() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = Proxy::new(&running.grpc.to_string(), &["orders"], "p1").client;
@@ -318,14 +321,14 @@ async fn what_programs_do_with_their_own_transactions_pushes_no_deed_out() {
         assert_eq!(post(&running, &format!("/v1/transactions/{xid}/{end}"), "").await.0, 200);
         begun.push(xid);
     }
-    // Whoever says who he is, is a person.
+    // A request with `by` counts as an operator action.
     let (_, page) = post(&running, "/v1/transactions", "").await;
     let own = page["xid"].as_str().unwrap();
     assert_eq!(post(&running, &rollback(own), r#"{"by": "anna"}"#).await.0, 200);
     let deeds = async |query: &str| {
         let (_, page) = get(&running, &format!("/v1/audit?{query}")).await;
         let deeds = page["audit"].as_array().unwrap().iter();
-        deeds.map(|deed| deed["xid"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+        deeds.map(|event| event["xid"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(deeds("forced=true").await, [own.to_owned(), stuck.to_string()]);
     assert_eq!(deeds("").await.len(), 7);

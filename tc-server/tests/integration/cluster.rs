@@ -1,4 +1,4 @@
-//! Several coordinators that are one: real processes that are killed, restarted, added, removed, wiped and restored.
+//! A cluster of real processes that are killed, restarted, added, removed, wiped and restored.
 
 use crate::common::load::Load;
 use crate::common::process::{Coordinator, atone, printed, refused};
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Nodes by their index; each keeps its address for ever.
+/// The nodes by index. Each keeps its address across restarts.
 struct Nodes {
     directories: Vec<TempDir>,
     running: Vec<Option<Coordinator>>,
@@ -20,12 +20,12 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// As a person does it: all wait, one is told to begin.
+    /// Starts all nodes with `join = true`, and runs `atone cluster init`.
     fn begin(count: usize) -> Self {
         Self::called("127.0.0.1", count)
     }
 
-    /// The others are called by this name.
+    /// Adds the other nodes under this host name.
     fn called(host: &str, count: usize) -> Self {
         let directories: Vec<_> = (0..count).map(|_| tempfile::tempdir().unwrap()).collect();
         let running: Vec<_> =
@@ -39,13 +39,13 @@ impl Nodes {
         Self { directories, running: running.into_iter().map(Some).collect(), grpc }
     }
 
-    /// Any that runs: the command line finds the leader from there.
+    /// The HTTP address of any running node. The CLI finds the leader from there.
     fn http(&self) -> String {
         let all: Vec<_> = self.running.iter().flatten().map(|node| node.http.clone()).collect();
         all.join(",")
     }
 
-    /// None while no node can say.
+    /// `None` while no node can answer.
     fn status(&self) -> Option<Value> {
         let told = atone(&self.http(), &["--json", "cluster", "status"]);
         told.status.success().then(|| serde_json::from_slice(&told.stdout).unwrap())
@@ -63,7 +63,7 @@ impl Nodes {
         until("a leader", look).await
     }
 
-    /// A node tells its term to whom claims to lead in an earlier one.
+    /// A node reveals its term when it rejects a leader of an earlier one.
     async fn term(&self, index: usize) -> u64 {
         let me = Directory::read_identity(&self.directories[index].path().join("data")).unwrap().unwrap();
         let (vote, entries) = (Vote::new_committed(0, 0), Vec::new());
@@ -89,12 +89,12 @@ impl Nodes {
         self.running[index] = Some(Coordinator::joining(self.directories[index].path(), &self.grpc[index]));
     }
 
-    /// All are there and have all of the log.
+    /// Waits until all nodes are up and have caught up.
     async fn whole(&self) {
         let look = || async {
             let status = self.status()?;
             let nodes = status["nodes"].as_array().unwrap().clone();
-            // Under load the newest entries are always on their way.
+            // Under load the newest entries are always in flight.
             let follows = |node: &Value| node["behind"].as_u64().is_some_and(|behind| behind < 100);
             let there = |node: &Value| node["state"] == "up" && node["role"] == "voter" && follows(node);
             nodes.iter().all(there).then_some(())
@@ -123,7 +123,7 @@ async fn leaders_die_under_load_and_nothing_that_was_answered_is_lost() {
     told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
-/// It has its log to apply first, for however long, and its signs of life would keep the others from electing one who is ready.
+/// It must apply its log first, and its heartbeats would stop the others from electing a node that is ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_started_again_at_once_does_not_keep_the_lead_unelected() {
     let mut nodes = Nodes::begin(3);
@@ -155,7 +155,7 @@ async fn five_nodes_survive_the_death_of_two() {
     told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
-/// One is for who restarts it, the other for who sends it somebody.
+/// Liveness is for supervisors, readiness for load balancers.
 #[tokio::test]
 async fn a_node_that_waits_for_a_cluster_is_alive_and_not_ready() {
     let directory = tempfile::tempdir().unwrap();
@@ -164,7 +164,7 @@ async fn a_node_that_waits_for_a_cluster_is_alive_and_not_ready() {
     assert_eq!((status("/v1/health/alive").await, status("/v1/health").await), (200, 503));
 }
 
-/// A node knows only what it listens on, which may lead others nowhere.
+/// A node knows only its listen address, which others may be unable to reach.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_keep_the_addresses_that_they_were_given() {
     let nodes = Nodes::called("localhost", 3);
@@ -211,7 +211,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     begin(&proxy.client).await;
     nodes.whole().await;
 
-    // A directory of yesterday.
+    // Take a backup that will be stale.
     let backup = tempfile::tempdir().unwrap();
     nodes.kill(2);
     let data = nodes.directories[2].path().join("data");
@@ -221,7 +221,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
         begin(&proxy.client).await;
     }
     nodes.whole().await;
-    // Its peers have heard how far it had come.
+    // Its peers know which entries it had acknowledged.
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     nodes.kill(2);
     std::fs::remove_dir_all(&data).unwrap();
@@ -229,12 +229,12 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
     let error = refused(nodes.directories[2].path(), &nodes.grpc[2]);
     assert!(error.contains("restored from a backup") && error.contains("atone cluster remove 3"), "{error}");
 
-    // Emptied, it comes back as another one.
+    // With an empty directory, it rejoins under a new id.
     std::fs::remove_dir_all(&data).unwrap();
     nodes.start(2);
     let lost = nodes.status().unwrap();
     assert_eq!(lost["nodes"][2]["state"], "lost its data", "{lost}");
-    // It knows no leader: who names it first is served by the next.
+    // It knows no leader, so the CLI goes on to the next server.
     let emptied_first = format!("{},{}", nodes.running[2].as_ref().unwrap().http, nodes.http());
     assert_eq!(
         printed(&atone(&emptied_first, &["cluster", "remove", "3"])).split(';').next(),
@@ -249,7 +249,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
         "{again:?}"
     );
 
-    // The lead goes where it is told to, and the leader itself can be removed.
+    // Leadership moves to the named node, and the leader itself can be removed.
     assert_eq!(
         printed(&atone(&nodes.http(), &["cluster", "transfer-leader", "4"])),
         "node 4 is the leader\n"
@@ -286,7 +286,7 @@ async fn without_a_majority_nothing_is_decided_and_with_it_all_goes_on() {
         !atone(&nodes.http(), &["health"]).status.success(),
         "the one that is left takes itself for the leader"
     );
-    // All stopped at once, as in a power cut: they let each other in.
+    // All nodes stopped at once, as in a power cut. They admit each other again.
     nodes.kill(leader);
     (0..3).for_each(|index| nodes.start(index));
     assert_eq!(proxy.client.commit(xid).await, Ok(atone_protocol::TxStatus::Committed));
@@ -311,20 +311,20 @@ async fn after_a_power_cut_what_was_being_undone_is_taken_up() {
     assert_eq!(proxy.task().await.branch, b);
 }
 
-/// In this process, with little patience for its log.
+/// A node in this process that takes snapshots early.
 async fn forgetful(directory: &Path, join: bool) -> atone_tc_server::Running {
     let config = atone_tc_server::Config { join, snapshot_after: 100_000, ..config(directory) };
     atone_tc_server::start(config).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_late_gets_a_snapshot_and_makes_its_own_from_then_on() {
+async fn a_late_node_gets_a_snapshot_and_then_takes_its_own() {
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let one = forgetful(first.path(), false).await;
     let proxy = Proxy::new(&one.grpc.to_string(), &["orders"], "p1");
     let client = proxy.client.clone();
     let xid = begin(&client).await;
-    // Each is a large part of a megabyte, of which no more is kept behind a snapshot.
+    // Each entry is a large part of the one megabyte that is kept before a snapshot.
     let large = |n: u64| {
         let mut register = register(xid, branch(), &[n], std::time::Duration::ZERO);
         register.keys[0].key.resize(400_000, 7);
@@ -349,7 +349,7 @@ async fn who_comes_late_gets_a_snapshot_and_makes_its_own_from_then_on() {
     for n in 10..25 {
         client.register(large(n)).await.unwrap();
     }
-    // It only follows, and its log must not grow for ever.
+    // A follower must purge its log too.
     let made = || async { (std::fs::metadata(&snapshot).ok()?.len() > came).then_some(()) };
     until("a snapshot of its own", made).await;
     let follows = || async { (get(&one, "/v1/cluster").await.1["nodes"][1]["behind"] == 0).then_some(()) };
@@ -369,7 +369,7 @@ async fn a_cluster_begins_though_its_founder_is_elected_anew() {
     let health = || http("GET", format!("http://{}/v1/health", founder.http), None);
     until("it leads", || async { (health().await.0 == 200).then_some(()) }).await;
     let me = Directory::read_identity(&directories[0].path().join("data")).unwrap().unwrap();
-    // It hears of a later term, and wins the next.
+    // It sees a later term, and wins the next election.
     let (vote, entries) = (Vote::new_committed(5, 9), Vec::new());
     let ask =
         PeerRequest::Append(AppendEntriesRequest { vote, entries, prev_log_id: None, leader_commit: None });

@@ -1,10 +1,10 @@
-//! Fences keep newcomers out of a table, and nobody else.
+//! A fence keeps new transactions out of a table, and blocks nothing else.
 
 use crate::common::*;
 use atone_protocol::{CallError, Check, Client, EXISTENCE, FENCE, LockKey, Refusal, Register, Xid};
 use std::time::Duration;
 
-/// Who is in the way of these keys.
+/// The transaction that blocks these keys, if any.
 async fn takes(client: &Client, xid: Xid, keys: &[LockKey], shared: &[LockKey]) -> Option<Xid> {
     let none = register(xid, branch(), &[], Duration::ZERO);
     match client.register(Register { keys: keys.to_vec(), shared: shared.to_vec(), ..none }).await {
@@ -15,7 +15,7 @@ async fn takes(client: &Client, xid: Xid, keys: &[LockKey], shared: &[LockKey]) 
 }
 
 #[tokio::test]
-async fn who_is_kept_out() {
+async fn a_fence_blocks_only_new_transactions() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
@@ -38,7 +38,7 @@ async fn who_is_kept_out() {
 }
 
 #[tokio::test]
-async fn who_waits_is_called_when_the_last_is_lifted() {
+async fn waiters_wake_when_the_last_fence_ends() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
@@ -50,7 +50,7 @@ async fn who_waits_is_called_when_the_last_is_lifted() {
         (xid, branch)
     };
     let first = fence().await;
-    // Writers outside global transactions do not meet it.
+    // Local writers are not affected.
     for everything in [false, true] {
         let (resource, tables) = ("orders".to_owned(), vec![key(1).table]);
         let (xid, keys, shared, referred, wait, session) = Default::default();

@@ -1,4 +1,4 @@
-//! The HTTP API, page by page, as the contract has it.
+//! The HTTP API, route by route.
 
 use crate::common::*;
 use atone_protocol::TxStatus;
@@ -89,7 +89,7 @@ async fn branches_locks_and_the_timeline_are_shown() {
         assert_eq!(get(&running, &format!("/v1/locks{query}")).await.1["locks"], json!([]), "{query}");
     }
     assert_eq!(get(&running, "/v1/locks?limit=1").await.1["locks"].as_array().unwrap().len(), 1);
-    // Nobody reaches the database: the rollback is decided and goes on.
+    // No proxy serves the database, so the rollback is decided but stays unfinished.
     assert_eq!(proxy.client.rollback(xid, "asked", Duration::ZERO).await, Ok(TxStatus::RollingBack));
     let (_, page) = get(&running, "/v1/transactions?status=rolling_back").await;
     assert_eq!(
@@ -100,7 +100,7 @@ async fn branches_locks_and_the_timeline_are_shown() {
 }
 
 #[tokio::test]
-async fn nonsense_is_400_and_the_unknown_is_404() {
+async fn invalid_is_400_and_unknown_is_404() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let unknown = xid();

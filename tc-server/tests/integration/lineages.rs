@@ -1,4 +1,4 @@
-//! Two databases under one name: phase two of a branch is given only to a proxy of the database where the branch ran.
+//! Two databases under one name: a branch's tasks go only to proxies of the database it ran on.
 
 use crate::common::*;
 use atone_protocol::{CallError, Client, Lineage, Register, Task, TaskKind, TaskOutcome, TxStatus, Xid};
@@ -14,7 +14,7 @@ fn done(task: &Task) -> TaskOutcome {
     if task.kind == TaskKind::Resolve { TaskOutcome::Committed } else { TaskOutcome::Done }
 }
 
-/// As a proxy does it that reaches a new and empty database.
+/// What a proxy sends for a new, empty database.
 fn knows_nothing(task: &Task) -> TaskOutcome {
     if task.kind == TaskKind::Resolve { TaskOutcome::Guarded } else { TaskOutcome::Done }
 }
@@ -37,7 +37,7 @@ async fn another_database_of_a_name_that_is_served_is_refused() {
     let (first, _tasks) = proxy(&grpc, "p1", 0xa1).answering(done);
     let xid = begin(&first).await;
     first.register(on(0xa1, xid, 1)).await.unwrap();
-    // The same database through another proxy is welcome.
+    // A second proxy for the same database is accepted.
     let same = proxy(&grpc, "p1", 0xa1);
     assert_eq!(same.client.status(xid).await.unwrap().unwrap().0, TxStatus::Active);
     let second = proxy(&grpc, "p2", 0xb2);
@@ -52,9 +52,9 @@ async fn another_database_of_a_name_that_is_served_is_refused() {
     running.stop().await;
 }
 
-/// A proxy that was refused for its database's name does not take that as soon as it is free.
+/// A proxy that was refused for a duplicate name does not take the name as soon as it is free.
 #[tokio::test]
-async fn whose_name_it_is_may_be_away_for_a_moment() {
+async fn a_name_stays_reserved_during_a_short_disconnect() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let grpc = running.grpc.to_string();
@@ -85,25 +85,25 @@ async fn a_branch_waits_for_its_own_database() {
     let xid = begin(&client).await;
     let known = on(0xa1, xid, 1);
     client.register(known.clone()).await.unwrap();
-    // A branch of which it is not known where it ran goes to whoever has the name, as before.
+    // A branch without a lineage goes to any database of that name.
     let unknown =
         Register { lineage: None, ..register(begin(&client).await, branch(), &[2], Duration::ZERO) };
     client.register(unknown.clone()).await.unwrap();
     first.kill();
     let (second, _tasks) = proxy(&grpc, "p2", 0xb2).answering(knows_nothing);
     connected(&second).await;
-    // One that ran on the second is not kept waiting by it.
+    // A branch of the second database does not wait for the first.
     let here = on(0xb2, begin(&client).await, 3);
     client.register(here.clone()).await.unwrap();
     assert_eq!(client.rollback(here.xid, "asked", LONG).await, Ok(TxStatus::RolledBack));
     assert_eq!(client.rollback(unknown.xid, "asked", LONG).await, Ok(TxStatus::RolledBack));
-    // The commit asks nobody who cannot know, and says why it waits.
+    // The commit sends no task to the wrong database, and says why it waits.
     let why = client.commit(xid).await.unwrap_err().to_string();
-    for word in ["orders", "00000000000000a1", "p2:3306", "another name", "UPDATE atone.lineage"] {
+    for word in ["orders", "00000000000000a1", "p2:3306", "rename that database", "UPDATE atone.lineage"] {
         assert!(why.contains(word), "no {word} in: {why}");
     }
     assert_eq!(client.status(xid).await.unwrap().unwrap().0, TxStatus::Active);
-    // The proxy of the first comes back, and the one of the second is gone.
+    // The first database's proxy returns, and the second's is gone.
     running.stop().await;
     let running = start_again(directory.path(), &grpc).await;
     let (first, _tasks) = proxy(&running.grpc.to_string(), "p1", 0xa1).answering(done);
@@ -111,7 +111,7 @@ async fn a_branch_waits_for_its_own_database() {
     running.stop().await;
 }
 
-/// Elsewhere, so that only who is meant to comes back.
+/// On another port, so that only the intended proxy reconnects.
 async fn start_again(directory: &std::path::Path, before: &str) -> atone_tc_server::Running {
     let running = start(directory).await;
     assert_ne!(running.grpc.to_string(), before);
@@ -119,7 +119,7 @@ async fn start_again(directory: &std::path::Path, before: &str) -> atone_tc_serv
 }
 
 #[tokio::test]
-async fn a_branch_whose_database_is_gone_is_ended_by_a_person() {
+async fn an_operator_ends_a_branch_whose_database_is_gone() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let grpc = running.grpc.to_string();
@@ -152,7 +152,7 @@ async fn a_branch_whose_database_is_gone_is_ended_by_a_person() {
         (code, &answer["status"], &answer["branch_status"]),
         (200, &json!("rolled_back"), &json!("done"))
     );
-    // The same again is answered the same, anything else comes too late.
+    // Repeating the resolution gives the same answer. A different one is too late.
     assert_eq!(post(&running, &page, &gone).await.0, 200);
     let late = json!({ "how": "retry", "by": "anna", "reason": "found" }).to_string();
     assert_eq!(post(&running, &page, &late).await.0, 409);

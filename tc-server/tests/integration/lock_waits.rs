@@ -1,4 +1,4 @@
-//! Waiting for locks: in order of arrival, woken by events, over real gRPC.
+//! Lock waits over real gRPC: first in, first out, and woken by events.
 
 use crate::common::*;
 use atone_protocol::{
@@ -44,7 +44,7 @@ async fn waiters_are_granted_in_order_of_arrival() {
     waiting(&running, 1, 1).await;
     let two = ask(&client, second, &[1]);
     waiting(&running, 1, 2).await;
-    // Key 2 is free, but somebody is queued for it already.
+    // Key 2 is free, but another request is already queued for it.
     let hasty = begin(&client).await;
     let refused = client.register(register(hasty, branch(), &[2], Duration::ZERO)).await;
     assert!(
@@ -63,7 +63,7 @@ async fn waiters_are_granted_in_order_of_arrival() {
 async fn a_rollback_decision_fails_all_who_wait_for_its_keys_and_all_who_come() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
-    // Nobody undoes anything here: the keys stay locked.
+    // No proxy runs the undo here, so the keys stay locked.
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
     let client = proxy.client.clone();
     let (holder, one, two) = (begin(&client).await, begin(&client).await, begin(&client).await);
@@ -103,7 +103,7 @@ async fn a_waiter_leaves_when_its_own_transaction_is_decided_or_its_proxy_dies()
 }
 
 #[tokio::test]
-async fn the_youngest_of_a_circle_yields() {
+async fn the_youngest_in_a_cycle_is_the_victim() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = answering(&running);
@@ -122,7 +122,7 @@ async fn the_youngest_of_a_circle_yields() {
         "{refused:?}"
     );
     assert_eq!(client.rollback(young, "deadlock", WAIT).await, Ok(TxStatus::RolledBack));
-    // Failed at once or granted after the undo, according to which of the two decisions it met.
+    // Failed at once or granted after the undo, depending on which decision came first.
     let ended = stays.await.unwrap();
     assert!(matches!(&ended, Ok(_) | Err(CallError::Refused(Refusal::Conflict { .. }))), "{ended:?}");
     running.stop().await;
@@ -173,7 +173,7 @@ async fn a_check_waits_until_keys_are_free_and_takes_none() {
     client.check(own.clone()).await.unwrap();
     let elsewhere = Check { xid: None, resource: "accounts".into(), ..own.clone() };
     client.check(elsewhere).await.unwrap();
-    // Without patience the holder is named at once.
+    // With a zero timeout, the conflict is returned at once.
     let now = client.check(Check { xid: Some(other), wait: Duration::ZERO, ..own }).await;
     let Err(CallError::Refused(Refusal::Conflict { holder: who, holder_status, .. })) = now else {
         panic!("{now:?}")
@@ -186,7 +186,7 @@ async fn a_check_waits_until_keys_are_free_and_takes_none() {
     for waiter in waiters {
         waiter.await.unwrap().unwrap();
     }
-    // Nothing was taken, and nobody waits any more.
+    // No lock was taken, and no waiter is left.
     client.register(register(other, branch(), &[1, 2], Duration::ZERO)).await.unwrap();
     waiting(&running, 1, 0).await;
     running.stop().await;
@@ -196,7 +196,7 @@ async fn a_check_waits_until_keys_are_free_and_takes_none() {
 async fn a_check_fails_as_soon_as_the_holder_rolls_back() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
-    // Nobody undoes anything here: the keys stay locked.
+    // No proxy runs the undo here, so the keys stay locked.
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");
     let client = proxy.client.clone();
     let holder = begin(&client).await;
@@ -251,9 +251,9 @@ async fn sharers_hold_a_key_together_and_a_check_may_share_it_too() {
     running.stop().await;
 }
 
-/// Rows that stay may be referred to, whoever writes them or refers to them too.
+/// A row whose existence is not at stake may be referenced, even while others write or reference it.
 #[tokio::test]
-async fn what_may_be_referred_to_is_held_by_nobody_alone() {
+async fn a_check_of_parent_tables_waits_for_exclusive_existence_locks() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = answering(&running);
@@ -280,7 +280,7 @@ async fn what_may_be_referred_to_is_held_by_nobody_alone() {
 }
 
 #[tokio::test]
-async fn one_who_waits_here_yields_to_one_who_waits_for_it_in_a_database() {
+async fn a_queued_request_is_the_victim_of_a_cycle_through_a_database() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = answering(&running);
@@ -303,7 +303,7 @@ async fn one_who_waits_here_yields_to_one_who_waits_for_it_in_a_database() {
 }
 
 #[tokio::test]
-async fn of_those_who_wait_in_two_databases_the_proxy_of_the_youngest_is_asked_to_interrupt_it() {
+async fn a_cycle_in_two_databases_interrupts_the_youngest() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let address = running.grpc.to_string();
@@ -323,7 +323,7 @@ async fn of_those_who_wait_in_two_databases_the_proxy_of_the_youngest_is_asked_t
     one.client.stuck(stuck("orders", 10, elder, 20));
     let whose =
         |resource: &str, session| Errand::Whose { resource: resource.to_owned(), sessions: vec![session] };
-    // All who reach the database are asked.
+    // All proxies of the database are asked.
     for proxy in [&mut one, &mut two] {
         assert_eq!(proxy.errands.next().await, Some(whose("orders", 20)));
     }
@@ -340,14 +340,14 @@ async fn of_those_who_wait_in_two_databases_the_proxy_of_the_youngest_is_asked_t
         circle: vec![younger.to_string(), elder.to_string()],
     };
     assert_eq!(two.errands.next().await, Some(Errand::Yield(told.clone())));
-    // It was not interrupted, and says that it waits still: once more.
+    // The statement was not interrupted and is reported again, so the request is repeated.
     two.client.stuck(stuck("accounts", 21, younger, 11));
     assert_eq!(two.errands.next().await, Some(Errand::Yield(told)));
     running.stop().await;
 }
 
 #[tokio::test]
-async fn who_gives_up_waiting_is_passed_over() {
+async fn a_cancelled_waiter_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = answering(&running);
@@ -359,7 +359,7 @@ async fn who_gives_up_waiting_is_passed_over() {
     waiting(&running, 1, 2).await;
     given_up.abort();
     assert!(given_up.await.unwrap_err().is_cancelled());
-    // Said behind it on the same stream.
+    // Sent after it on the same stream.
     assert_eq!(client.commit(holder).await, Ok(TxStatus::Committed));
     assert_eq!(second.await.unwrap(), Ok(1));
     running.stop().await;

@@ -1,4 +1,4 @@
-//! The coordinator without databases: its state machine, stored forms, gRPC and HTTP APIs, cluster and command line.
+//! The coordinator without databases: its state machine, stored formats, gRPC and HTTP APIs, cluster and CLI.
 
 mod blocked_rollbacks;
 mod cluster;

@@ -72,7 +72,7 @@ async fn rollback_undoes_a_resource_newest_first_and_resources_side_by_side() {
 }
 
 #[tokio::test]
-async fn a_blocked_rollback_waits_for_a_person_and_is_tried_again() {
+async fn a_blocked_rollback_waits_for_a_retry() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let mut proxy = Proxy::new(&running.grpc.to_string(), &["orders"], "p1");
@@ -102,7 +102,7 @@ async fn a_blocked_rollback_waits_for_a_person_and_is_tried_again() {
 }
 
 #[tokio::test]
-async fn a_commit_asks_the_database_about_a_branch_without_a_valid_hint() {
+async fn a_commit_resolves_a_branch_without_a_valid_report() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let address = running.grpc.to_string();
@@ -117,7 +117,7 @@ async fn a_commit_asks_the_database_about_a_branch_without_a_valid_hint() {
         let client = client.clone();
         tokio::spawn(async move { client.commit(xid).await })
     };
-    // No hint: asked, and there.
+    // No branch report: it is resolved, and found committed.
     let ended = commit(sure);
     let task = proxy.task().await;
     assert_eq!((task.xid, task.kind), (sure, TaskKind::Resolve));
@@ -125,7 +125,7 @@ async fn a_commit_asks_the_database_about_a_branch_without_a_valid_hint() {
     assert_eq!(ended.await.unwrap(), Ok(TxStatus::Committed));
     let forget = proxy.task().await;
     client.report(forget.id, TaskOutcome::Done, "p1");
-    // No hint: asked, and it can never commit.
+    // No branch report: it is resolved, and can never commit.
     let ended = commit(unsure);
     let task = proxy.task().await;
     client.report(task.id, TaskOutcome::Guarded, "p1");
@@ -137,7 +137,7 @@ async fn a_commit_asks_the_database_about_a_branch_without_a_valid_hint() {
         panic!("{refused:?}")
     };
     assert!(reason.contains(&b2.to_string()) && reason.contains("orders"), "{reason}");
-    // A hint of another primary is void.
+    // A report from another primary is ignored.
     client.settled(stale, b3, "orders", "p0");
     let ended = commit(stale);
     let task = proxy.task().await;
@@ -229,7 +229,7 @@ async fn unknown_transactions_are_refused_everywhere() {
 }
 
 #[tokio::test]
-async fn a_new_primary_makes_the_hints_of_the_old_one_void() {
+async fn a_new_primary_invalidates_branch_reports() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let address = running.grpc.to_string();
@@ -237,7 +237,7 @@ async fn a_new_primary_makes_the_hints_of_the_old_one_void() {
     let (xid, b) = (begin(&proxy.client).await, branch());
     proxy.client.register(register(xid, b, &[1], NOW)).await.unwrap();
     proxy.client.settled(xid, b, "orders", "p1");
-    // The hint has arrived when a later call is answered.
+    // The report has arrived once a later call is answered.
     proxy.client.status(xid).await.unwrap();
     proxy.kill();
     let mut other = Proxy::new(&address, &["orders"], "p2");
@@ -245,7 +245,7 @@ async fn a_new_primary_makes_the_hints_of_the_old_one_void() {
     let ended = tokio::spawn(async move { client.commit(xid).await });
     let task = other.task().await;
     assert_eq!((task.branch, task.kind), (b, TaskKind::Resolve));
-    // The branch was lost in the failover: nothing else may be said than that.
+    // The failover lost the branch, so the commit must fail.
     other.client.report(task.id, TaskOutcome::Guarded, "p2");
     let task = other.task().await;
     assert_eq!(task.kind, TaskKind::RollBack);
@@ -255,7 +255,7 @@ async fn a_new_primary_makes_the_hints_of_the_old_one_void() {
 }
 
 #[tokio::test]
-async fn a_failover_is_heard_of_while_everybody_stays_connected_and_coming_back_revives_no_hint() {
+async fn a_failback_revives_no_branch_report() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let mut proxy = Proxy::new(&running.grpc.to_string(), &["orders"], "p1");
@@ -264,7 +264,7 @@ async fn a_failover_is_heard_of_while_everybody_stays_connected_and_coming_back_
     client.register(register(xid, b, &[1], NOW)).await.unwrap();
     client.settled(xid, b, "orders", "p1");
     client.sees("orders", "p2");
-    // One that was late.
+    // A late report.
     client.settled(xid, b, "orders", "p1");
     client.sees("orders", "p1");
     let ended = tokio::spawn({
@@ -279,7 +279,7 @@ async fn a_failover_is_heard_of_while_everybody_stays_connected_and_coming_back_
 }
 
 #[tokio::test]
-async fn what_was_done_on_a_primary_of_former_times_is_done_again() {
+async fn a_task_on_a_former_primary_is_repeated() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let mut proxy = Proxy::new(&running.grpc.to_string(), &["orders"], "p1");
@@ -290,7 +290,7 @@ async fn what_was_done_on_a_primary_of_former_times_is_done_again() {
         let client = client.clone();
         async move { client.commit(xid).await }
     });
-    // Asked on the old primary, answered after the new one was heard of.
+    // Sent to the old primary, and answered after the new one was reported.
     for (place, outcome) in [("p1", TaskOutcome::Committed), ("p2", TaskOutcome::Guarded)] {
         let task = proxy.task().await;
         assert_eq!((task.branch, task.kind), (b, TaskKind::Resolve));

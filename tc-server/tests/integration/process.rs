@@ -1,4 +1,4 @@
-//! The real binaries: `kill -9` under load, the HTTP API's shapes, the command line, and start-up errors.
+//! The real binaries: `kill -9` under load, a full disk, the CLI and startup errors.
 
 use crate::common::load::Load;
 use crate::common::process::{Coordinator, atone, printed};
@@ -13,7 +13,7 @@ async fn kill_9_under_load_loses_nothing_that_was_answered() {
     let mut coordinator = Coordinator::spawn(directory.path(), "127.0.0.1:0");
     let grpc = coordinator.grpc.clone();
     let load = Load::begin(std::slice::from_ref(&grpc));
-    // Three deaths, each after some more answers: by the count of what was answered, not by the clock.
+    // Three crashes, each after a number of answers rather than a time.
     for death in 1..=3 {
         load.until(death * 150).await;
         coordinator.kill();
@@ -26,7 +26,7 @@ async fn kill_9_under_load_loses_nothing_that_was_answered() {
     told.holds_at(&coordinator.http).await;
 }
 
-/// Dies at `failpoint`, comes back, and finishes a transaction as if nothing had happened.
+/// Aborts at `failpoint`, restarts, and finishes the transaction.
 async fn survives(failpoint: &str) {
     let directory = tempfile::tempdir().unwrap();
     let coordinator = Coordinator::spawn_with(directory.path(), "127.0.0.1:0", failpoint);
@@ -41,11 +41,11 @@ async fn survives(failpoint: &str) {
         client.settled(xid, b, "orders", "p1");
         assert_eq!(client.commit(xid).await, Ok(TxStatus::Committed));
     });
-    // The process dies by itself; the calls go on at the next one.
+    // The process aborts itself, and the calls continue with its successor.
     coordinator.ended().await;
     let _coordinator = Coordinator::spawn(directory.path(), &grpc);
     work.await.unwrap();
-    // Phase two is taken up wherever it was.
+    // Phase two resumes where it was.
     let mut kind = None;
     while kind != Some(atone_protocol::TaskKind::Forget) {
         kind = tokio::time::timeout(LONG, tasks.recv()).await.unwrap().map(|task| task.kind);
@@ -72,7 +72,7 @@ async fn a_death_before_dispatch_is_no_death_of_the_transaction() {
 #[tokio::test]
 async fn a_full_disk_ends_the_process_and_what_was_answered_is_there_afterwards() {
     let directory = tempfile::tempdir().unwrap();
-    // No file may grow over 6 MiB: room for the log's first zeros, not for the second.
+    // Files are limited to 6 MiB: enough for the log's first zero fill, but not the second.
     let mut limited = Command::new("bash");
     limited.args(["-c", "trap '' XFSZ; ulimit -f 6144; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_atone-tc")]);
     let coordinator = Coordinator::run(limited, directory.path(), ("127.0.0.1:0", ""), "");
@@ -101,7 +101,7 @@ async fn a_full_disk_ends_the_process_and_what_was_answered_is_there_afterwards(
 }
 
 #[tokio::test]
-async fn nobody_there_means_outcome_unknown_and_the_address_is_named() {
+async fn an_unreachable_coordinator_means_an_unknown_outcome() {
     let proxy = Proxy::new("127.0.0.1:1", &["orders"], "p1");
     let error = proxy.client.failed(xid(), branch()).await.unwrap_err();
     assert!(matches!(&error, CallError::Unavailable(why) if why.contains("127.0.0.1:1")), "{error}");
@@ -132,7 +132,7 @@ async fn the_command_line_shows_and_decides() {
 }
 
 #[test]
-fn start_up_errors_name_file_key_and_mend() {
+fn startup_errors_name_file_key_and_fix() {
     let directory = tempfile::tempdir().unwrap();
     let run = |text: &str| {
         let file = directory.path().join("bad.toml");

@@ -1,4 +1,4 @@
-//! Readers who hold back what they have read, over real gRPC.
+//! Read-committed checks over real gRPC.
 
 use crate::common::*;
 use atone_protocol::{
@@ -87,7 +87,7 @@ async fn without_writers_a_read_is_given_once_a_mark_is_known_and_after_a_restar
 }
 
 #[tokio::test]
-async fn who_writes_a_table_is_waited_for_and_who_comes_later_is_not() {
+async fn a_read_waits_for_current_writers_but_not_later_ones() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
@@ -99,7 +99,7 @@ async fn who_writes_a_table_is_waited_for_and_who_comes_later_is_not() {
     });
     waiting(&running, 2).await;
     let later = write(&client, &[2]).await;
-    // Of other tables, other databases and its own transaction nobody waits for anything.
+    // A read does not wait for other tables, other databases or its own transaction.
     assert_eq!(client.check_read(read(&["shop.other"], Some(mark))).await, Ok((mark, false)));
     let elsewhere = CheckRead { resource: "accounts".into(), ..read(&[ITEM], Some(mark)) };
     assert_eq!(client.check_read(elsewhere).await, Ok((mark, false)));
@@ -126,11 +126,11 @@ async fn what_is_undone_while_a_reader_waits_or_was_undone_just_before_is_read_a
     assert_eq!(client.rollback(writer, "asked", WAIT).await, Ok(TxStatus::RolledBack));
     let (after, again) = reader.await.unwrap().unwrap();
     assert!(again && after.count > before.count);
-    // One who asks only now, but had read before.
+    // A check that arrives only now, for an earlier read.
     assert_eq!(client.check_read(read(&[ITEM], Some(before))).await, Ok((after, true)));
     assert_eq!(client.check_read(read(&["shop.other"], Some(before))).await, Ok((after, false)));
     assert_eq!(client.check_read(read(&[ITEM], Some(after))).await, Ok((after, false)));
-    // A branch that never committed has left nothing to see.
+    // A branch that never committed changed nothing.
     let (failing, attempt) = (begin(&client).await, branch());
     client.register(register(failing, attempt, &[3], WAIT)).await.unwrap();
     client.failed(failing, attempt).await.unwrap();
@@ -159,7 +159,7 @@ async fn what_was_seen_between_two_branches_of_a_commit_is_read_again() {
 }
 
 #[tokio::test]
-async fn a_reader_waits_for_an_undo_unless_it_holds_rows_or_a_person_is_needed() {
+async fn a_read_waits_for_an_undo_unless_it_holds_rows_or_the_undo_is_blocked() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let mut proxy = proxy(&running);
@@ -170,7 +170,7 @@ async fn a_reader_waits_for_an_undo_unless_it_holds_rows_or_a_person_is_needed()
     let held = ask(&client, holding.clone());
     waiting(&running, 1).await;
     assert_eq!(client.rollback(writer, "asked", Duration::ZERO).await, Ok(TxStatus::RollingBack));
-    // It fails when the rollback is decided, and whoever comes then at once.
+    // It fails when the rollback is decided, and a later check fails at once.
     for checked in [held.await.unwrap(), client.check_read(holding.clone()).await] {
         let (key, holder, status, _) = conflict(checked);
         assert_eq!((key.table.as_str(), holder, status), (ITEM, writer, TxStatus::RollingBack));
@@ -187,7 +187,7 @@ async fn a_reader_waits_for_an_undo_unless_it_holds_rows_or_a_person_is_needed()
 }
 
 #[tokio::test]
-async fn a_reader_whose_time_is_up_is_told_of_whom_and_one_that_goes_leaves() {
+async fn a_read_timeout_names_the_holder_and_a_cancelled_read_leaves() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).client;
@@ -207,14 +207,14 @@ async fn a_reader_whose_time_is_up_is_told_of_whom_and_one_that_goes_leaves() {
 }
 
 #[tokio::test]
-async fn in_a_circle_the_reader_yields() {
+async fn the_reader_is_the_deadlock_victim() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
     let mark = mark(&client).await;
     let mut both = [begin(&client).await, begin(&client).await];
     both.sort();
-    // The reader is the older one, who would win otherwise.
+    // The reader is older, so it would otherwise win.
     let [reader, writer] = both;
     client.register(register(writer, branch(), &[1], WAIT)).await.unwrap();
     let mut other = register(reader, branch(), &[2], WAIT);

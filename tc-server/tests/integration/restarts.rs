@@ -1,4 +1,4 @@
-//! What a coordinator's data directory keeps, and whom it belongs to.
+//! What a data directory retains across restarts, and which node it belongs to.
 
 use crate::common::*;
 use atone_protocol::{BranchId, CallError, Refusal, TaskKind, TaskOutcome, TxStatus};
@@ -35,7 +35,7 @@ async fn a_restart_keeps_everything_and_takes_up_what_was_not_finished() {
     let refused = client.register(register(kept, branch(), &[1], NOW)).await;
     assert!(matches!(refused, Err(CallError::Refused(Refusal::Conflict { holder, .. })) if holder == active));
     assert_eq!(client.register(register(active, b1, &[1], NOW)).await, Ok(1));
-    // Hints are not kept: the database is asked.
+    // Branch reports are not stored, so the branch is resolved.
     let ended = tokio::spawn(async move { client.commit(active).await });
     let task = proxy.task().await;
     assert_eq!((task.branch, task.kind), (b1, TaskKind::Resolve));
@@ -107,7 +107,7 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
     let proxy = Proxy::new(&grpc, &[], "");
     begin(&proxy.client).await;
     running.stop().await;
-    // It is told how far the log goes whenever it comes.
+    // The proxy learns the log position with each connection.
     let running = atone_tc_server::start(at(before.path())).await.unwrap();
     begin(&proxy.client).await;
     running.stop().await;
@@ -121,7 +121,7 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
     running.stop().await;
 }
 
-/// By which a backup is told that lacks only the last of them. Raft's own account of what is applied comes a moment later.
+/// This detects a backup that lacks only the last decision. Raft's own applied index lags slightly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn an_answer_tells_that_the_log_has_come_as_far_as_its_entry() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Nodes that show each other certificates, and people who are sent on from one to another with their tokens.
+//! A cluster with mutual TLS, and redirects of authenticated operators.
 
 use crate::common::certs::{Place, atone, printed, refused};
 use crate::common::*;
@@ -11,8 +11,8 @@ use tonic::transport::Endpoint;
 async fn nodes_with_certificates_are_a_cluster() {
     let place = Place::new();
     let tokens = place.path("tokens").display().to_string();
-    let token = atone(&["token", "create", "--name", "ada", "--role", "operate", "--file", &tokens]);
-    std::fs::write(place.path("ada"), printed(&token)).unwrap();
+    let token = atone(&["token", "create", "--name", "dba", "--role", "operate", "--file", &tokens]);
+    std::fs::write(place.path("dba"), printed(&token)).unwrap();
     let node = |name: &str| {
         let guarded = Config {
             tls: Some(place.files("tc1")),
@@ -22,20 +22,20 @@ async fn nodes_with_certificates_are_a_cluster() {
         atone_tc_server::start(Config { join: true, ..guarded })
     };
     let (one, two) = (node("one").await.unwrap(), node("two").await.unwrap());
-    let (authority, ada) = (place.path("authority.pem"), place.path("ada"));
+    let (authority, dba) = (place.path("authority.pem"), place.path("dba"));
     let url = |node: &atone_tc_server::Running| format!("https://{}", node.http);
     let ask = |node, arguments: &[&str]| {
-        let (url, authority, ada) = (url(node), authority.display().to_string(), ada.display().to_string());
-        let first = ["--server", &url, "--authority", &authority, "--token-file", &ada];
+        let (url, authority, dba) = (url(node), authority.display().to_string(), dba.display().to_string());
+        let first = ["--server", &url, "--authority", &authority, "--token-file", &dba];
         atone(&[&first, arguments].concat())
     };
     let address = two.grpc.to_string();
     assert!(printed(&ask(&one, &["cluster", "init", &address])).contains("with 2 nodes"));
-    // The other node sends people on, and proxies too.
+    // The follower redirects operators and proxies.
     let xid = printed(&ask(&two, &["tx", "begin"]));
     let proxy = Proxy::with(&address, place.tls("shop"));
     assert!(proxy.client.status(xid.trim().parse().unwrap()).await.unwrap().is_some());
-    assert!(printed(&ask(&one, &["--json", "audit"])).contains("\"who\": \"ada"));
+    assert!(printed(&ask(&one, &["--json", "audit"])).contains("\"who\": \"dba"));
 
     let stranger =
         atone(&["--server", &url(&two), "--authority", &authority.display().to_string(), "cluster", "init"]);

@@ -1,5 +1,4 @@
-//! Who may come in: certificates and tokens at a real coordinator, made by the real command line, and the sentence that
-//! each one reads who may not.
+//! Certificates and tokens from the real CLI against a real coordinator, and the message for each refusal.
 
 use crate::common::certs::{Place, atone, printed, refused};
 use crate::common::*;
@@ -11,7 +10,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why a proxy with this certificate has no coordinator.
+/// Why a proxy with this certificate cannot connect.
 async fn trouble(coordinator: &str, tls: Option<Arc<Tls>>) -> String {
     let proxy = Proxy::with(coordinator, tls);
     until("a reason", || async { proxy.client.trouble().filter(|why| !why.is_empty()) }).await
@@ -28,7 +27,7 @@ async fn a_proxy_of_the_same_authority_is_let_in() {
 }
 
 #[tokio::test]
-async fn others_read_why_they_are_not() {
+async fn a_refused_proxy_gets_the_reason() {
     let (place, elsewhere) = (Place::new(), Place::new());
     let running = place.coordinator().await;
     let grpc = running.grpc.to_string();
@@ -54,7 +53,8 @@ async fn a_certificates_tenant_is_that_of_all_its_transactions() {
     let xid = begin(&Proxy::with(&grpc, place.tls("acme")).client).await;
     let other = Proxy::with(&grpc, place.tls("shop"));
     assert_eq!(other.client.status(xid).await, Ok(None));
-    // A certificate that names nobody leaves it to the proxy's configuration; one that does, does not.
+    // A tenant in the certificate overrides the proxy's configuration. Without one, the configuration
+    // applies.
     let trusted = Proxy::for_tenant(&grpc, place.tls("shop"), "acme");
     assert!(trusted.client.status(xid).await.unwrap().is_some());
     let liar = Proxy::for_tenant(&grpc, place.tls("acme"), "rival");
@@ -63,12 +63,12 @@ async fn a_certificates_tenant_is_that_of_all_its_transactions() {
     running.stop().await;
 }
 
-/// The other one's proxy, which trusts this place's authority.
+/// The other CA's proxy certificate, trusting this CA.
 fn of_two(other: &Place, place: &Place) -> Arc<Tls> {
     Tls::load(&Files { authority: place.path("authority.pem"), ..other.files("shop") }).unwrap()
 }
 
-/// A certificate of a proxy that ended yesterday.
+/// A proxy certificate that expired yesterday.
 fn expired(place: &Place) -> Arc<Tls> {
     let read = |file| std::fs::read_to_string(place.path(file)).unwrap();
     let issuer = rcgen::KeyPair::from_pem(&read("authority.key")).unwrap();
@@ -89,7 +89,7 @@ async fn a_proxy_with_a_certificate_trusts_no_coordinator_without_one() {
     let told = trouble(&plain.grpc.to_string(), place.tls("shop")).await;
     assert!(told.contains("does not use TLS"), "{told}");
     plain.stop().await;
-    // A proxy's certificate does not make a coordinator.
+    // A coordinator cannot start with a proxy certificate.
     let config = Config { tls: Some(place.files("shop")), ..config(&place.path("false")) };
     let error = atone_tc_server::start(config).await.err().unwrap().to_string();
     assert!(error.starts_with("[tls] certificate = ") && error.contains("`atone certs node`"), "{error}");
@@ -108,7 +108,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn inside_a_proxy_only_people_are_asked_who_they_are() {
+async fn an_embedded_coordinator_authenticates_only_http() {
     let place = Place::new();
     let tokens = place.path("tokens");
     std::fs::write(&tokens, "").unwrap();
@@ -143,7 +143,7 @@ fn certificates_are_written_once_and_keys_for_their_owner() {
     assert!(early.contains("create the CA first: atone certs authority"), "{early}");
 }
 
-/// A coordinator with TLS and tokens, and the tokens of somebody who looks and somebody who operates.
+/// A coordinator with TLS and tokens, and one token for each role.
 async fn guarded(place: &Place) -> (Running, PathBuf, PathBuf) {
     let file = place.path("tokens");
     let token = |name: &str, role: &str| {
@@ -153,13 +153,13 @@ async fn guarded(place: &Place) -> (Running, PathBuf, PathBuf) {
         std::fs::write(&path, printed(&said)).unwrap();
         path
     };
-    let (bob, ada) = (token("bob", "view"), token("ada", "operate"));
+    let (viewer, dba) = (token("viewer", "view"), token("dba", "operate"));
     let config =
         Config { tls: Some(place.files("tc1")), tokens_file: Some(file), ..config(&place.path("data")) };
-    (atone_tc_server::start(config).await.unwrap(), bob, ada)
+    (atone_tc_server::start(config).await.unwrap(), viewer, dba)
 }
 
-/// As monitoring asks for them.
+/// Fetches the metrics as Prometheus would.
 async fn metrics_of(url: &str, authority: &str, token: &Path) -> (u16, String) {
     let pem = std::fs::read(authority).unwrap();
     let root = ureq::tls::Certificate::from_pem(&pem).unwrap();
@@ -179,9 +179,9 @@ async fn metrics_of(url: &str, authority: &str, token: &Path) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn people_do_what_the_role_of_their_token_allows() {
+async fn a_token_allows_what_its_role_allows() {
     let place = Place::new();
-    let (running, bob, ada) = guarded(&place).await;
+    let (running, viewer, dba) = guarded(&place).await;
     let url = format!("https://localhost:{}", running.http.port());
     let authority = place.path("authority.pem").display().to_string();
     let ask = |token: Option<&Path>, arguments: &[&str]| {
@@ -192,23 +192,23 @@ async fn people_do_what_the_role_of_their_token_allows() {
         atone(&all)
     };
     assert!(!printed(&ask(None, &["--json", "health"])).contains("proxies"));
-    assert!(printed(&ask(Some(&bob), &["--json", "health"])).contains("proxies"));
+    assert!(printed(&ask(Some(&viewer), &["--json", "health"])).contains("proxies"));
     assert!(refused(&ask(None, &["tx", "list"])).contains("a token is required"));
-    assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains("no transactions"));
-    let told = refused(&ask(Some(&bob), &["tx", "begin"]));
-    assert!(told.contains("token bob has the role view, but this needs operate"), "{told}");
-    let xid = printed(&ask(Some(&ada), &["tx", "begin", "--by", "eve"]));
-    let audit = printed(&ask(Some(&bob), &["--json", "audit", "--xid", xid.trim()]));
-    assert!(audit.contains("\"who\": \"ada (eve)\""), "{audit}");
-    let (_, metrics) = metrics_of(&url, &authority, &bob).await;
+    assert!(printed(&ask(Some(&viewer), &["tx", "list"])).contains("no transactions"));
+    let told = refused(&ask(Some(&viewer), &["tx", "begin"]));
+    assert!(told.contains("token viewer has the role view, but this needs operate"), "{told}");
+    let xid = printed(&ask(Some(&dba), &["tx", "begin", "--by", "oncall"]));
+    let audit = printed(&ask(Some(&viewer), &["--json", "audit", "--xid", xid.trim()]));
+    assert!(audit.contains("\"who\": \"dba (oncall)\""), "{audit}");
+    let (_, metrics) = metrics_of(&url, &authority, &viewer).await;
     assert!(metrics.contains("\natone_certificate_expires_seconds 1"), "{metrics}");
-    // A line that is gone is a token that is void, at once.
+    // Deleting a line revokes its token at once.
     let tokens = std::fs::read_to_string(place.path("tokens")).unwrap();
     std::fs::write(place.path("tokens"), tokens.lines().next().unwrap()).unwrap();
-    assert!(refused(&ask(Some(&ada), &["tx", "list"])).contains("unknown or revoked token"));
-    assert!(printed(&ask(Some(&bob), &["tx", "list"])).contains(xid.trim()));
-    std::fs::write(place.path("tokens"), "bob").unwrap();
-    assert!(refused(&ask(Some(&bob), &["tx", "list"])).contains("cannot read its tokens_file"));
+    assert!(refused(&ask(Some(&dba), &["tx", "list"])).contains("unknown or revoked token"));
+    assert!(printed(&ask(Some(&viewer), &["tx", "list"])).contains(xid.trim()));
+    std::fs::write(place.path("tokens"), "viewer").unwrap();
+    assert!(refused(&ask(Some(&viewer), &["tx", "list"])).contains("cannot read its tokens_file"));
     running.stop().await;
 }
 
@@ -227,7 +227,7 @@ async fn http_and_https_are_told_apart_in_words() {
     let told = ask(format!("https://{}", plain.http), &[]);
     assert!(told.contains("does not use TLS"), "{told}");
     plain.stop().await;
-    // A token is not sent where others could read it.
+    // A token is not sent unencrypted to another machine.
     let token = place.path("token");
     std::fs::write(&token, "atone_0123456789\n").unwrap();
     let told = ask("http://tc1.example:7091".to_owned(), &["--token-file", &token.display().to_string()]);

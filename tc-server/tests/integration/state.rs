@@ -1,4 +1,4 @@
-//! Laws of the replicated state over random histories.
+//! Invariants of the replicated state over random histories.
 
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, Xid};
 use atone_tc_server::raft::Image;
@@ -60,13 +60,13 @@ fn entry() -> impl Strategy<Value = Entry> {
     ]
 }
 
-/// Entries with the time each is proposed at; clocks may run backwards.
+/// Entries with their timestamps. Clocks may run backwards.
 fn history() -> impl Strategy<Value = Vec<(u64, Entry)>> {
     prop::collection::vec((0..120_000u64, entry()), 0..120)
         .prop_map(|entries| entries.into_iter().map(|(at, entry)| (T0 + at, entry)).collect())
 }
 
-/// Commits name what is registered more often than chance would.
+/// Makes commits name the registered branches more often than random choice would.
 fn sharpen(state: &State, entry: Entry) -> Entry {
     match entry {
         Entry::Commit { xid, branches } if branches.len() != 1 => {
@@ -122,13 +122,13 @@ proptest! {
         let mut state = State::default();
         for (at, entry) in history {
             let entry = sharpen(&state, entry);
-            // A retry un-blocks by intention each time; a repeated Blocked or Done after it is another event.
+            // A retry deliberately unblocks each time, so a repeated Blocked or Done after it is a new event.
             let (first, _) = state.apply(at, entry.clone());
             let hash = state.hash();
             let (second, effects) = state.apply(at, entry.clone());
             prop_assert_eq!(state.hash(), hash, "{:?}", entry);
             prop_assert!(effects.is_empty());
-            // A commit that itself rolled back says so once, and "finished" from then on.
+            // A commit that caused the rollback reports that once, and "finished" afterwards.
             let rolled_back = matches!(first, Reply::Refused(Refusal::RollbackOnly { .. }))
                 && matches!(entry, Entry::Commit { .. });
             prop_assert!(first == second || rolled_back, "{:?}: {:?} then {:?}", entry, first, second);
@@ -159,7 +159,7 @@ proptest! {
                 prop_assert!(state.locks_of(xid).is_empty());
             }
         }
-        // Deadlines fall, proxies finish, an hour passes.
+        // Transactions time out, proxies finish, and an hour passes.
         state.apply(T0 + 1_000_000, Entry::Tick);
         for xid in (0..4).map(xid) {
             state.apply(T0 + 1_000_000, Entry::Done { xid, branches: (0..5).map(BranchId::new).collect() });
@@ -255,12 +255,12 @@ fn a_shared_key_is_held_by_many_and_by_nobody_alone() {
     assert_eq!(ask(&mut state, 2, 2, &[9], &[1]), Reply::Registered(1));
     let refused = ask(&mut state, 3, 3, &[1], &[]);
     assert!(conflict(&refused, 1), "{refused:?}");
-    // Not even one of those who share it.
+    // Not even by one of the transactions that share it.
     let refused = ask(&mut state, 2, 4, &[1], &[]);
     assert!(conflict(&refused, 1), "{refused:?}");
     let (_, effects) = state.apply(T0, Entry::Commit { xid: xid(1), branches: vec![BranchId::new(1)] });
     assert_eq!(effects.freed.len(), 1);
-    // Now alone, it may change it; when that branch is undone, it shares it again.
+    // As the only holder it can upgrade. Undoing that branch downgrades it again.
     assert_eq!(ask(&mut state, 2, 4, &[1], &[]), Reply::Registered(2));
     let refused = ask(&mut state, 3, 3, &[], &[1]);
     assert!(conflict(&refused, 2), "{refused:?}");
@@ -302,7 +302,7 @@ fn a_blocked_branch_keeps_its_locks_until_a_retry_succeeds() {
 }
 
 #[test]
-fn a_blocked_branch_ends_as_a_person_decides_and_keeps_its_locks_until_then() {
+fn a_blocked_branch_keeps_its_locks_until_it_is_resolved() {
     for (how, mode) in [
         (Resolution::Retry, BranchStatus::Registered),
         (Resolution::Restore, BranchStatus::Restoring),
@@ -331,7 +331,7 @@ fn a_blocked_branch_ends_as_a_person_decides_and_keeps_its_locks_until_then() {
         let (reply, effects) = state.apply(T0, resolve(xid(1), b, how));
         assert_eq!((reply, effects.moved), (rolling_back.clone(), vec![xid(1)]));
         assert_eq!((status(&state), state.locks().len()), (mode, 1));
-        // The same again changes nothing, another decision is refused.
+        // Repeating the resolution changes nothing. A different one is refused.
         let hash = state.hash();
         assert_eq!(state.apply(T0, resolve(xid(1), b, how)).0, rolling_back);
         let other = if how == Resolution::Retry { Resolution::Restore } else { Resolution::Retry };
@@ -341,7 +341,7 @@ fn a_blocked_branch_ends_as_a_person_decides_and_keeps_its_locks_until_then() {
         let image = Image { meta: Default::default(), state: state.clone() };
         assert_eq!(Image::decode(&image.encode().unwrap()).unwrap().state.hash(), hash);
 
-        // It may be blocked again, and then waits for another decision.
+        // It may be blocked again, and then needs a new resolution.
         state.apply(T0, blocked());
         assert_eq!((status(&state), state.locks().len()), (BranchStatus::Blocked, 1));
         state.apply(T0, resolve(xid(1), b, how));
@@ -382,7 +382,7 @@ fn of_very_many_finished_transactions_the_oldest_keep_only_their_outcome() {
     assert!(!state.due(later));
     let (committed, undone) = (number(2), number(3));
     assert!(state.transaction(committed).is_none() && state.transaction(number(11)).is_some());
-    // Whoever asks again hears what he would have heard.
+    // A repeated request gets the same answer as before.
     let status = |status| Reply::Status(status, String::new());
     let again = |state: &mut State, entry| state.apply(later, entry).0;
     let commit = |xid| Entry::Commit { xid, branches: vec![] };
@@ -399,7 +399,7 @@ fn of_very_many_finished_transactions_the_oldest_keep_only_their_outcome() {
     let image = Image { meta: Default::default(), state };
     let mut state = Image::decode(&image.encode().unwrap()).unwrap().state;
     assert_eq!(state.hash(), image.state.hash());
-    // No late word can come any more.
+    // No late message can arrive any more.
     let late = T0 + 1_000 + HORIZON_MS;
     state.apply(late, Entry::Tick);
     assert_eq!(state.status(committed), None);

@@ -1,6 +1,6 @@
-//! What is on disk stays readable: recovery of the log's files, and a golden sample of each stored format version.
+//! Stored data stays readable: log recovery, and a golden sample of each format version.
 //!
-//! A sample is never edited. A new format gets a new version number and a new sample beside the old one, which must
+//! A sample is never edited. A new format gets a new version number and a new sample, and the old one must
 //! still be read.
 
 use atone_protocol::{BranchId, Lineage, LockKey, Xid};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 const T0: u64 = 1_800_000_000_000;
 
-/// What version 1 could say.
+/// The entries of version 1.
 fn command() -> Command {
     let xid = Xid::new(T0, 7);
     let branch = BranchId::new(11);
@@ -41,7 +41,7 @@ fn key(n: u8) -> LockKey {
     LockKey { table: "shop.item".into(), index: index.into(), key: vec![n], shown: n.to_string() }
 }
 
-/// What version 2 can say besides.
+/// The entries that version 2 adds.
 fn resolving() -> Command {
     let (xid, branch) = (Xid::new(T0, 8), BranchId::new(13));
     let blocked = |id| Entry::Blocked { xid, branch: BranchId::new(id), reason: "dirty".into() };
@@ -82,7 +82,7 @@ fn resolving() -> Command {
     Command { at: T0, entries }
 }
 
-/// What version 3 can say besides.
+/// The entries that version 3 adds.
 fn on_a_database() -> Command {
     let xid = Xid::new(T0, 10);
     let register = |id, lineage| Entry::RegisterOn {
@@ -110,7 +110,7 @@ fn on_a_database() -> Command {
     Command { at: T0, entries }
 }
 
-/// What version 4 can say besides.
+/// The entries that version 4 adds.
 fn of_a_tenant() -> Command {
     let xid = Xid::new(T0, 11);
     let begin = Entry::BeginFor { xid, name: "order".into(), timeout_ms: 60_000, tenant: "acme".into() };
@@ -153,7 +153,7 @@ fn unhex(text: &str) -> Vec<u8> {
     digits.chunks(2).map(|two| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap()).collect()
 }
 
-/// The sample, or with `ATONE_GOLDEN=write` for a *new* format, what to store as one.
+/// Reads a sample. With `ATONE_GOLDEN=write`, first creates it if it is missing.
 fn golden(name: &str, now: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("ATONE_GOLDEN").is_some() && !path.exists() {
@@ -165,7 +165,7 @@ fn golden(name: &str, now: &[u8]) -> Vec<u8> {
     unhex(&fs::read_to_string(path).unwrap())
 }
 
-/// Puts a sample where a log is, and reads it.
+/// Opens a sample as a log.
 fn read_log(sample: &[u8]) -> (tempfile::TempDir, Recovered) {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join(format!("{:020}.log", 1)), sample).unwrap();
@@ -183,7 +183,7 @@ fn log_version_1_is_read_for_ever() {
     assert_eq!(recovered.vote, Some(Vote::new_committed(1, 1)));
     assert_eq!(recovered.purged, Some(id(1)));
     assert!(recovered.entries.len() == 1 && says(&recovered, 2, &command()));
-    // What is written from now on is in a file of its own, which says that it is of a later version.
+    // New records go into a new segment with the current version.
     let (mut log, again) = Segments::open(directory.path()).unwrap();
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
     assert!(says(&again, 2, &command()));
@@ -237,7 +237,7 @@ fn log_version_4_is_read_for_ever() {
     append(&mut log, &record_of(4, on_a_database()));
     append(&mut log, &record_of(5, of_a_tenant()));
     drop(log);
-    // Opening once more cuts the zeros that were written ahead.
+    // Reopening cuts off the zero fill.
     Segments::open(directory.path()).unwrap();
     let file = only_file(directory.path());
     let sample = golden("log-v4.hex", &fs::read(&file).unwrap());
@@ -281,7 +281,7 @@ fn snapshot_version_2_is_read_for_ever() {
     let read = Image::decode(&sample).unwrap().state;
     assert_eq!(read.locks_of(holder())[2].key.to_lock_key(), key(3));
     assert_eq!(read.locks().len(), image.state.locks().len());
-    // Its branches go to any database of their resource's name, as before.
+    // Its branches have no lineage, so they go to any database of that name.
     let branches = read.transaction(holder()).unwrap().branches.values();
     assert_eq!(branches.map(|branch| branch.lineage).collect::<Vec<_>>(), [None]);
 }

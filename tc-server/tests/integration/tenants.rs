@@ -1,4 +1,4 @@
-//! Several who share a coordinator: to each, the transactions of the others never were.
+//! Tenants that share a coordinator cannot see each other's transactions.
 
 use crate::common;
 use crate::common::*;
@@ -24,7 +24,7 @@ async fn a_transaction_is_there_for_its_own_tenant_alone() {
         assert_eq!(other.failed(xid, branch).await, Err(unknown.clone()), "{tenant}");
         assert_eq!(other.commit(xid).await, Err(unknown.clone()), "{tenant}");
         assert_eq!(other.rollback(xid, "", Duration::ZERO).await, Err(unknown.clone()), "{tenant}");
-        // A lie about a branch would let a commit through that is none.
+        // A false branch report would allow an incomplete commit.
         other.settled(xid, branch, "orders", "p1");
     }
     assert_eq!(acme.status(xid).await.unwrap().unwrap().0, TxStatus::Active);
@@ -34,7 +34,7 @@ async fn a_transaction_is_there_for_its_own_tenant_alone() {
 }
 
 #[tokio::test]
-async fn people_begin_transactions_for_a_tenant() {
+async fn operators_begin_transactions_for_a_tenant() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let (code, page) = post(&running, "/v1/transactions", r#"{"tenant":"acme"}"#).await;

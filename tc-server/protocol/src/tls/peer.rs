@@ -14,7 +14,7 @@ const SCHEME: &str = "atone://";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// An unauthenticated client on a port without TLS. Such a port is on loopback unless `insecure` is set.
-    Anonymous,
+    Anybody,
     /// A coordinator node.
     Node,
     /// A proxy.
@@ -46,8 +46,8 @@ impl Peer {
                 ))
             }
             Self::Proxy { tenant: own } if !own.is_empty() => Ok(own.clone()),
-            Self::Proxy { .. } | Self::Anonymous if named.is_empty() => Ok(String::new()),
-            Self::Proxy { .. } | Self::Anonymous => tenant(named),
+            Self::Proxy { .. } | Self::Anybody if named.is_empty() => Ok(String::new()),
+            Self::Proxy { .. } | Self::Anybody => tenant(named),
             Self::Node => Err("a node certificate has no tenant".to_owned()),
         }
     }
@@ -55,7 +55,7 @@ impl Peer {
     /// The URI that represents this role in a certificate.
     pub fn uri(&self) -> String {
         match self {
-            Self::Anonymous => String::new(),
+            Self::Anybody => String::new(),
             Self::Node => format!("{SCHEME}node"),
             Self::Proxy { tenant } if tenant.is_empty() => format!("{SCHEME}proxy"),
             Self::Proxy { tenant } => format!("{SCHEME}proxy/{tenant}"),
@@ -86,7 +86,7 @@ pub fn tenant(name: &str) -> Result<String, String> {
 /// A gRPC interceptor that rejects proxies.
 pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anonymous | Peer::Node) => Ok(request),
+        Some(Peer::Anybody | Peer::Node) => Ok(request),
         Some(Peer::Proxy { .. }) | None => Err(Status::permission_denied(
             "a node certificate is required, but this is a proxy certificate: use `atone certs node`",
         )),
@@ -96,7 +96,7 @@ pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
 /// A gRPC interceptor that rejects nodes.
 pub fn only_proxies(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anonymous | Peer::Proxy { .. }) => Ok(request),
+        Some(Peer::Anybody | Peer::Proxy { .. }) => Ok(request),
         Some(Peer::Node) | None => Err(Status::permission_denied(
             "a proxy certificate is required, but this is a node certificate: use `atone certs proxy`",
         )),
@@ -170,8 +170,8 @@ mod tests {
     fn the_certificates_tenant_takes_precedence() {
         let proxy = |tenant: &str| Peer::Proxy { tenant: tenant.to_owned() };
         for (peer, named, speaks_for) in [
-            (Peer::Anonymous, "", Some("")),
-            (Peer::Anonymous, "acme", Some("acme")),
+            (Peer::Anybody, "", Some("")),
+            (Peer::Anybody, "acme", Some("acme")),
             (proxy(""), "acme", Some("acme")),
             (proxy("acme"), "", Some("acme")),
             (proxy("acme"), "acme", Some("acme")),

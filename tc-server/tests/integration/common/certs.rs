@@ -1,4 +1,4 @@
-//! Certificates as a person makes them, with the real command line.
+//! Certificates created with the real CLI.
 
 use super::config;
 use atone_protocol::tls::{Files, Tls};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-/// A folder with an authority, a node's certificate and proxies'.
+/// A directory with a CA, a node certificate and proxy certificates.
 pub struct Place(tempfile::TempDir);
 
 impl Place {

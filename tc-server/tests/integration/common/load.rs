@@ -1,4 +1,4 @@
-//! Clients that begin, register and decide all the time, and remember what they were told.
+//! Clients that keep beginning, registering and deciding, and record the answers.
 
 use super::{LONG, Proxy, branch, http, register, until, xid};
 use atone_protocol::{Client, TaskKind, TaskOutcome, TxStatus, Xid};
@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// What the clients were told about each transaction, in order.
+/// The answers about each transaction, in order.
 #[derive(Clone, Default)]
 pub struct Told(BTreeMap<Xid, Vec<&'static str>>);
 
 pub struct Load {
     told: Arc<Mutex<Told>>,
-    /// The longest time in which nothing was answered.
+    /// The longest time without an answer.
     stall: Arc<Mutex<(Instant, Duration)>>,
     writers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    /// Eight of them, who know these coordinators.
+    /// Starts eight clients for these coordinators.
     pub fn begin(coordinators: &[String]) -> Self {
         let proxy = Proxy::among(coordinators, &["orders"], "p1", None);
         let (client, _) = proxy.answering(|task| match task.kind {
@@ -39,7 +39,7 @@ impl Load {
             })
         };
         let mut writers: Vec<_> = (0..8).map(writer).collect();
-        // As a proxy's looks do: the next leader must learn who the primary is.
+        // Like a proxy's probes: the next leader must learn the primary.
         let looking = client.clone();
         writers.push(tokio::spawn(async move {
             loop {
@@ -50,7 +50,7 @@ impl Load {
         Self { told, stall, writers }
     }
 
-    /// Waits until so many transactions were answered: by their count, not by the clock.
+    /// Waits for this number of answered transactions.
     pub async fn until(&self, count: usize) {
         let answered = || async { (self.count() >= count).then_some(()) };
         until("enough is answered", answered).await;
@@ -60,7 +60,7 @@ impl Load {
         self.told.lock().unwrap().0.len()
     }
 
-    /// The longest time in which nothing was answered, since this was last asked.
+    /// The longest time without an answer since the last call.
     pub fn stall(&self) -> Duration {
         std::mem::take(&mut self.stall.lock().unwrap().1)
     }
@@ -89,7 +89,7 @@ async fn one(client: &Client, n: u64, told: &Mutex<Told>) {
 }
 
 impl Told {
-    /// All of it is true at this coordinator.
+    /// Checks that this coordinator agrees with every answer.
     pub async fn holds_at(&self, address: &str) {
         for (xid, answers) in &self.0 {
             let (code, body) = http("GET", format!("http://{address}/v1/transactions/{xid}"), None).await;

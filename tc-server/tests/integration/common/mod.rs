@@ -1,4 +1,4 @@
-//! A coordinator in this process or in its own, and proxies that are nothing but a client and answers to tasks.
+//! Coordinators in this process or their own, and fake proxies that consist of a client and task replies.
 
 pub mod certs;
 pub mod load;
@@ -52,7 +52,7 @@ pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Reg
     Register { xid, branch, resource, lineage, keys, shared: Vec::new(), wait, session: 0 }
 }
 
-/// A proxy whose tasks the test answers by hand.
+/// A fake proxy whose tasks the test answers.
 pub struct Proxy {
     pub client: Client,
     pub tasks: Tasks,
@@ -66,12 +66,12 @@ impl Proxy {
         Self::of(coordinator, resources, primary, None)
     }
 
-    /// One whose databases have this identity.
+    /// A proxy whose databases have this lineage.
     pub fn of(coordinator: &str, resources: &[&str], primary: &str, lineage: Option<Lineage>) -> Self {
         Self::among(&[coordinator.to_owned()], resources, primary, lineage)
     }
 
-    /// One that knows several coordinators.
+    /// A proxy with several coordinators.
     pub fn among(
         coordinators: &[String],
         resources: &[&str],
@@ -81,12 +81,12 @@ impl Proxy {
         Self::made(coordinators, (resources, primary, lineage), None, "")
     }
 
-    /// One with a certificate.
+    /// A proxy with a certificate.
     pub fn with(coordinator: &str, tls: Option<Arc<Tls>>) -> Self {
         Self::for_tenant(coordinator, tls, "")
     }
 
-    /// One that says whose it is.
+    /// A proxy with a tenant.
     pub fn for_tenant(coordinator: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Self {
         Self::made(&[coordinator.to_owned()], (&["orders"], "p1", None), tls, tenant)
     }
@@ -148,7 +148,7 @@ pub async fn begin(client: &Client) -> Xid {
     xid
 }
 
-/// Asks the HTTP API: status and body.
+/// Calls the HTTP API, and returns status and body.
 pub async fn http(method: &'static str, url: String, body: Option<String>) -> (u16, String) {
     let ask = move || {
         let agent: ureq::Agent = ureq::Agent::config_builder()
@@ -175,7 +175,7 @@ pub async fn post(running: &Running, path: &str, body: &str) -> (u16, serde_json
     (status, serde_json::from_str(&body).unwrap_or_else(|_| panic!("{path}: {body}")))
 }
 
-/// Looks again until it is so. For states that nothing announces; how long it takes is not judged.
+/// Polls until the condition holds. For states that no event announces.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn() -> F) -> T {
     let looking = async {
         loop {

@@ -27,7 +27,7 @@ impl Coordinator {
         Self::run(Command::new(env!("CARGO_BIN_EXE_atone-tc")), directory, (grpc, ""), failpoint)
     }
 
-    /// One that waits until it is taken into a cluster, if it has no data yet.
+    /// Starts with `join = true`.
     pub fn joining(directory: &Path, grpc: &str) -> Self {
         Self::run(Command::new(env!("CARGO_BIN_EXE_atone-tc")), directory, (grpc, "join = true"), "")
     }
@@ -50,7 +50,7 @@ impl Coordinator {
         Self { process, grpc, http }
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the process exits.
     pub async fn ended(mut self) -> ExitStatus {
         tokio::task::spawn_blocking(move || self.process.wait().unwrap()).await.unwrap()
     }
@@ -74,7 +74,7 @@ impl Drop for Coordinator {
     }
 }
 
-/// What a start without success says.
+/// The error output of a failed start.
 pub fn refused(directory: &Path, grpc: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_atone-tc"))
         .arg("--config")
