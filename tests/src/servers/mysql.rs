@@ -23,6 +23,16 @@ const COMMON_FLAGS: [&str; 10] = [
     "--local-infile=ON",
 ];
 
+const MYSQL_FLAGS: [&str; 6] = [
+    "--secure-file-priv=NULL",
+    "--mysqlx=OFF",
+    // These save CPU time when many servers share few cores.
+    "--innodb-log-writer-threads=OFF",
+    "--innodb-sync-spin-loops=0",
+    "--innodb-log-buffer-size=8M",
+    "--performance-schema-instrument=memory/%=OFF",
+];
+
 /// A small redo log keeps the template small.
 const MYSQL_REDO_LOG: &str = "--innodb-redo-log-capacity=32M";
 const MARIADB_REDO_LOG: &str = "--innodb-log-file-size=8M";
@@ -40,8 +50,11 @@ pub(super) fn spawn(launch: &Launch) -> Result<Process> {
         format!("--innodb-flush-log-at-trx-commit={}", u8::from(launch.durability == Durability::Full)),
     ]);
     command.args(COMMON_FLAGS);
+    if launch.durability == Durability::Lazy {
+        command.arg("--skip-innodb-doublewrite");
+    }
     let name = if launch.kind == Kind::MySql {
-        command.args(["--secure-file-priv=NULL", "--mysqlx=OFF", MYSQL_REDO_LOG]);
+        command.args(MYSQL_FLAGS).arg(MYSQL_REDO_LOG);
         "mysqld"
     } else {
         command.arg(MARIADB_REDO_LOG);

@@ -14,7 +14,7 @@ use atone_tests::mysql::script::play;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::{Durability, Kind};
-use atone_tests::sql;
+use atone_tests::{sql, tier};
 use futures_util::future::join_all;
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -117,11 +117,16 @@ async fn warm_schema<'w>(fixture: &'w Fixture, kind: Kind, schema: &str) -> Sche
     schema
 }
 
-/// Plays a collection of sessions, each by an old client and by a new one.
+/// Runs each session with both sets of client capabilities. The quick tier uses one set per server.
 async fn differential(kind: Kind, schema: &str, sessions: &[(&str, &str)]) {
     let play = async |schema: &Schema<'_>, name: &str, script: &str| {
-        let old = compare(schema, kind, Capabilities::Old, name, script).await;
-        old.and(compare(schema, kind, Capabilities::New, name, script).await).err()
+        let one = if kind == Kind::Maria { Capabilities::Old } else { Capabilities::New };
+        for capabilities in tier::pick(vec![one], vec![Capabilities::Old, Capabilities::New]) {
+            if let Err(difference) = compare(schema, kind, capabilities, name, script).await {
+                return Some(difference);
+            }
+        }
+        None
     };
     let failed = in_lanes((without_locks(), kind), schema, sessions, play).await;
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));

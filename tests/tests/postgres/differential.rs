@@ -17,11 +17,11 @@ use std::fmt::Write;
 
 /// Plays a session to the database and through the proxy, and tells where they part.
 async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
-    let direct = schema(kind, "battery", TABLE).await;
+    let direct = schema(kind, "differential", TABLE).await;
     let expected =
         play(script, async || direct.raw(false).await).await.expect("a session that the server knows");
     let right = direct.dump().await;
-    let proxied = schema(kind, "battery", TABLE).await;
+    let proxied = schema(kind, "differential", TABLE).await;
     let got = play(script, async || proxied.raw(true).await).await;
     let got = got.map_err(|error| format!("{name}: {error}"))?;
     for (at, (left, right)) in got.iter().zip(&expected).enumerate() {
@@ -40,7 +40,7 @@ async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
 static TURNS: [tokio::sync::Mutex<()>; 2] = [const { tokio::sync::Mutex::const_new(()) }; 2];
 
 async fn turn(kind: Kind) -> tokio::sync::MutexGuard<'static, ()> {
-    atone_tests::schema_owners::share("shop_battery");
+    atone_tests::schema_owners::share("shop_differential");
     TURNS[usize::from(kind == Kind::Pg18)].lock().await
 }
 
@@ -57,11 +57,11 @@ async fn differential(kind: Kind, sessions: &[(&str, &str)]) {
 /// Plays a session directly, and through the proxy with its first connection in a global transaction. Every message must be
 /// the same up to a refusal; and when all is rolled back nothing is left.
 async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<String>, String> {
-    let direct = schema(kind, "battery", TABLE).await;
+    let direct = schema(kind, "differential", TABLE).await;
     let expected =
         play(script, async || direct.raw(false).await).await.expect("a session that the server knows");
     let right = direct.dump().await;
-    let proxied = schema(kind, "battery", TABLE).await;
+    let proxied = schema(kind, "differential", TABLE).await;
     let before = proxied.dump().await;
     let xid = std::sync::Mutex::new(None);
     let got = play(script, async || {
@@ -146,6 +146,7 @@ async fn simple_queries_on_15() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn simple_queries_on_18() {
     differential(Kind::Pg18, SIMPLE).await;
 }
@@ -156,6 +157,7 @@ async fn extended_queries_on_15() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn extended_queries_on_18() {
     differential(Kind::Pg18, EXTENDED).await;
 }
@@ -166,6 +168,7 @@ async fn local_writes_on_15() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn local_writes_on_18() {
     differential(Kind::Pg18, LOCAL).await;
 }
@@ -177,6 +180,7 @@ async fn blocks_on_15() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn blocks_on_18() {
     differential(Kind::Pg18, BLOCKS).await;
     differential(Kind::Pg18, WELCOME).await;
