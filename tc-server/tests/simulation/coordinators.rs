@@ -1,8 +1,8 @@
-//! The coordinators: the real ones, each with a simulated clock, disk and network of its own.
+//! The real coordinators, each with a simulated clock, disk and network.
 
+use crate::checker::Checker;
 use crate::disk::{SimulatedDisk, cut, reboot};
-use crate::truth::Truth;
-use crate::world::{Place, World, while_alive};
+use crate::environment::{Env, Place, while_alive};
 use atone_tc_server::Config;
 use atone_tc_server::parts::{
     Addresses, Clock, Cluster, Drain, Environment, LeaderRef, Peers, Spawner, drain,
@@ -17,86 +17,86 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// When a run begins, in milliseconds since 1970.
+/// The start time of a run, in milliseconds since 1970.
 pub const EPOCH: u64 = 1_800_000_000_000;
-/// A snapshot is made after so much log: some are, in every run.
+/// The log size that triggers a snapshot. It is small, so that every run takes some.
 const SNAPSHOT_AFTER: u64 = 48 << 10;
 
 /// All coordinators.
 pub struct Coordinators {
-    world: Arc<World>,
-    /// In memory where that is possible: nobody waits for a real disk.
+    env: Arc<Env>,
+    /// In memory where possible, to avoid waiting for a real disk.
     directory: TempDir,
     nodes: Vec<Machine>,
     me: OnceLock<Weak<Self>>,
-    /// Looks at a node before it dies: it may have been the only one that knew something.
-    witness: OnceLock<Weak<Truth>>,
+    /// Inspects a node before it dies, because it may be the only node with a decision.
+    checker: OnceLock<Weak<Checker>>,
 }
 
-/// A machine for a coordinator, which runs or does not.
+/// The machine of one coordinator.
 #[derive(Default)]
 struct Machine {
     running: Mutex<Option<Arc<Running>>>,
-    /// Its clock, against the others, in milliseconds.
+    /// Its clock offset, in milliseconds.
     skew: Arc<AtomicI64>,
-    /// Its disk was full: it may end by itself.
-    excused: AtomicBool,
-    /// It is being removed: it ends by itself, and does not start again as who it was.
+    /// Its disk was full, so the coordinator may exit.
+    may_exit: AtomicBool,
+    /// The node is being removed. It exits, and does not restart with its old identity.
     leaving: AtomicBool,
     /// How often it was wiped.
     wiped: AtomicUsize,
 }
 
-/// A coordinator's process.
+/// A coordinator process.
 pub struct Running {
-    /// The real thing.
+    /// The production code.
     pub cluster: Arc<Cluster>,
-    /// Ends with the process.
+    /// Cancelled when the process dies.
     pub alive: CancellationToken,
-    /// What it writes on.
+    /// Its disk.
     pub disk: Arc<SimulatedDisk>,
     end: Mutex<Option<(Drain, Spawner)>>,
 }
 
 impl Coordinators {
-    /// So many machines, none of which runs.
-    pub fn new(world: &Arc<World>, count: usize) -> Arc<Self> {
+    /// Creates this many machines, all stopped.
+    pub fn new(env: &Arc<Env>, count: usize) -> Arc<Self> {
         let memory = std::path::Path::new("/dev/shm");
         let made = tempfile::Builder::new().prefix("atone-simulation-").tempdir_in(memory);
         let directory = made.or_else(|_| tempfile::tempdir()).expect("a directory for data");
         let nodes = (0..count).map(|_| Machine::default()).collect();
         let all = Arc::new(Self {
-            world: Arc::clone(world),
+            env: Arc::clone(env),
             directory,
             nodes,
             me: OnceLock::new(),
-            witness: OnceLock::new(),
+            checker: OnceLock::new(),
         });
         let _ = all.me.set(Arc::downgrade(&all));
         all
     }
 
-    /// Is shown every node before it dies.
-    pub fn have_witness(&self, truth: &Arc<Truth>) {
-        let _ = self.witness.set(Arc::downgrade(truth));
+    /// Sets the checker that inspects each node before it dies.
+    pub fn set_checker(&self, checker: &Arc<Checker>) {
+        let _ = self.checker.set(Arc::downgrade(checker));
     }
 
-    /// How many machines there are.
+    /// The number of machines.
     pub fn count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// What runs on a machine.
+    /// The process on a machine.
     pub fn running(&self, node: usize) -> Option<Arc<Running>> {
         self.nodes[node].running.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// All that run.
+    /// All running processes.
     pub fn all(&self) -> impl Iterator<Item = (usize, Arc<Running>)> + '_ {
         (0..self.nodes.len()).filter_map(|node| Some((node, self.running(node)?)))
     }
 
-    /// Whoever believes that he leads.
+    /// The nodes that believe they are the leader.
     pub fn leaders(&self) -> impl Iterator<Item = (usize, LeaderRef)> + '_ {
         self.all().filter_map(|(node, running)| Some((node, running.cluster.leader()?)))
     }
@@ -117,9 +117,9 @@ impl Coordinators {
         alive: &CancellationToken,
         disk: Arc<SimulatedDisk>,
     ) -> Environment {
-        let (world, skew) = (Arc::clone(&self.world), Arc::clone(&self.nodes[node].skew));
+        let (env, skew) = (Arc::clone(&self.env), Arc::clone(&self.nodes[node].skew));
         let clock = Clock::by(move || {
-            let now = EPOCH + world.age().as_millis() as u64;
+            let now = EPOCH + env.age().as_millis() as u64;
             now.saturating_add_signed(skew.load(Ordering::Relaxed))
         });
         let (me, alive) = (Arc::downgrade(self), alive.clone());
@@ -131,38 +131,38 @@ impl Coordinators {
                 if alive.is_cancelled() {
                     return Err(gone());
                 }
-                all.post(node, &address, bytes).await.ok_or_else(gone)
+                all.exchange(node, &address, bytes).await.ok_or_else(gone)
             }
             .boxed()
         });
-        let chance = Arc::clone(&self.world);
+        let rng = Arc::clone(&self.env);
         Environment {
             clock: Arc::new(clock),
             peers: Arc::new(peers),
             disk,
-            rng: Arc::new(move || chance.any(0..=u64::MAX)),
+            rng: Arc::new(move || rng.random(0..=u64::MAX)),
         }
     }
 
-    /// A letter from one node to another, and the answer.
-    async fn post(self: &Arc<Self>, from: usize, address: &str, bytes: Vec<u8>) -> Option<Vec<u8>> {
+    /// Sends a peer message and returns the reply.
+    async fn exchange(self: &Arc<Self>, from: usize, address: &str, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let to = address.strip_prefix("node-")?.parse::<usize>().ok()? - 1;
         let (there, back) = ((Place::Node(from), Place::Node(to)), (Place::Node(to), Place::Node(from)));
-        let rough = !self.world.is_calm();
-        // It arrives once more, later, as when a connection breaks and somebody asks again.
-        if rough && self.world.now_and_then(1) {
+        let faulty = !self.env.faults_stopped();
+        // Deliver a late duplicate, as after a reconnect and retry.
+        if faulty && self.env.with_percent(1) {
             let (me, again) = (Arc::clone(self), bytes.clone());
             tokio::spawn(async move {
-                sleep(me.world.ms(1..1_500)).await;
+                sleep(me.env.ms(1..1_500)).await;
                 me.deliver(to, again).await;
             });
         }
-        if !self.world.travel(there.0, there.1).await || (rough && self.world.any(0..500) == 0) {
+        if !self.env.travel(there.0, there.1).await || (faulty && self.env.random(0..500) == 0) {
             return None;
         }
         let said = self.deliver(to, bytes).await?;
-        let lost = rough && self.world.any(0..500) == 0;
-        (self.world.travel(back.0, back.1).await && !lost).then_some(said)
+        let lost = faulty && self.env.random(0..500) == 0;
+        (self.env.travel(back.0, back.1).await && !lost).then_some(said)
     }
 
     async fn deliver(&self, to: usize, bytes: Vec<u8>) -> Option<Vec<u8>> {
@@ -171,7 +171,7 @@ impl Coordinators {
         while_alive(&there.alive, there.cluster.answer(letter)).await.map(|said| encode(&said))
     }
 
-    /// Starts a coordinator on its machine. The first begins the cluster; all others wait to be taken into it.
+    /// Starts a coordinator. The first node bootstraps the cluster, and the others wait to join.
     pub fn start(self: &Arc<Self>, node: usize) {
         if self.running(node).is_some() || self.nodes[node].leaving.load(Ordering::Relaxed) {
             return;
@@ -182,7 +182,7 @@ impl Coordinators {
             http: format!("node-{}:http", node + 1),
         };
         let alive = CancellationToken::new();
-        let disk = Arc::new(SimulatedDisk::new(Arc::clone(&self.world), alive.clone()));
+        let disk = Arc::new(SimulatedDisk::new(Arc::clone(&self.env), alive.clone()));
         let config = Config {
             data_dir: self.path(node),
             join: node != 0 || self.nodes[node].wiped.load(Ordering::Relaxed) > 0,
@@ -192,9 +192,9 @@ impl Coordinators {
         let environment = self.environment(node, &alive, Arc::clone(&disk));
         let cluster = match Cluster::open(&config, place, environment) {
             Ok(cluster) => Arc::new(cluster),
-            Err(error) => return self.world.violate(|| format!("node {} does not start: {error}", node + 1)),
+            Err(error) => return self.env.violate(|| format!("node {} does not start: {error}", node + 1)),
         };
-        self.world.tell(|| format!("node {} starts", node + 1));
+        self.env.log(|| format!("node {} starts", node + 1));
         let (drain, spawner) = drain();
         spawner.spawn("node", Arc::clone(&cluster).run(spawner.clone()));
         let end = Mutex::new(Some((drain, spawner)));
@@ -203,37 +203,36 @@ impl Coordinators {
         *self.nodes[node].running.lock().unwrap_or_else(PoisonError::into_inner) = Some(running);
     }
 
-    /// A process that ends by itself is started again by its machine; it may only end when its disk has failed.
+    /// Restarts a process that exits. An exit is a violation unless the disk failed or the node was removed.
     fn watch(self: &Arc<Self>, node: usize, running: Arc<Running>) {
         let me = Arc::clone(self);
         tokio::spawn(async move {
             let Some(why) = while_alive(&running.alive, running.cluster.failed()).await else { return };
-            // Its directory has another name in each run.
+            // The directory name differs between runs.
             let why = why.replace(&*me.directory.path().to_string_lossy(), "");
-            me.world.tell(|| format!("node {} ends: {why}", node + 1));
+            me.env.log(|| format!("node {} ends: {why}", node + 1));
             let machine = &me.nodes[node];
             let leaves = machine.leaving.load(Ordering::Relaxed);
-            if !machine.excused.swap(false, Ordering::Relaxed) && !leaves {
-                me.world.violate(|| format!("node {} has ended by itself: {why}", node + 1));
+            if !machine.may_exit.swap(false, Ordering::Relaxed) && !leaves {
+                me.env.violate(|| format!("node {} has ended by itself: {why}", node + 1));
             }
             me.kill(node);
-            sleep(reboot(&me.world)).await;
+            sleep(reboot(&me.env)).await;
             me.start(node);
         });
     }
 
-    /// Ends the process at this instant. What it has not synced is lost, and whatever of it is still in memory here reaches
-    /// nobody any more.
+    /// Kills the process. Unsynced writes are lost, and its remaining tasks can no longer send anything.
     pub fn kill(&self, node: usize) {
-        if let Some(truth) = self.witness.get().and_then(Weak::upgrade) {
-            truth.look();
+        if let Some(checker) = self.checker.get().and_then(Weak::upgrade) {
+            checker.check();
         }
         let gone = self.nodes[node].running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(gone) = gone else { return };
-        self.world.tell(|| format!("node {} dies", node + 1));
+        self.env.log(|| format!("node {} dies", node + 1));
         gone.alive.cancel();
         gone.cluster.directory().release();
-        cut(&self.world, &self.path(node)).expect("the log can be written to");
+        cut(&self.env, &self.path(node)).expect("the log can be written to");
         tokio::spawn(async move {
             let end = gone.end.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some((drain, spawner)) = end {
@@ -245,28 +244,28 @@ impl Coordinators {
         });
     }
 
-    /// Its disk is full: it must end, and say nothing wrong before.
+    /// Fills a node's disk. The node must exit without acknowledging the failed write.
     pub fn fill_disk(&self, node: usize) {
         if let Some(running) = self.running(node) {
-            self.nodes[node].excused.store(true, Ordering::Relaxed);
+            self.nodes[node].may_exit.store(true, Ordering::Relaxed);
             running.disk.fill();
         }
     }
 
-    /// Takes a node out of the cluster, wipes its machine, and takes it in again, as another one.
+    /// Removes a node from the cluster, wipes its machine, and adds it as a new node.
     pub async fn replace(self: &Arc<Self>, node: usize) {
         let address = format!("node-{}", node + 1);
         let member = |leader: &LeaderRef| leader.node().members().into_iter().find(|m| m.address == address);
         let Some(member) = self.leaders().find_map(|(_, leader)| member(&leader)) else { return };
         self.nodes[node].leaving.store(true, Ordering::Relaxed);
-        // Only what a leader has surely done counts: a node that was not removed must not be wiped.
+        // Wipe the node only after a leader has confirmed the removal.
         while !self.is_removed(node, member.node).await {
             sleep(Duration::from_millis(200)).await;
         }
         self.kill(node);
         self.nodes[node].wiped.fetch_add(1, Ordering::Relaxed);
         self.nodes[node].leaving.store(false, Ordering::Relaxed);
-        self.world.tell(|| format!("{address} was removed, and is wiped"));
+        self.env.log(|| format!("{address} was removed, and is wiped"));
         self.start(node);
         self.add(node).await;
     }
@@ -275,19 +274,19 @@ impl Coordinators {
         let Some((_, leader)) = self.leaders().find(|(leader, _)| *leader != node) else { return false };
         match leader.node().remove(number).await {
             Ok(()) => true,
-            // Somebody has begun it before: by now it is committed, or was taken back.
+            // An earlier attempt started the removal. By now it is committed or discarded.
             Err(ChangeError::Unknown(_)) => {
                 let known = || leader.node().members().iter().any(|member| member.node == number);
                 leader.node().linearize().await.is_ok() && !known()
             }
             Err(error) => {
-                self.world.tell(|| format!("node {} is not removed yet: {error}", node + 1));
+                self.env.log(|| format!("node {} is not removed yet: {error}", node + 1));
                 false
             }
         }
     }
 
-    /// Lets another lead, and restarts it, as for maintenance.
+    /// Transfers leadership and restarts the node, as for maintenance.
     pub async fn maintain(self: &Arc<Self>, node: usize) {
         let Some(running) = self.running(node) else { return };
         while_alive(&running.alive, running.cluster.transfer_leadership()).await;
@@ -295,7 +294,7 @@ impl Coordinators {
         self.start(node);
     }
 
-    /// Starts them all, and has the first take the others in.
+    /// Starts all nodes and adds them to the first node's cluster.
     pub async fn form(self: &Arc<Self>, members: usize) {
         (0..members).for_each(|node| self.start(node));
         for node in 1..members {
@@ -303,7 +302,7 @@ impl Coordinators {
         }
     }
 
-    /// Takes a node into the cluster, however often that has to be asked for.
+    /// Adds a node to the cluster, retrying until it succeeds.
     pub async fn add(&self, node: usize) {
         let address = format!("node-{}", node + 1);
         loop {
@@ -312,11 +311,11 @@ impl Coordinators {
                 let added = leader.node().add(leader.proposer(), &address).await;
                 match added {
                     Ok(_) | Err(ChangeError::Already { .. }) => break,
-                    Err(error) => self.world.tell(|| format!("{address} is not taken in yet: {error}")),
+                    Err(error) => self.env.log(|| format!("{address} has not joined yet: {error}")),
                 }
             }
             sleep(Duration::from_millis(100)).await;
         }
-        self.world.tell(|| format!("{address} is taken in"));
+        self.env.log(|| format!("{address} has joined"));
     }
 }

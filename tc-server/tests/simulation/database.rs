@@ -1,15 +1,15 @@
-//! A modelled database: rows with locks, the undo table with its unique key, sessions that outlive their clients, commits
-//! whose answers are lost, and a standby that takes over.
+//! A database model: rows with locks, the undo table with its unique key, sessions that outlive their clients, lost
+//! commit replies, and failover to a standby.
 //!
-//! A row is the list of all who have written it and were not undone. So a dirty write, a lost one or a half-done transaction
-//! is seen by looking.
+//! A row's value is the list of its writers that were not undone. A dirty write, a lost write or a partial transaction
+//! is therefore visible in the value.
 
 mod connection;
 
 pub use connection::Connection;
 
-use crate::truth::Truth;
-use crate::world::{Place, World};
+use crate::checker::Checker;
+use crate::environment::{Env, Place};
 use atone_protocol::{BranchId, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,26 +19,26 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// Rows in each database: few, so that many want the same.
+/// Rows per database. There are few, to cause conflicts.
 pub const ROWS: usize = 8;
 /// How long a statement waits for a row lock.
 const ROW_LOCK_WAIT: Duration = Duration::from_millis(1_500);
-/// How long a guard insert waits before it has the session ended that it waits for.
+/// How long a guard insert waits before it kills the blocking session.
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
 
 /// A branch of a transaction.
 pub type Branch = (Xid, BranchId);
 
-/// Who has written.
+/// The writer of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum By {
+pub enum Writer {
     /// A branch.
     Branch(Xid, BranchId),
     /// A local transaction.
     Local(u64),
 }
 
-impl fmt::Display for By {
+impl fmt::Display for Writer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Branch(xid, branch) => write!(f, "{} of {}", short(branch), brief(*xid)),
@@ -47,7 +47,7 @@ impl fmt::Display for By {
     }
 }
 
-/// An xid as short as it can be told apart by people.
+/// The end of an xid, for the trace.
 pub fn brief(xid: Xid) -> String {
     xid.to_string()[20..].to_owned()
 }
@@ -56,10 +56,10 @@ fn short(branch: &BranchId) -> String {
     branch.to_string()[12..].to_owned()
 }
 
-/// What stands in a row.
-pub type Value = Vec<By>;
+/// The value of a row.
+pub type Value = Vec<Writer>;
 
-/// A row before and after.
+/// The before and after image of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
     pub row: usize,
@@ -70,9 +70,9 @@ pub struct Image {
 /// A row of the undo table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Undo {
-    /// The branch is committed; how it can be undone.
+    /// The branch is committed locally, with these images.
     Normal(Vec<Image>),
-    /// It never will be. Since which local transaction.
+    /// The branch can never commit. Holds the next session id at the time of the insert.
     Guard(u64),
     /// It was undone.
     Undone,
@@ -81,9 +81,9 @@ pub enum Undo {
 /// Why a command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// Nobody knows whether it was done: the connection is gone.
+    /// The connection is lost, and the outcome is unknown.
     Lost,
-    /// A lock was not free in time, or the key is there already. Nothing was done.
+    /// A lock wait timed out, or the key already exists. Nothing was done.
     No,
 }
 
@@ -100,17 +100,17 @@ struct Session {
     undo: BTreeMap<Branch, Option<Undo>>,
 }
 
-/// What a commit has changed, so that a standby may not have it.
+/// The previous values of what a commit changed, so that a failover can lose the commit.
 struct Commit {
     rows: Vec<(usize, Value)>,
     undo: Vec<(Branch, Option<Undo>)>,
-    /// Of which branch, if it is of one alone.
+    /// Its branch, if it belongs to exactly one.
     of: Option<Branch>,
 }
 
 struct State {
-    /// Which life it is in: 0 while it is down, for who asks.
-    life: u64,
+    /// Identifies the primary. It increases with each start.
+    epoch: u64,
     up: bool,
     rows: Vec<Value>,
     undo: BTreeMap<Branch, Undo>,
@@ -123,17 +123,17 @@ struct State {
 /// A database.
 pub struct Database {
     pub number: usize,
-    world: Arc<World>,
-    truth: Arc<Truth>,
+    env: Arc<Env>,
+    checker: Arc<Checker>,
     state: Mutex<State>,
     /// A lock was freed, or a session ended.
     freed: Notify,
 }
 
 impl Database {
-    pub fn new(world: &Arc<World>, truth: &Arc<Truth>, number: usize) -> Arc<Self> {
+    pub fn new(env: &Arc<Env>, checker: &Arc<Checker>, number: usize) -> Arc<Self> {
         let state = State {
-            life: 1,
+            epoch: 1,
             up: true,
             rows: vec![Value::new(); ROWS],
             undo: BTreeMap::new(),
@@ -142,8 +142,8 @@ impl Database {
             locks: BTreeMap::new(),
             commits: Vec::new(),
         };
-        let (world, truth) = (Arc::clone(world), Arc::clone(truth));
-        Arc::new(Self { number, world, truth, state: Mutex::new(state), freed: Notify::new() })
+        let (env, checker) = (Arc::clone(env), Arc::clone(checker));
+        Arc::new(Self { number, env, checker, state: Mutex::new(state), freed: Notify::new() })
     }
 
     /// The resource's name.
@@ -155,41 +155,41 @@ impl Database {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which primary there is; None while there is none.
-    pub fn life(&self) -> Option<u64> {
+    /// The current primary, or `None` while the database is down.
+    pub fn epoch(&self) -> Option<u64> {
         let state = self.state();
-        state.up.then_some(state.life)
+        state.up.then_some(state.epoch)
     }
 
-    /// Looks at what is committed.
-    pub fn look<T>(&self, look: impl FnOnce(&[Value], &BTreeMap<Branch, Undo>) -> T) -> T {
+    /// Inspects the committed data.
+    pub fn inspect<T>(&self, read: impl FnOnce(&[Value], &BTreeMap<Branch, Undo>) -> T) -> T {
         let state = self.state();
-        look(&state.rows, &state.undo)
+        read(&state.rows, &state.undo)
     }
 
-    /// Open local transactions.
+    /// The number of open local transactions.
     pub fn open(&self) -> usize {
         self.state().sessions.len()
     }
 
-    /// Sends a command and waits for its answer. Once it is sent it is carried out, whatever becomes of who has sent it.
-    async fn ask<T: Send + 'static>(
+    /// Sends a command and waits for the reply. A sent command runs even if its sender dies.
+    async fn request<T: Send + 'static>(
         self: &Arc<Self>,
         proxy: usize,
-        life: Option<u64>,
+        epoch: Option<u64>,
         command: impl Future<Output = Result<T, Refused>> + Send + 'static,
     ) -> Result<T, Refused> {
         let (here, there) = (Place::Proxy(proxy), Place::Database(self.number));
         let (reply, answer) = oneshot::channel();
         let me = Arc::clone(self);
         tokio::spawn(async move {
-            if !me.world.travel(here, there).await || life.is_some_and(|life| me.life() != Some(life)) {
+            if !me.env.travel(here, there).await || epoch.is_some_and(|epoch| me.epoch() != Some(epoch)) {
                 return;
             }
             let answer = command.await;
-            // An answer may be lost as well as anything.
-            let lost = !me.world.is_calm() && me.world.any(0..150) == 0;
-            if me.world.travel(there, here).await && !lost {
+            // Replies can be lost too.
+            let lost = !me.env.faults_stopped() && me.env.random(0..150) == 0;
+            if me.env.travel(there, here).await && !lost {
                 let _ = reply.send(answer);
             }
         });
@@ -199,9 +199,9 @@ impl Database {
     /// Connects, and begins a local transaction.
     pub async fn begin(self: &Arc<Self>, proxy: usize) -> Result<Connection, Refused> {
         let me = Arc::clone(self);
-        // Made at the server: if nobody hears of it, it ends like any that has lost its client.
-        let begun = self.ask(proxy, None, async move {
-            let (session, life) = {
+        // If the reply is lost, the dropped connection ends the session.
+        let begun = self.request(proxy, None, async move {
+            let (session, epoch) = {
                 let mut state = me.state();
                 if !state.up {
                     return Err(Refused::Lost);
@@ -209,15 +209,15 @@ impl Database {
                 let session = state.next;
                 state.next += 1;
                 state.sessions.insert(session, Session::default());
-                (session, state.life)
+                (session, state.epoch)
             };
-            Ok(Connection { database: me, proxy, session, life, ended: false })
+            Ok(Connection { database: me, proxy, session, epoch, ended: false })
         });
         begun.await
     }
 
-    async fn lock(&self, session: u64, lock: Lock, patience: Duration) -> Result<(), Refused> {
-        let deadline = Instant::now() + patience;
+    async fn lock(&self, session: u64, lock: Lock, timeout: Duration) -> Result<(), Refused> {
+        let deadline = Instant::now() + timeout;
         loop {
             let mut freed = pin!(self.freed.notified());
             freed.as_mut().enable();
@@ -241,7 +241,7 @@ impl Database {
         }
     }
 
-    /// Ends a session. What it has not committed is gone.
+    /// Ends a session and discards its uncommitted changes.
     fn end(&self, session: u64) {
         let mut state = self.state();
         state.sessions.remove(&session);
@@ -250,7 +250,7 @@ impl Database {
         self.freed.notify_waiters();
     }
 
-    /// What a session sees of the undo table, under the key's lock.
+    /// The undo row that a session sees while it holds the key's lock.
     fn record(&self, session: u64, branch: Branch) -> Result<Option<Undo>, Refused> {
         let state = self.state();
         let own = state.sessions.get(&session).ok_or(Refused::Lost)?;
@@ -264,13 +264,13 @@ impl Database {
         Ok(())
     }
 
-    /// The only instant at which anything becomes true here.
+    /// The only point at which the committed data changes.
     fn commit(&self, session: u64, of: Option<Branch>) -> Result<(), Refused> {
         {
             let mut state = self.state();
             let Session { rows, undo } = state.sessions.remove(&session).ok_or(Refused::Lost)?;
             for (row, after) in &rows {
-                self.truth.written(&self.name(), *row, (&state.rows[*row], after), of);
+                self.checker.written(&self.name(), *row, (&state.rows[*row], after), of);
             }
             let does = |(row, after): (&usize, &Value)| Image {
                 row: *row,
@@ -279,7 +279,7 @@ impl Database {
             };
             let does: Vec<Image> = rows.iter().map(does).collect();
             for (branch, undo) in undo.iter().filter_map(|(branch, undo)| Some((*branch, undo.as_ref()?))) {
-                self.truth.recorded(branch, undo, &does);
+                self.checker.recorded(branch, undo, &does);
             }
             let mut commit = Commit { rows: Vec::new(), undo: Vec::new(), of };
             for (row, after) in rows {
@@ -297,13 +297,13 @@ impl Database {
             }
         }
         self.end(session);
-        self.truth.look();
+        self.checker.check();
         Ok(())
     }
 
-    /// Dies with all that is not committed, and is not there until it starts.
+    /// Crashes, and loses all uncommitted changes.
     pub fn die(&self) {
-        self.world.tell(|| format!("{} dies", self.name()));
+        self.env.log(|| format!("{} dies", self.name()));
         let mut state = self.state();
         state.up = false;
         state.sessions.clear();
@@ -312,28 +312,28 @@ impl Database {
         self.freed.notify_waiters();
     }
 
-    /// Is there again: as another primary, as whoever asks sees it.
+    /// Starts again. Proxies see it as a new primary.
     pub fn start(&self) {
         let mut state = self.state();
         if std::mem::replace(&mut state.up, true) {
             return;
         }
-        state.life += 1;
-        let life = state.life;
+        state.epoch += 1;
+        let epoch = state.epoch;
         drop(state);
-        self.world.tell(|| format!("{} starts, life {life}", self.name()));
+        self.env.log(|| format!("{} starts as primary {epoch}", self.name()));
     }
 
-    /// A standby takes over that does not have the last commits. Only what nobody can have built on yet is lost: what a failover
-    /// loses behind a decision is lost for everybody.
+    /// Promotes a standby that lacks the last commits. It loses only commits that no decision can depend on yet,
+    /// because Atone cannot repair a loss after a decision.
     pub fn fail_over(&self) {
-        let most = self.world.any(1..4);
+        let most = self.env.random(1..4);
         let mut state = self.state();
         if state.up {
             return;
         }
         for _ in 0..most {
-            let losable = state.commits.last().and_then(|c| c.of).filter(|of| self.truth.may_be_lost(*of));
+            let losable = state.commits.last().and_then(|c| c.of).filter(|of| self.checker.may_be_lost(*of));
             let Some((branch, lost)) = losable.zip(state.commits.pop()) else { break };
             for (row, before) in lost.rows {
                 state.rows[row] = before;
@@ -344,14 +344,14 @@ impl Database {
                     None => drop(state.undo.remove(&key)),
                 }
             }
-            self.world
-                .tell(|| format!("{} fails over without {}", self.name(), By::Branch(branch.0, branch.1)));
+            self.env
+                .log(|| format!("{} fails over without {}", self.name(), Writer::Branch(branch.0, branch.1)));
         }
         drop(state);
         self.start();
     }
 
-    /// Removes what can do no more good: undone records of finished transactions, and guards, if nobody is open who is older.
+    /// Removes the undone records of finished transactions, and their guards if no older session is open.
     pub async fn sweep(
         self: &Arc<Self>,
         proxy: usize,
@@ -374,7 +374,7 @@ impl Database {
             state.undo.retain(keep);
             Ok(())
         };
-        self.ask(proxy, None, sweep).await
+        self.request(proxy, None, sweep).await
     }
 
     /// Deletes the records of committed branches.
@@ -386,8 +386,8 @@ impl Database {
                 return Err(Refused::Lost);
             }
             state.undo.remove(&branch);
-            Ok(state.life)
+            Ok(state.epoch)
         };
-        self.ask(proxy, None, forget).await
+        self.request(proxy, None, forget).await
     }
 }

@@ -1,128 +1,135 @@
-//! The whole protocol under one seed: the real coordinators (Raft, log, snapshots, the leader's memory) with simulated clocks,
-//! disks and network, and modelled proxies and databases, while everything goes wrong that can.
+//! Deterministic simulation of the whole protocol under faults. The real coordinators (Raft, log, snapshots, leader)
+//! run with simulated clocks, disks and network. Proxies and databases are models.
 //!
-//! `cargo test -p atone-tc-server --test simulation` runs some hundred seeds, and shows that planted bugs are found.
-//! `-- --seeds 10000` runs as many as it says, `-- --seed 7 --trace` one of them aloud, `--planted NAME` with a bug in it,
-//! `--successions` those in which only leaders die, and must be replaced in time.
-//! The same seed gives the same run, to the line.
+//! `cargo test --test simulation` runs a few seeds. The full tier runs more, and checks that the planted bugs are
+//! found. After `--`: `--seeds 10000` sets the number of seeds, `--seed 7 --trace` prints one run, `--planted NAME`
+//! enables a bug, and `--successions` injects only leader crashes. The same seed always gives the same trace.
 
 mod bugs;
-mod city;
+mod checker;
+mod client;
 mod coordinators;
 mod database;
 mod disk;
+mod environment;
 mod faults;
-mod line;
 mod proxy;
-mod truth;
-mod world;
+mod scenario;
 
 use bugs::{BUGS, Bug};
-use city::{Outcome, run};
-use faults::Trouble;
+use faults::Faults;
+use scenario::{Outcome, run};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Seeds of a short run.
-const SEEDS: u64 = 300;
-/// Those that are run twice.
-const TWICE: u64 = 10;
-/// Of runs in which nothing happens but that leaders die.
+/// The seeds of the quick and of the full tier.
+const SEEDS: (u64, u64) = (40, 300);
+/// The seeds that run twice, to check determinism.
+const REPEATED: u64 = 10;
+/// The seeds with only leader crashes.
 const SUCCESSIONS: u64 = 8;
-/// A long run says how far it is after so many.
+/// A long run reports progress after this many seeds.
 const PROGRESS: u64 = 500;
-/// A planted bug must be found within so many.
+/// A planted bug must be found within this many seeds.
 const ATTEMPTS: u64 = 400;
 
-struct Wanted {
+struct Options {
     seeds: u64,
     from: u64,
     one: Option<u64>,
     trace: bool,
     planted: Option<Bug>,
-    trouble: Trouble,
-    /// No words of its own: also what a short run shows besides.
+    fault_mode: Faults,
+    /// No option was given, so the additional checks run too.
     plain: bool,
 }
 
-/// What the command line asks for; None: something else than this test.
-fn wanted(arguments: &[String]) -> Option<Wanted> {
-    let mut wanted = Wanted {
-        seeds: SEEDS,
+/// Parses the command line. Returns `None` if it does not select this test.
+fn options(arguments: &[String]) -> Option<Options> {
+    let mut options = Options {
+        seeds: if is_full_tier() { SEEDS.1 } else { SEEDS.0 },
         from: 0,
         one: None,
         trace: false,
         planted: None,
-        trouble: Trouble::Any,
+        fault_mode: Faults::Any,
         plain: true,
     };
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        let mut number = || rest.next().and_then(|text| text.parse().ok()).expect("a number behind it");
+        let mut number =
+            || rest.next().and_then(|text| text.parse().ok()).expect("the option takes a number");
         match argument.as_str() {
-            "--seeds" => (wanted.seeds, wanted.plain) = (number(), false),
-            "--from" => (wanted.from, wanted.plain) = (number(), false),
-            "--seed" => (wanted.one, wanted.plain) = (Some(number()), false),
-            "--trace" => wanted.trace = true,
-            "--successions" => (wanted.trouble, wanted.plain) = (Trouble::Successions, false),
+            "--seeds" => (options.seeds, options.plain) = (number(), false),
+            "--from" => (options.from, options.plain) = (number(), false),
+            "--seed" => (options.one, options.plain) = (Some(number()), false),
+            "--trace" => options.trace = true,
+            "--successions" => (options.fault_mode, options.plain) = (Faults::Successions, false),
             "--planted" => {
                 let name = rest.next().expect("the name of a bug");
                 let bug = BUGS.iter().find(|(known, _)| known == name);
                 let names: Vec<_> = BUGS.iter().map(|(known, _)| *known).collect();
-                wanted.planted = Some(bug.unwrap_or_else(|| panic!("the bugs are {names:?}")).1);
-                wanted.plain = false;
+                options.planted = Some(bug.unwrap_or_else(|| panic!("the bugs are {names:?}")).1);
+                options.plain = false;
             }
             "--skip" | "--test-threads" => drop(rest.next()),
             "--list" => {
                 println!("simulation: test");
                 return None;
             }
-            // Cargo hands the same words to every test program: a filter that does not mean this one, and its options.
+            // Cargo passes the same filter and options to every test binary.
             option if option.starts_with('-') => {}
             filter if "simulation".contains(filter) => {}
             _ => return None,
         }
     }
-    Some(wanted)
+    Some(options)
+}
+
+/// `cargo test-full` sets this variable.
+fn is_full_tier() -> bool {
+    std::env::var("ATONE_TEST_TIER").is_ok_and(|tier| tier == "full")
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let Some(wanted) = wanted(&arguments) else { return };
-    if let Some(seed) = wanted.one {
-        let outcome = run(seed, wanted.trouble, wanted.planted, wanted.trace);
+    let Some(options) = options(&arguments) else { return };
+    if let Some(seed) = options.one {
+        let outcome = run(seed, options.fault_mode, options.planted, options.trace);
         println!("seed {seed}: {outcome:?}");
-        assert!(outcome.violation.is_none(), "seed {seed} breaks a promise");
+        assert!(outcome.violation.is_none(), "seed {seed} violates an invariant");
         return;
     }
     let begun = Instant::now();
-    let all = many(wanted.from..wanted.from + wanted.seeds, wanted.trouble, wanted.planted);
+    let all = many(options.from..options.from + options.seeds, options.fault_mode, options.planted);
     if let Some((seed, (what, how))) = all.violation {
-        panic!("seed {seed}: {what}\n{how}\n`-- --seed {seed} --trace` tells all of it");
+        panic!("seed {seed}: {what}\n{how}\n`-- --seed {seed} --trace` prints the whole trace");
     }
     println!(
         "{} seeds, {} transactions committed and {} rolled back, no violation, {:.0} s",
-        wanted.seeds,
+        options.seeds,
         all.committed,
         all.rolled_back,
         begun.elapsed().as_secs_f64()
     );
-    if wanted.plain {
-        assert!(all.committed > 0 && all.rolled_back > 0, "it must mean something");
-        for seed in 0..TWICE {
-            let run = || run(seed, Trouble::Any, None, false);
+    if options.plain {
+        assert!(all.committed > 0 && all.rolled_back > 0, "the runs must commit and roll back");
+        for seed in 0..if is_full_tier() { REPEATED } else { 2 } {
+            let run = || run(seed, Faults::Any, None, false);
             assert_eq!(run(), run(), "seed {seed} gives the same run twice");
         }
-        let slow = many(0..SUCCESSIONS, Trouble::Successions, None).violation;
+        let slow = many(0..if is_full_tier() { SUCCESSIONS } else { 2 }, Faults::Successions, None).violation;
         assert!(slow.is_none(), "`-- --successions --seed N`: {slow:?}");
-        BUGS.iter().for_each(|(name, bug)| find(name, *bug));
+        if is_full_tier() {
+            BUGS.iter().for_each(|(name, bug)| find(name, *bug));
+        }
     }
 }
 
-/// A bug must be found.
+/// Checks that a planted bug is found.
 fn find(name: &str, bug: Bug) {
-    let found = many(0..ATTEMPTS, Trouble::Any, Some(bug)).violation;
+    let found = many(0..ATTEMPTS, Faults::Any, Some(bug)).violation;
     let (seed, (what, _)) =
         found.unwrap_or_else(|| panic!("the planted bug {name} is not found by {ATTEMPTS} seeds"));
     println!("planted {name}: found by seed {seed}: {what}");
@@ -132,12 +139,12 @@ fn find(name: &str, bug: Bug) {
 struct Sum {
     committed: usize,
     rolled_back: usize,
-    /// The first seed that broke something.
+    /// The lowest seed with a violation.
     violation: Option<(u64, (String, String))>,
 }
 
-/// Runs seeds on all cores, until one breaks something.
-fn many(seeds: std::ops::Range<u64>, trouble: Trouble, bug: Option<Bug>) -> Sum {
+/// Runs seeds on all cores, until the first violation.
+fn many(seeds: std::ops::Range<u64>, fault_mode: Faults, bug: Option<Bug>) -> Sum {
     let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Sum::default()));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -148,7 +155,7 @@ fn many(seeds: std::ops::Range<u64>, trouble: Trouble, bug: Option<Bug>) -> Sum 
                     if seed >= seeds.end || sum.lock().is_ok_and(|sum| sum.violation.is_some()) {
                         return;
                     }
-                    let Outcome { committed, rolled_back, violation, .. } = run(seed, trouble, bug, false);
+                    let Outcome { committed, rolled_back, violation, .. } = run(seed, fault_mode, bug, false);
                     if (seed + 1 - seeds.start).is_multiple_of(PROGRESS) {
                         println!("{} of {} seeds", seed + 1 - seeds.start, seeds.end - seeds.start);
                     }

@@ -1,14 +1,14 @@
-//! A modelled proxy: DESIGN's protocol of a branch, phase two, and writers and readers outside global transactions, over the
-//! real coordinators. What it does is what `proxy/src/branch/settle.rs` and `proxy/src/phase_two` do, without SQL.
+//! A proxy model without SQL: phase one of a branch, phase two, and local readers and writers. It follows the proxy's
+//! `txn` and `phase_two` modules, and talks to the real coordinators.
 
-mod outside;
+mod local;
 
 use crate::bugs::Bug;
+use crate::checker::{Checker, key};
+use crate::client::{BUDGET, CoordinatorClient};
 use crate::coordinators::Coordinators;
-use crate::database::{Branch, By, Connection, Database, Image, Refused, Undo};
-use crate::line::{BUDGET, Line};
-use crate::truth::{Truth, key};
-use crate::world::{World, while_alive};
+use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer};
+use crate::environment::{Env, while_alive};
 use atone_protocol::messages::{Answer, Request, Resource};
 use atone_protocol::{BranchId, Lineage, Register, Task, TaskKind, TaskOutcome, TxStatus, UndoMark, Xid};
 use std::collections::BTreeSet;
@@ -21,36 +21,37 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a local commit queues for global locks.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
-/// How long a lost COMMIT is looked for.
+/// How long the proxy tries to learn the outcome of a COMMIT whose reply was lost.
 const IN_DOUBT: Duration = Duration::from_secs(10);
-/// A read is done again so often.
-const AGAIN: usize = 5;
+/// The most attempts of a checked read.
+const READ_ATTEMPTS: usize = 5;
 
-/// How a local transaction ended, as its client is told.
+/// The outcome of a local transaction, as its client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     /// It is committed.
     Committed,
-    /// It is not, and never will be.
+    /// It is not committed, and never will be.
     Failed,
-    /// Nobody knows yet.
+    /// The outcome is not known yet.
     Unknown,
 }
 
-/// A proxy's process, from its start to its death.
+/// One proxy process.
 pub struct Proxy {
     pub number: usize,
-    /// Ends with the process.
+    /// Cancelled when the process dies.
     pub alive: CancellationToken,
-    world: Arc<World>,
-    truth: Arc<Truth>,
+    env: Arc<Env>,
+    checker: Arc<Checker>,
     databases: Vec<Arc<Database>>,
-    /// The primary of each database, as it was last seen.
+    /// The last seen primary of each database.
     seen: Mutex<Vec<u64>>,
-    /// What was told at once has overtaken what was said before it, which can be no news any more: a stream keeps its order.
+    /// The last primary that was reported with no delay. Older reports in flight are dropped, as a real stream keeps
+    /// order.
     overtook: Arc<[AtomicU64]>,
-    line: Line,
-    /// What the last read was told.
+    client: CoordinatorClient,
+    /// The mark from the last read check.
     mark: Mutex<Option<UndoMark>>,
 }
 
@@ -58,25 +59,25 @@ impl Proxy {
     /// Starts one.
     pub fn start(
         number: usize,
-        (world, truth): (&Arc<World>, &Arc<Truth>),
+        (env, checker): (&Arc<Env>, &Arc<Checker>),
         coordinators: &Arc<Coordinators>,
         databases: &[Arc<Database>],
     ) -> Arc<Self> {
-        world.tell(|| format!("proxy {number} starts"));
+        env.log(|| format!("proxy {number} starts"));
         let me = Arc::new(Self {
             number,
             alive: CancellationToken::new(),
-            world: Arc::clone(world),
-            truth: Arc::clone(truth),
+            env: Arc::clone(env),
+            checker: Arc::clone(checker),
             databases: databases.to_vec(),
-            seen: Mutex::new(databases.iter().map(|db| db.life().unwrap_or_default()).collect()),
+            seen: Mutex::new(databases.iter().map(|db| db.epoch().unwrap_or_default()).collect()),
             overtook: databases.iter().map(|_| AtomicU64::new(0)).collect(),
-            line: Line::new(world, coordinators, number),
+            client: CoordinatorClient::new(env, coordinators, number),
             mark: Mutex::default(),
         });
         let (tasks, mut given) = mpsc::channel(512);
-        let line = Arc::clone(&me);
-        me.run(async move { line.line.keep(|| line.resources(), tasks).await });
+        let connector = Arc::clone(&me);
+        me.run(async move { connector.client.keep(|| connector.resources(), tasks).await });
         let worker = Arc::clone(&me);
         me.run(async move {
             while let Some(task) = given.recv().await {
@@ -91,69 +92,69 @@ impl Proxy {
         me
     }
 
-    /// Runs something that dies with the process.
+    /// Spawns a task that dies with the process.
     pub fn run(&self, what: impl Future<Output = ()> + Send + 'static) {
         let alive = self.alive.clone();
         tokio::spawn(async move { while_alive(&alive, what).await });
     }
 
-    /// Dies.
+    /// Kills the process.
     pub fn die(&self) {
-        self.world.tell(|| format!("proxy {} dies", self.number));
+        self.env.log(|| format!("proxy {} dies", self.number));
         self.alive.cancel();
-        self.line.close();
+        self.client.close();
     }
 
-    /// How the coordinator is told of a primary.
-    fn primary(&self, life: u64) -> String {
-        let told = if self.world.has(Bug::OldPrimary) { 1 } else { life };
-        format!("life {told}")
+    /// The primary's name in reports to the coordinator.
+    fn primary(&self, epoch: u64) -> String {
+        let reported = if self.env.has(Bug::OldPrimary) { 1 } else { epoch };
+        format!("life {reported}")
     }
 
     fn seen(&self, database: usize) -> u64 {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)[database]
     }
 
-    fn resource(&self, database: usize, life: u64) -> Resource {
+    fn resource(&self, database: usize, epoch: u64) -> Resource {
         let (name, lineage) = (self.databases[database].name(), Lineage::new(database as u64 + 1));
-        Resource { name, primary: self.primary(life), lineage, address: String::new() }
+        Resource { name, primary: self.primary(epoch), lineage, address: String::new() }
     }
 
     fn resources(&self) -> Vec<Resource> {
         (0..self.databases.len()).map(|database| self.resource(database, self.seen(database))).collect()
     }
 
-    /// It has found out who the primary is.
-    pub fn sees(&self, database: usize, life: u64, at_once: bool) {
+    /// Records and reports the current primary.
+    pub fn observe_primary(&self, database: usize, epoch: u64, at_once: bool) {
         {
-            // A look that began before the failover may end behind it.
+            // A probe that began before a failover may finish after it.
             let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            if life < seen[database] {
+            if epoch < seen[database] {
                 return;
             }
-            seen[database] = life;
+            seen[database] = epoch;
         }
-        let resource = self.resource(database, life);
+        let resource = self.resource(database, epoch);
         if at_once {
-            self.overtook[database].store(life, Relaxed);
-            return self.line.say_at_once(|leader, id| leader.report_primary(id, resource));
+            self.overtook[database].store(epoch, Relaxed);
+            return self.client.send_now(|leader, id| leader.report_primary(id, resource));
         }
         let overtook = Arc::clone(&self.overtook);
-        self.line.say(move |leader, id| {
-            if life >= overtook[database].load(Relaxed) {
+        self.client.send(move |leader, id| {
+            if epoch >= overtook[database].load(Relaxed) {
                 leader.report_primary(id, resource);
             }
         });
     }
 
-    /// Looks each second who the primaries are.
+    /// Probes the primaries once a second.
     async fn watch(&self) {
         loop {
             for (number, database) in self.databases.iter().enumerate() {
                 if let Ok(connection) = database.begin(self.number).await {
-                    let life = connection.life;
+                    let epoch = connection.epoch;
                     connection.roll_back().await;
-                    self.sees(number, life, false);
+                    self.observe_primary(number, epoch, false);
                 }
             }
             sleep(Duration::from_secs(1)).await;
@@ -165,29 +166,28 @@ impl Proxy {
         loop {
             sleep(Duration::from_secs(1)).await;
             for database in &self.databases {
-                let left: BTreeSet<Xid> = database.look(|_, undo| undo.keys().map(|(xid, _)| *xid).collect());
+                let left: BTreeSet<Xid> =
+                    database.inspect(|_, undo| undo.keys().map(|(xid, _)| *xid).collect());
                 let mut finished = BTreeSet::new();
                 for xid in left {
-                    let answer = self.line.call(Request::StatusOf { xid }, BUDGET).await;
+                    let answer = self.client.call(Request::StatusOf { xid }, BUDGET).await;
                     if let Some(Answer::Status(TxStatus::Committed | TxStatus::RolledBack, _)) = answer {
                         finished.insert(xid);
                     }
                 }
                 if !finished.is_empty() {
-                    let _ = database.sweep(self.number, finished, self.world.has(Bug::SweepEarly)).await;
+                    let _ = database.sweep(self.number, finished, self.env.has(Bug::SweepEarly)).await;
                 }
             }
         }
     }
 
-    /// Asks the coordinator on behalf of a client.
+    /// Sends a client's request to the coordinator.
     pub async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
-        self.line.call(request, budget).await
+        self.client.call(request, budget).await
     }
 
-    // ---- a branch
-
-    /// A local transaction of a global one, which writes these rows.
+    /// Runs a branch that writes these rows.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
         let db = &self.databases[database];
         let Ok(connection) = db.begin(self.number).await else { return Ended::Failed };
@@ -198,21 +198,21 @@ impl Proxy {
                 return Ended::Failed;
             };
             let mut after = before.clone();
-            after.push(By::Branch(of.0, of.1));
+            after.push(Writer::Branch(of.0, of.1));
             if connection.write(*row, after.clone()).await.is_err() {
                 return Ended::Failed;
             }
             images.push(Image { row: *row, before, after });
         }
-        // The client thinks, and the rows stay locked.
-        if self.world.now_and_then(20) {
-            sleep(self.world.ms(1..400)).await;
+        // The client pauses while the rows stay locked.
+        if self.env.with_percent(20) {
+            sleep(self.env.ms(1..400)).await;
         }
         let register = self.register(of, database, rows);
-        if self.world.has(Bug::CommitBeforeRegister) {
+        if self.env.has(Bug::CommitBeforeRegister) {
             let committed = self.commit(&connection, of, images).await;
             return match self.call(register, BUDGET).await {
-                Some(Answer::Registered(_)) => self.settle(committed, of, database, connection).await,
+                Some(Answer::Registered(_)) => self.finish_commit(committed, of, database, connection).await,
                 _ => Ended::Failed,
             };
         }
@@ -220,22 +220,22 @@ impl Proxy {
             Some(Answer::Registered(_)) => {}
             answer => {
                 connection.roll_back().await;
-                // No answer: it may be registered all the same.
+                // Without a reply, the branch may still be registered.
                 if answer.is_none() {
                     self.failed(of).await;
                 }
                 return Ended::Failed;
             }
         }
-        // The whole process hangs for a while, and goes on as if nothing had happened.
-        if !self.world.is_calm() && self.world.now_and_then(4) {
-            sleep(self.world.ms(500..7_000)).await;
+        // The whole process stalls, and then continues.
+        if !self.env.faults_stopped() && self.env.with_percent(4) {
+            sleep(self.env.ms(500..7_000)).await;
         }
-        if self.world.has(Bug::HintBeforeCommit) {
-            self.hint(of, database, connection.life);
+        if self.env.has(Bug::ReportBeforeCommit) {
+            self.report_commit(of, database, connection.epoch);
         }
         let committed = self.commit(&connection, of, images).await;
-        self.settle(committed, of, database, connection).await
+        self.finish_commit(committed, of, database, connection).await
     }
 
     fn register(&self, (xid, branch): Branch, database: usize, rows: &[usize]) -> Request {
@@ -252,16 +252,16 @@ impl Proxy {
     }
 
     async fn commit(&self, connection: &Connection, of: Branch, images: Vec<Image>) -> Result<(), Refused> {
-        if self.world.has(Bug::RecordApart) {
+        if self.env.has(Bug::RecordApart) {
             let apart = connection.beside().await?;
             apart.commit_with(of, images.clone(), false).await?;
         }
-        let anyway = self.world.has(Bug::CommitWithoutRecord) || self.world.has(Bug::RecordApart);
+        let anyway = self.env.has(Bug::CommitWithoutRecord) || self.env.has(Bug::RecordApart);
         connection.commit_with(of, images, anyway).await
     }
 
-    /// What came of the COMMIT.
-    async fn settle(
+    /// Handles the result of the COMMIT.
+    async fn finish_commit(
         &self,
         committed: Result<(), Refused>,
         of: Branch,
@@ -270,7 +270,7 @@ impl Proxy {
     ) -> Ended {
         match committed {
             Ok(()) => {
-                self.hint(of, database, connection.life);
+                self.report_commit(of, database, connection.epoch);
                 Ended::Committed
             }
             Err(Refused::No) => {
@@ -278,35 +278,35 @@ impl Proxy {
                 self.failed(of).await;
                 Ended::Failed
             }
-            Err(Refused::Lost) if self.world.has(Bug::DoubtIsFailure) => {
+            Err(Refused::Lost) if self.env.has(Bug::DoubtIsFailure) => {
                 self.failed(of).await;
                 Ended::Failed
             }
             Err(Refused::Lost) => {
-                let life = connection.life;
+                let epoch = connection.epoch;
                 drop(connection);
-                self.find_out(of, database, life).await
+                self.resolve_in_doubt(of, database, epoch).await
             }
         }
     }
 
-    /// The answer to a COMMIT was lost: only the guard insert can tell.
-    async fn find_out(&self, of: Branch, database: usize, life: u64) -> Ended {
+    /// The COMMIT's reply was lost. Only the guard insert can determine the outcome.
+    async fn resolve_in_doubt(&self, of: Branch, database: usize, epoch: u64) -> Ended {
         let begun = Instant::now();
         while begun.elapsed() < IN_DOUBT {
             match self.resolve(of, database).await {
                 Ok((true, now)) => {
-                    self.hint(of, database, now);
+                    self.report_commit(of, database, now);
                     return Ended::Committed;
                 }
                 Ok((false, now)) => {
-                    // Somebody may have committed all of it since, after which the record is deleted.
+                    // The global transaction may have committed since, which deletes the record.
                     match self.call(Request::StatusOf { xid: of.0 }, BUDGET).await {
                         Some(Answer::Status(TxStatus::Committed, _)) => return Ended::Committed,
                         Some(_) => {}
                         None => continue,
                     }
-                    if now == life {
+                    if now == epoch {
                         self.failed(of).await;
                     }
                     return Ended::Failed;
@@ -317,69 +317,67 @@ impl Proxy {
         Ended::Unknown
     }
 
-    fn hint(&self, (xid, branch): Branch, database: usize, life: u64) {
-        let (name, primary) = (self.databases[database].name(), self.primary(life));
-        self.line.say(move |leader, _| leader.report_committed(xid, branch, &name, &primary));
+    fn report_commit(&self, (xid, branch): Branch, database: usize, epoch: u64) {
+        let (name, primary) = (self.databases[database].name(), self.primary(epoch));
+        self.client.send(move |leader, _| leader.report_committed(xid, branch, &name, &primary));
     }
 
-    /// In the background, as whoever waits need not know.
+    /// Reports that the branch failed.
     async fn failed(&self, (xid, branch): Branch) {
-        self.truth.tells((xid, branch));
+        self.checker.reports((xid, branch));
         self.call(Request::Failed { xid, branch }, BUDGET).await;
     }
 
-    // ---- phase two
-
-    /// The guard insert: is the branch committed? On which primary.
+    /// The guard insert. Returns whether the branch is committed, and on which primary.
     async fn resolve(&self, of: Branch, database: usize) -> Result<(bool, u64), Refused> {
         let connection = self.databases[database].begin(self.number).await?;
-        let life = connection.life;
+        let epoch = connection.epoch;
         let committed = if connection.guard(of).await? {
             false
         } else {
             matches!(connection.record(of).await?, Some(Undo::Normal(_)))
         };
         connection.commit(Some(of)).await?;
-        Ok((committed, life))
+        Ok((committed, epoch))
     }
 
     async fn perform(&self, task: Task) {
         let of = (task.xid, task.branch);
         let Some(database) = self.databases.iter().position(|db| db.name() == task.resource) else { return };
         let done = match task.kind {
-            TaskKind::Resolve => self.resolve(of, database).await.map(|(committed, life)| {
-                (if committed { TaskOutcome::Committed } else { TaskOutcome::Guarded }, life)
+            TaskKind::Resolve => self.resolve(of, database).await.map(|(committed, epoch)| {
+                (if committed { TaskOutcome::Committed } else { TaskOutcome::Guarded }, epoch)
             }),
             TaskKind::Forget => {
-                self.databases[database].forget(self.number, of).await.map(|life| (TaskOutcome::Done, life))
+                self.databases[database].forget(self.number, of).await.map(|epoch| (TaskOutcome::Done, epoch))
             }
             TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep => self.undo(of, database, task.id).await,
             TaskKind::Look { .. } => return,
         };
-        let (outcome, life) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
-        self.report(of, task.id, outcome, life);
+        let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
+        self.report(of, task.id, outcome, epoch);
     }
 
-    fn report(&self, of: Branch, task: atone_protocol::TaskId, outcome: TaskOutcome, life: u64) {
+    fn report(&self, of: Branch, task: atone_protocol::TaskId, outcome: TaskOutcome, epoch: u64) {
         if let TaskOutcome::Blocked(why) = &outcome {
-            self.world.violate(|| format!("the undo of {} is blocked: {why} (I4)", By::Branch(of.0, of.1)));
+            self.env.violate(|| format!("the undo of {} is blocked: {why}", Writer::Branch(of.0, of.1)));
         }
         if !matches!(outcome, TaskOutcome::Retry(_)) {
-            self.truth.tells(of);
+            self.checker.reports(of);
         }
-        let primary = self.primary(life);
-        self.line.say(move |leader, id| leader.report(id, task, outcome, &primary));
+        let primary = self.primary(epoch);
+        self.client.send(move |leader, id| leader.report(id, task, outcome, &primary));
     }
 
-    /// Another branch of the transaction, if it has one there.
+    /// Another branch of the transaction in this database, if there is one.
     fn another(&self, of: Branch, database: usize) -> Branch {
         let other = |(key, undo): (&Branch, &Undo)| {
             (key.0 == of.0 && *key != of && matches!(undo, Undo::Normal(_))).then_some(*key)
         };
-        self.databases[database].look(|_, undo| undo.iter().find_map(other)).unwrap_or(of)
+        self.databases[database].inspect(|_, undo| undo.iter().find_map(other)).unwrap_or(of)
     }
 
-    /// Undoes a branch: one local transaction.
+    /// Undoes a branch in one local transaction.
     async fn undo(
         &self,
         of: Branch,
@@ -387,13 +385,13 @@ impl Proxy {
         task: atone_protocol::TaskId,
     ) -> Result<(TaskOutcome, u64), Refused> {
         let connection = self.databases[database].begin(self.number).await?;
-        let life = connection.life;
-        let of = if self.world.has(Bug::AnyOrder) { self.another(of, database) } else { of };
-        if self.world.has(Bug::NoGuard) {
+        let epoch = connection.epoch;
+        let of = if self.env.has(Bug::AnyOrder) { self.another(of, database) } else { of };
+        if self.env.has(Bug::NoGuard) {
             let record = connection.record(of).await?;
             if record.is_none() {
                 connection.roll_back().await;
-                return Ok((TaskOutcome::Done, life));
+                return Ok((TaskOutcome::Done, epoch));
             }
         }
         if !connection.guard(of).await?
@@ -407,22 +405,22 @@ impl Proxy {
                 if now != after {
                     connection.roll_back().await;
                     let why = format!("row {row} is {now:?}, and was left as {after:?}");
-                    return Ok((TaskOutcome::Blocked(why), life));
+                    return Ok((TaskOutcome::Blocked(why), epoch));
                 }
                 connection.write(row, before).await?;
             }
             connection.set_record(of, Some(Undo::Undone)).await?;
         }
-        if self.world.has(Bug::DoneBeforeUndone) {
-            self.report(of, task, TaskOutcome::Done, life);
+        if self.env.has(Bug::DoneBeforeUndone) {
+            self.report(of, task, TaskOutcome::Done, epoch);
             sleep(Duration::from_millis(30)).await;
         }
         connection.commit(Some(of)).await?;
-        Ok((TaskOutcome::Done, life))
+        Ok((TaskOutcome::Done, epoch))
     }
 
-    /// A new branch of a transaction.
-    pub fn draw(&self) -> BranchId {
-        BranchId::new(self.world.any(1..=u64::MAX))
+    /// A new branch id.
+    pub fn new_branch_id(&self) -> BranchId {
+        BranchId::new(self.env.random(1..=u64::MAX))
     }
 }

@@ -1,4 +1,4 @@
-//! What a client does with a database: commands of one session, each of which travels, is carried out, and may go unanswered.
+//! A client connection to the database model. Each command travels, runs, and may lose its reply.
 
 use super::{Branch, Database, Image, Lock, ROW_LOCK_WAIT, Refused, Undo, Value, ZOMBIE_AFTER};
 use futures_util::future::BoxFuture;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A connection, with a local transaction that is open. The server notices late when it is dropped.
+/// A connection with an open local transaction. The server notices a drop only after a delay.
 pub struct Connection {
     pub(super) database: Arc<Database>,
     pub(super) proxy: usize,
     pub(super) session: u64,
-    /// On which primary.
-    pub life: u64,
+    /// The primary that it is connected to.
+    pub epoch: u64,
     pub(super) ended: bool,
 }
 
@@ -22,17 +22,17 @@ impl Connection {
         self.database.begin(self.proxy).await
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn request<T: Send + 'static>(
         &self,
         command: impl FnOnce(Arc<Database>, u64) -> BoxFuture<'static, Result<T, Refused>>,
     ) -> Result<T, Refused> {
         let command = command(Arc::clone(&self.database), self.session);
-        self.database.ask(self.proxy, Some(self.life), command).await
+        self.database.request(self.proxy, Some(self.epoch), command).await
     }
 
     /// Locks a row and reads it.
     pub async fn lock(&self, row: usize) -> Result<Value, Refused> {
-        self.ask(|db, session| {
+        self.request(|db, session| {
             Box::pin(async move {
                 db.lock(session, Lock::Row(row), ROW_LOCK_WAIT).await?;
                 let state = db.state();
@@ -45,7 +45,7 @@ impl Connection {
 
     /// Writes a row that is locked.
     pub async fn write(&self, row: usize, value: Value) -> Result<(), Refused> {
-        self.ask(|db, session| {
+        self.request(|db, session| {
             Box::pin(async move {
                 let mut state = db.state();
                 let own = state.sessions.get_mut(&session).ok_or(Refused::Lost)?;
@@ -58,14 +58,14 @@ impl Connection {
 
     /// Reads all rows as of one moment.
     pub async fn read(&self) -> Result<Vec<Value>, Refused> {
-        self.ask(|db, _| Box::pin(async move { Ok(db.state().rows.clone()) })).await
+        self.request(|db, _| Box::pin(async move { Ok(db.state().rows.clone()) })).await
     }
 
-    /// The undo record and the COMMIT, in one message: if the record is refused nothing is committed.
+    /// Sends the undo record and the COMMIT in one message. If the record is refused, nothing is committed.
     pub async fn commit_with(&self, branch: Branch, images: Vec<Image>, anyway: bool) -> Result<(), Refused> {
-        self.ask(|db, session| {
+        self.request(|db, session| {
             Box::pin(async move {
-                // Whoever has inserted the key and is not committed is waited for.
+                // Wait for an uncommitted insert of the same key.
                 db.lock(session, Lock::Undo(branch), Duration::from_secs(60)).await?;
                 if db.record(session, branch)?.is_some() && !anyway {
                     return Err(Refused::No);
@@ -79,16 +79,16 @@ impl Connection {
         .await
     }
 
-    /// Commits what it has.
+    /// Commits.
     pub async fn commit(mut self, of: Option<Branch>) -> Result<(), Refused> {
-        let done = self.ask(|db, session| Box::pin(async move { db.commit(session, of) })).await;
+        let done = self.request(|db, session| Box::pin(async move { db.commit(session, of) })).await;
         self.ended = done.is_ok();
         done
     }
 
-    /// Gives up what it has.
+    /// Rolls back.
     pub async fn roll_back(mut self) {
-        let undone = self.ask(|db, session| {
+        let undone = self.request(|db, session| {
             Box::pin(async move {
                 db.end(session);
                 Ok(())
@@ -97,13 +97,13 @@ impl Connection {
         self.ended = undone.await.is_ok();
     }
 
-    /// The guard insert: waits for whoever has inserted the key, and is decided by his end. True: the guard is new.
+    /// The guard insert. It waits for an uncommitted insert of the same key. Returns true if it inserted the guard.
     pub async fn guard(&self, branch: Branch) -> Result<bool, Refused> {
-        self.ask(|db, session| {
+        self.request(|db, session| {
             Box::pin(async move {
                 while db.lock(session, Lock::Undo(branch), ZOMBIE_AFTER).await == Err(Refused::No) {
                     let blocker = db.state().locks.get(&Lock::Undo(branch)).copied();
-                    db.world.tell(|| format!("{}: ends a dead client's session", db.name()));
+                    db.env.log(|| format!("{}: ends a dead client's session", db.name()));
                     blocker.into_iter().for_each(|blocker| db.end(blocker));
                 }
                 if db.record(session, branch)?.is_some() {
@@ -119,25 +119,25 @@ impl Connection {
 
     /// The undo record, whose key is locked.
     pub async fn record(&self, branch: Branch) -> Result<Option<Undo>, Refused> {
-        self.ask(|db, session| Box::pin(async move { db.record(session, branch) })).await
+        self.request(|db, session| Box::pin(async move { db.record(session, branch) })).await
     }
 
     /// Changes the undo record, whose key is locked.
     pub async fn set_record(&self, branch: Branch, undo: Option<Undo>) -> Result<(), Refused> {
-        self.ask(|db, session| Box::pin(async move { db.set_record(session, branch, undo) })).await
+        self.request(|db, session| Box::pin(async move { db.set_record(session, branch, undo) })).await
     }
 }
 
 impl Drop for Connection {
-    /// The server notices that its client is gone, but not at once; what was sent before is carried out.
+    /// The server ends the session after a delay. Commands that were already sent still run.
     fn drop(&mut self) {
         if self.ended || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         let (database, session) = (Arc::clone(&self.database), self.session);
-        let late = match database.world.is_calm() {
-            true => database.world.ms(1..50),
-            false => database.world.ms(1..4_000),
+        let late = match database.env.faults_stopped() {
+            true => database.env.ms(1..50),
+            false => database.env.ms(1..4_000),
         };
         tokio::spawn(async move {
             sleep(late).await;

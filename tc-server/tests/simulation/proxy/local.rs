@@ -1,10 +1,10 @@
-//! Writers and readers outside global transactions, who respect what these have locked.
+//! Readers and writers outside global transactions, which respect global locks.
 
-use super::{AGAIN, Ended, LOCK_WAIT, Proxy};
+use super::{Ended, LOCK_WAIT, Proxy, READ_ATTEMPTS};
 use crate::bugs::Bug;
-use crate::database::{By, Refused};
-use crate::line::BUDGET;
-use crate::truth::key;
+use crate::checker::key;
+use crate::client::BUDGET;
+use crate::database::{Refused, Writer};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Check, CheckRead};
 use std::sync::PoisonError;
@@ -24,24 +24,24 @@ impl Proxy {
         })
     }
 
-    /// Is the row free globally?
+    /// Whether the row has no global lock.
     async fn is_free(&self, database: usize, row: usize) -> bool {
-        if self.world.has(Bug::AskAnybody) {
+        if self.env.has(Bug::CheckAnyNode) {
             let name = self.databases[database].name();
-            return self.line.anybody(move |state| state.locks().hold(&name, &key(row)).is_none());
+            return self.client.inspect_any_node(move |state| state.locks().hold(&name, &key(row)).is_none());
         }
         matches!(self.call(self.check(database, &[row]), BUDGET).await, Some(Answer::Done))
     }
 
-    /// A writer who knows nothing of global transactions.
+    /// A local write.
     pub async fn write(&self, number: u64, database: usize, row: usize) -> Ended {
-        let early = self.world.has(Bug::AskBeforeRowLock);
+        let early = self.env.has(Bug::CheckBeforeRowLock);
         if early && !self.is_free(database, row).await {
             return Ended::Failed;
         }
         let Ok(connection) = self.databases[database].begin(self.number).await else { return Ended::Failed };
         let Ok(mut value) = connection.lock(row).await else { return Ended::Failed };
-        value.push(By::Local(number));
+        value.push(Writer::Local(number));
         if connection.write(row, value).await.is_err() {
             return Ended::Failed;
         }
@@ -56,22 +56,22 @@ impl Proxy {
         }
     }
 
-    /// SELECT … FOR UPDATE outside: what it returns is never undone.
+    /// SELECT … FOR UPDATE outside a global transaction. Its result must never be undone.
     pub async fn lock_and_read(&self, database: usize, row: usize) {
         let Ok(connection) = self.databases[database].begin(self.number).await else { return };
         let Ok(value) = connection.lock(row).await else { return };
         if !self.is_free(database, row).await {
             return connection.roll_back().await;
         }
-        // A row lock that went with its session has kept nobody away: only a commit tells that it was there all the time.
+        // A lost session loses its row lock. Only a commit proves that the lock was held throughout.
         if connection.commit(None).await.is_ok() {
-            self.truth.read("a locking read", &value);
+            self.checker.read("a locking read", &value);
         }
     }
 
-    /// A plain read of what is decided: it is read first, and asked about afterwards.
+    /// A read at `read_committed` isolation: it reads first, and checks afterwards.
     pub async fn read(&self, database: usize) {
-        for _ in 0..AGAIN {
+        for _ in 0..READ_ATTEMPTS {
             let since = *self.mark.lock().unwrap_or_else(PoisonError::into_inner);
             let check = Request::CheckRead(CheckRead {
                 xid: None,
@@ -83,7 +83,7 @@ impl Proxy {
                 session: 0,
                 holds_rows: false,
             });
-            let early = self.world.has(Bug::AskBeforeRead);
+            let early = self.env.has(Bug::CheckBeforeRead);
             let before = if early { self.call(check.clone(), BUDGET).await } else { None };
             let Ok(connection) = self.databases[database].begin(self.number).await else { return };
             let read = connection.read().await;
@@ -93,7 +93,7 @@ impl Proxy {
             let Some(Answer::ReadChecked { mark, again }) = answer else { return };
             *self.mark.lock().unwrap_or_else(PoisonError::into_inner) = Some(mark);
             if !again {
-                return rows.iter().for_each(|value| self.truth.read("a checked read", value));
+                return rows.iter().for_each(|value| self.checker.read("a checked read", value));
             }
         }
     }

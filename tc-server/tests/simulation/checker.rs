@@ -1,9 +1,14 @@
-//! What must be true (DESIGN's invariants), looked at from outside: at every local commit, whenever a coordinator has applied
-//! something, and in the end. It knows all databases and the memory of all coordinators, and nobody asks it for anything.
+//! The invariant checker. It sees all databases and coordinators, and checks at every local commit, after every applied
+//! log entry, and at the end. The simulated components never act on its data.
+//!
+//! It checks atomicity, that decisions are final, that no write overwrites undecided data, that no undo blocks, that
+//! undo restores exactly, that undecided writes hold their locks, that checked reads see only committed data, that
+//! replies to clients are true, that a guard stops its branch, that undo records match the writes, that replicas agree,
+//! and that all work finishes.
 
 use crate::coordinators::Coordinators;
-use crate::database::{Branch, By, Database, Image, Undo, Value, brief};
-use crate::world::World;
+use crate::database::{Branch, Database, Image, Undo, Value, Writer, brief};
+use crate::environment::Env;
 use atone_protocol::{LockKey, Xid};
 use atone_tc_server::state::{BranchStatus, Decision, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A state is compared with others where it rests for so long: a hash costs as much as a snapshot.
+/// A state is hashed only after it has been stable for this long, because a hash costs as much as a snapshot.
 const REST: Duration = Duration::from_millis(20);
 
-/// The key of a row, as branches and writers name it.
+/// The lock key of a row.
 pub fn key(row: usize) -> LockKey {
     let (table, index) = ("t".to_owned(), "PRIMARY".to_owned());
     LockKey { table, index, key: vec![row as u8], shown: row.to_string() }
@@ -22,32 +27,32 @@ pub fn key(row: usize) -> LockKey {
 
 #[derive(Default)]
 struct Memory {
-    /// What was decided, as the first node had it.
+    /// The decisions, as first seen on any node.
     decided: BTreeMap<Xid, bool>,
-    /// Somebody has asked to commit it.
-    asked: BTreeSet<Xid>,
-    /// A coordinator was told how these ended.
-    told: BTreeSet<Branch>,
+    /// A client has requested their commit.
+    commit_requested: BTreeSet<Xid>,
+    /// Their outcome was reported to a coordinator.
+    reported: BTreeSet<Branch>,
     /// Clients were told that these are locally committed.
-    settled: BTreeMap<Branch, Vec<(usize, usize)>>,
+    acknowledged: BTreeMap<Branch, Vec<(usize, usize)>>,
     /// Clients were told that these are not, and never will be.
     failed: BTreeSet<Branch>,
-    /// Of these a guard is, or once was, committed.
+    /// A guard was committed for these branches.
     guarded: BTreeSet<Branch>,
-    /// The state after an entry.
+    /// The state hash after each log entry.
     hashes: BTreeMap<u64, u32>,
-    /// Where each node was when it was looked at last, since when, and whether its state was compared there.
+    /// For each node: its last seen log index, since when, and whether its state was compared there.
     places: BTreeMap<usize, (u64, Option<Instant>, bool)>,
-    /// When a client was told last that a transaction is committed.
+    /// When a client last saw a commit.
     last_commit: Option<Instant>,
     furthest: u64,
-    /// How many of a row's writers are committed, from the first on.
-    firm: BTreeMap<(usize, usize), usize>,
+    /// The length of each row's committed prefix of writers.
+    committed_prefix: BTreeMap<(usize, usize), usize>,
 }
 
-/// The view from outside.
-pub struct Truth {
-    world: Arc<World>,
+/// The invariant checker.
+pub struct Checker {
+    env: Arc<Env>,
     coordinators: Arc<Coordinators>,
     databases: OnceLock<Vec<Weak<Database>>>,
     memory: Mutex<Memory>,
@@ -57,13 +62,13 @@ fn decision(tx: &Transaction) -> Option<bool> {
     tx.decision.as_ref().map(|decision| matches!(decision, Decision::Commit))
 }
 
-impl Truth {
-    pub fn new(world: &Arc<World>, coordinators: &Arc<Coordinators>) -> Arc<Self> {
-        let (world, coordinators) = (Arc::clone(world), Arc::clone(coordinators));
-        Arc::new(Self { world, coordinators, databases: OnceLock::new(), memory: Mutex::default() })
+impl Checker {
+    pub fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>) -> Arc<Self> {
+        let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
+        Arc::new(Self { env, coordinators, databases: OnceLock::new(), memory: Mutex::default() })
     }
 
-    /// These are all databases.
+    /// Sets the databases to check.
     pub fn watch(&self, databases: &[Arc<Database>]) {
         let _ = self.databases.set(databases.iter().map(Arc::downgrade).collect());
     }
@@ -76,7 +81,7 @@ impl Truth {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first node that has applied a decision has it for all.
+    /// The decision, if any node has applied one.
     pub fn decided(&self, xid: Xid) -> Option<bool> {
         if let Some(known) = self.memory().decided.get(&xid) {
             return Some(*known);
@@ -85,123 +90,125 @@ impl Truth {
         self.coordinators.all().find_map(|(_, node)| node.cluster.node()?.read(look))
     }
 
-    /// Somebody asks to commit: from here on a failover must not lose its branches.
-    pub fn asks(&self, xid: Xid) {
-        self.memory().asked.insert(xid);
+    /// A client requests the commit. From now on, a failover must not lose the transaction's branches.
+    pub fn requests_commit(&self, xid: Xid) {
+        self.memory().commit_requested.insert(xid);
     }
 
-    /// A coordinator is told how a branch ended.
-    pub fn tells(&self, branch: Branch) {
-        self.memory().told.insert(branch);
+    /// A proxy reports the outcome of a branch.
+    pub fn reports(&self, branch: Branch) {
+        self.memory().reported.insert(branch);
     }
 
     /// A client is told that its branch is committed.
-    pub fn settled(&self, branch: Branch, rows: Vec<(usize, usize)>) {
-        self.memory().settled.insert(branch, rows);
+    pub fn branch_committed(&self, branch: Branch, rows: Vec<(usize, usize)>) {
+        self.memory().acknowledged.insert(branch, rows);
     }
 
     /// A client is told that its branch has failed.
     pub fn failed(&self, branch: Branch) {
         self.memory().failed.insert(branch);
-        let by = By::Branch(branch.0, branch.1);
-        if self.databases().any(|database| database.look(|rows, _| rows.iter().any(|row| row.contains(&by))))
+        let by = Writer::Branch(branch.0, branch.1);
+        if self
+            .databases()
+            .any(|database| database.inspect(|rows, _| rows.iter().any(|row| row.contains(&by))))
         {
-            self.world.violate(|| format!("{by} was answered as failed, and is committed (I8)"));
+            self.env.violate(|| format!("{by} was reported as failed, and is committed"));
         }
     }
 
-    /// A local commit writes a row of the undo table; a branch's own record says what it does to `rows`.
+    /// Checks a committed undo row. A branch's record must match the changes in `rows`.
     pub fn recorded(&self, branch: Branch, undo: &Undo, rows: &[Image]) {
-        let by = By::Branch(branch.0, branch.1);
+        let by = Writer::Branch(branch.0, branch.1);
         let mut memory = self.memory();
         match undo {
             Undo::Guard(_) => drop(memory.guarded.insert(branch)),
             Undo::Undone => {}
             Undo::Normal(images) => {
                 if memory.guarded.contains(&branch) {
-                    self.world.violate(|| format!("{by} commits after its guard (I9)"));
+                    self.env.violate(|| format!("{by} commits after its guard"));
                 }
                 if memory.failed.contains(&branch) {
-                    self.world.violate(|| format!("{by} commits after it was answered as failed (I8)"));
+                    self.env.violate(|| format!("{by} commits after it was reported as failed"));
                 }
                 if images != rows {
-                    self.world.violate(|| format!("{by} records {images:?} and does {rows:?} (I11)"));
+                    self.env.violate(|| format!("{by} records {images:?} and does {rows:?}"));
                 }
             }
         }
     }
 
-    /// Nothing was built on it yet.
+    /// Whether no decision or report depends on the branch yet.
     pub fn may_be_lost(&self, branch: Branch) -> bool {
         let memory = self.memory();
-        !memory.asked.contains(&branch.0) && !memory.told.contains(&branch)
+        !memory.commit_requested.contains(&branch.0) && !memory.reported.contains(&branch)
     }
 
-    /// A local commit writes a row: never over what another transaction may still undo, and never after the end.
+    /// Checks a committed write. It must not overwrite undecided data, or follow its transaction's commit.
     pub fn written(&self, database: &str, row: usize, (before, after): (&Value, &Value), of: Option<Branch>) {
         for by in before {
-            if let By::Branch(xid, _) = by
+            if let Writer::Branch(xid, _) = by
                 && of.is_none_or(|(own, _)| own != *xid)
                 && self.decided(*xid) != Some(true)
             {
-                self.world.violate(|| {
-                    format!("row {row} of {database} is written over {by}, which is not committed (I3)")
+                self.env.violate(|| {
+                    format!("row {row} of {database} is written over {by}, which is not committed")
                 });
             }
         }
         let Some((xid, branch)) = of else { return };
-        let adds = after.last() == Some(&By::Branch(xid, branch)) && after.len() > before.len();
+        let adds = after.last() == Some(&Writer::Branch(xid, branch)) && after.len() > before.len();
         if adds && self.decided(xid) == Some(true) {
-            let by = By::Branch(xid, branch);
-            self.world.violate(|| format!("{by} commits in {database} after its transaction did (I1)"));
+            let by = Writer::Branch(xid, branch);
+            self.env.violate(|| format!("{by} commits in {database} after its transaction did"));
         }
         if !adds && after.len() + 1 != before.len() {
-            self.world.violate(|| format!("row {row} of {database} becomes {after:?} from {before:?} (I5)"));
+            self.env.violate(|| format!("row {row} of {database} becomes {after:?} from {before:?}"));
         }
     }
 
-    /// A client is told how a transaction ended.
+    /// Checks an outcome that a client received.
     pub fn answered(&self, xid: Xid, committed: bool) {
         let decided = self.decided(xid);
         if committed {
             self.memory().last_commit = Some(Instant::now());
         }
         if decided != Some(committed) {
-            self.world.violate(|| {
-                format!("{} was answered as committed: {committed}; it is {decided:?} (I8)", brief(xid))
+            self.env.violate(|| {
+                format!("{} was reported as committed: {committed}; it is {decided:?}", brief(xid))
             });
         }
     }
 
-    /// What was read under a promise is of nobody who is undecided or undone.
+    /// Checks that a read returned only committed data.
     pub fn read(&self, what: &str, value: &Value) {
         for by in value {
-            if let By::Branch(xid, _) = by
+            if let Writer::Branch(xid, _) = by
                 && self.decided(*xid) != Some(true)
             {
-                self.world.violate(|| format!("{what} returns {by}, which is not committed (I7)"));
+                self.env.violate(|| format!("{what} returns {by}, which is not committed"));
             }
         }
     }
 
-    /// When a client was told last that a transaction is committed.
+    /// When a client last saw a commit.
     pub fn last_commit(&self) -> Option<Instant> {
         self.memory().last_commit
     }
 
-    /// Looks at everything if a coordinator has applied something since.
-    pub fn look_at_news(&self) {
+    /// Runs all checks if a coordinator has applied a new entry.
+    pub fn check_if_changed(&self) {
         let news = self.coordinators.all().any(|(number, there)| {
             let place = self.memory().places.get(&number).map(|(place, ..)| *place);
             there.cluster.node().is_some_and(|node| place != Some(node.applied()))
         });
         if news {
-            self.look();
+            self.check();
         }
     }
 
-    /// Looks at everything there is.
-    pub fn look(&self) {
+    /// Runs all checks.
+    pub fn check(&self) {
         let running =
             self.coordinators.all().filter_map(|(number, there)| Some((number, there.cluster.node()?)));
         let nodes: Vec<_> = running.collect();
@@ -211,14 +218,14 @@ impl Truth {
                 self.all_are_committed(xid, &branches);
             }
         }
-        // Whoever is behind does not know of all locks.
+        // A lagging node does not have all locks.
         let furthest = self.memory().furthest;
         if let Some((_, node)) = nodes.iter().find(|(_, node)| node.applied() == furthest) {
             node.read(|state| self.all_are_locked(state));
         }
     }
 
-    /// Decisions do not change, and equal logs make equal states. Gives back transactions that are newly committed.
+    /// Checks that decisions are final and that equal logs give equal states. Returns the newly committed transactions.
     fn compare(&self, node: usize, applied: u64, state: &State) -> Vec<(Xid, Vec<Branch>)> {
         let mut memory = self.memory();
         memory.furthest = memory.furthest.max(applied);
@@ -235,7 +242,7 @@ impl Truth {
                     fresh.push((xid, real.map(|(id, _)| (xid, *id)).collect()));
                 }
                 Some(before) if before != committed => {
-                    self.world.violate(|| format!("the decision about {} has changed (I2)", brief(xid)));
+                    self.env.violate(|| format!("the decision about {} has changed", brief(xid)));
                 }
                 None | Some(_) => {}
             }
@@ -249,18 +256,18 @@ impl Truth {
         let hash = state.hash();
         let known = *memory.hashes.entry(applied).or_insert(hash);
         if known != hash {
-            self.world.violate(|| format!("node {} is another after entry {applied} (I12)", node + 1));
+            self.env.violate(|| format!("node {} has a different state after entry {applied}", node + 1));
         }
         fresh
     }
 
     fn all_are_committed(&self, xid: Xid, branches: &[Branch]) {
-        self.world.tell(|| format!("{} is committed, {} branches", brief(xid), branches.len()));
+        self.env.log(|| format!("{} is committed, {} branches", brief(xid), branches.len()));
         for (xid, branch) in branches {
-            let by = By::Branch(*xid, *branch);
-            let there = |db: Arc<Database>| db.look(|rows, _| rows.iter().any(|row| row.contains(&by)));
+            let by = Writer::Branch(*xid, *branch);
+            let there = |db: Arc<Database>| db.inspect(|rows, _| rows.iter().any(|row| row.contains(&by)));
             if !self.databases().any(there) {
-                self.world.violate(|| format!("{} is committed without {by} (I1)", brief(*xid)));
+                self.env.violate(|| format!("{} is committed without {by}", brief(*xid)));
             }
         }
     }
@@ -269,25 +276,22 @@ impl Truth {
         let mut memory = self.memory();
         for database in self.databases() {
             let name = database.name();
-            database.look(|rows, _| {
+            database.inspect(|rows, _| {
                 for (row, value) in rows.iter().enumerate() {
-                    // What is committed stays so.
-                    let firm = memory.firm.entry((database.number, row)).or_default();
-                    let is_firm = |by: &&By| match by {
-                        By::Branch(xid, _) => state.transaction(*xid).and_then(decision) == Some(true),
-                        By::Local(_) => true,
+                    // A committed prefix needs no second check.
+                    let committed_prefix = memory.committed_prefix.entry((database.number, row)).or_default();
+                    let is_committed = |by: &&Writer| match by {
+                        Writer::Branch(xid, _) => state.transaction(*xid).and_then(decision) == Some(true),
+                        Writer::Local(_) => true,
                     };
-                    *firm += value[*firm..].iter().take_while(is_firm).count();
-                    for by in &value[*firm..] {
-                        let By::Branch(xid, _) = by else { continue };
+                    *committed_prefix += value[*committed_prefix..].iter().take_while(is_committed).count();
+                    for by in &value[*committed_prefix..] {
+                        let Writer::Branch(xid, _) = by else { continue };
                         let open = state.transaction(*xid).is_none_or(|tx| decision(tx) != Some(true));
                         let hold = state.locks().hold(&name, &key(row));
                         if open && !hold.is_some_and(|hold| hold.is_by(*xid)) {
-                            self.world.violate(|| {
-                                format!(
-                                    "row {row} of {name} has {by}, and {} does not hold it (I6)",
-                                    brief(*xid)
-                                )
+                            self.env.violate(|| {
+                                format!("row {row} of {name} has {by}, and {} does not hold it", brief(*xid))
                             });
                         }
                     }
@@ -296,10 +300,10 @@ impl Truth {
         }
     }
 
-    /// What is not finished yet; None when all is.
+    /// Describes some unfinished work, or returns `None` if all is done.
     pub fn unfinished(&self) -> Option<String> {
         let Some((_, leader)) = self.coordinators.leaders().next() else {
-            return Some("nobody leads".to_owned());
+            return Some("there is no leader".to_owned());
         };
         let open = leader.node().read(|state| {
             let mut open = state.active().chain(state.unfinished()).map(|(xid, tx)| (xid, tx.status()));
@@ -309,8 +313,9 @@ impl Truth {
         let left = || {
             self.databases().find_map(|database| {
                 let left =
-                    database.look(|_, undo| undo.iter().next().map(|(key, undo)| (*key, undo.clone())));
-                let left = left.map(|((xid, branch), undo)| format!("{}: {undo:?}", By::Branch(xid, branch)));
+                    database.inspect(|_, undo| undo.iter().next().map(|(key, undo)| (*key, undo.clone())));
+                let left =
+                    left.map(|((xid, branch), undo)| format!("{}: {undo:?}", Writer::Branch(xid, branch)));
                 let left = left.or_else(|| (database.open() > 0).then(|| "a session is open".to_owned()));
                 left.map(|what| format!("{}: {what}", database.name()))
             })
@@ -318,31 +323,29 @@ impl Truth {
         open.or_else(locked).or_else(left)
     }
 
-    /// In the end every row is the sum of what was committed.
-    pub fn judge(&self) -> (usize, usize) {
-        self.look();
+    /// The final check: each row holds exactly the committed writes. Returns the numbers of commits and rollbacks.
+    pub fn final_check(&self) -> (usize, usize) {
+        self.check();
         let memory = self.memory();
-        let mut found: BTreeMap<By, Vec<(usize, usize)>> = BTreeMap::new();
+        let mut found: BTreeMap<Writer, Vec<(usize, usize)>> = BTreeMap::new();
         for database in self.databases() {
-            database.look(|rows, _| {
+            database.inspect(|rows, _| {
                 for (row, value) in rows.iter().enumerate() {
                     value.iter().for_each(|by| found.entry(*by).or_default().push((database.number, row)));
                 }
             });
         }
         for by in found.keys() {
-            if let By::Branch(xid, _) = by
+            if let Writer::Branch(xid, _) = by
                 && memory.decided.get(xid) != Some(&true)
             {
-                self.world.violate(|| format!("{by} is still there, and was not committed (I1, I5)"));
+                self.env.violate(|| format!("{by} is still there, and was not committed"));
             }
         }
-        for ((xid, branch), rows) in &memory.settled {
-            let (by, committed) = (By::Branch(*xid, *branch), memory.decided.get(xid) == Some(&true));
+        for ((xid, branch), rows) in &memory.acknowledged {
+            let (by, committed) = (Writer::Branch(*xid, *branch), memory.decided.get(xid) == Some(&true));
             if committed && found.get(&by) != Some(rows) {
-                self.world.violate(|| {
-                    format!("{by} was committed, and wrote {rows:?}: {:?} (I1, I5)", found.get(&by))
-                });
+                self.env.violate(|| format!("{by} was committed, and wrote {rows:?}: {:?}", found.get(&by)));
             }
         }
         let committed = memory.decided.values().filter(|committed| **committed).count();

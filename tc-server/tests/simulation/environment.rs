@@ -1,7 +1,7 @@
-//! What everybody in one run shares: chance, the network, and the record of what happened.
+//! The environment of one run: the random generator, the network, and the trace.
 //!
-//! Time is tokio's, which stands still while anybody has something to do and then goes on to the next thing that is due. All
-//! chance comes from one seed, and one thread runs everything: the same seed gives the same run.
+//! Time is tokio's paused clock, which advances only when all tasks are idle. All randomness comes from one seed, and
+//! one thread runs everything, so the same seed gives the same run.
 
 use crate::bugs::Bug;
 use rand::distr::uniform::{SampleRange, SampleUniform};
@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// Lines that are told of a run that fails.
+/// The number of trace lines shown for a failing run.
 const LAST: usize = 60;
 
-/// Somebody whom messages reach.
+/// A network endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// A coordinator.
@@ -29,21 +29,21 @@ pub enum Place {
     Database(usize),
 }
 
-/// One run.
-pub struct World {
-    /// The bug that is in it.
+/// The environment of one run.
+pub struct Env {
+    /// The planted bug.
     pub bug: Option<Bug>,
-    random: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     begun: Instant,
-    /// Nothing gets through from the first to the second.
+    /// Partitions: messages from the first endpoint to the second are dropped.
     cut: Mutex<BTreeSet<(Place, Place)>>,
-    calm: AtomicBool,
+    faults_stopped: AtomicBool,
     record: Mutex<Record>,
 }
 
 struct Record {
-    /// Every line is printed as it comes.
-    aloud: bool,
+    /// Print each line at once.
+    verbose: bool,
     last: VecDeque<String>,
     hash: crc32fast::Hasher,
     lines: u64,
@@ -54,7 +54,7 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does something unless whoever does it is gone. Nothing happens behind the end, not even what was ready before.
+/// Runs a future until `alive` is cancelled. Cancellation wins, even if the future is ready.
 pub async fn while_alive<T>(alive: &CancellationToken, what: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -63,73 +63,73 @@ pub async fn while_alive<T>(alive: &CancellationToken, what: impl Future<Output 
     }
 }
 
-impl World {
-    /// A world of this seed.
-    pub fn new(seed: u64, bug: Option<Bug>, aloud: bool) -> Arc<Self> {
+impl Env {
+    /// The environment for this seed.
+    pub fn new(seed: u64, bug: Option<Bug>, verbose: bool) -> Arc<Self> {
         let hash = crc32fast::Hasher::new();
-        let record = Record { aloud, last: VecDeque::new(), hash, lines: 0, violation: None };
+        let record = Record { verbose, last: VecDeque::new(), hash, lines: 0, violation: None };
         Arc::new(Self {
             bug,
-            random: Mutex::new(StdRng::seed_from_u64(seed)),
+            rng: Mutex::new(StdRng::seed_from_u64(seed)),
             begun: Instant::now(),
             cut: Mutex::default(),
-            calm: AtomicBool::new(false),
+            faults_stopped: AtomicBool::new(false),
             record: Mutex::new(record),
         })
     }
 
-    /// One of a range.
-    pub fn any<T: SampleUniform>(&self, range: impl SampleRange<T>) -> T {
-        held(&self.random).random_range(range)
+    /// A random value in the range.
+    pub fn random<T: SampleUniform>(&self, range: impl SampleRange<T>) -> T {
+        held(&self.rng).random_range(range)
     }
 
-    /// So often of a hundred times.
-    pub fn now_and_then(&self, percent: u32) -> bool {
-        self.any(0..100) < percent
+    /// True with this probability in percent.
+    pub fn with_percent(&self, percent: u32) -> bool {
+        self.random(0..100) < percent
     }
 
-    /// Milliseconds.
+    /// A random duration in this range of milliseconds.
     pub fn ms(&self, range: std::ops::Range<u64>) -> Duration {
-        Duration::from_millis(self.any(range))
+        Duration::from_millis(self.random(range))
     }
 
-    /// Is this bug in the run?
+    /// Whether this bug is planted.
     pub fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Since the run began.
+    /// The time since the run began.
     pub fn age(&self) -> Duration {
         self.begun.elapsed()
     }
 
-    /// From here on nothing goes wrong any more.
-    pub fn calm_down(&self) {
-        self.calm.store(true, Ordering::Relaxed);
+    /// Stops random faults and heals all partitions.
+    pub fn stop_faults(&self) {
+        self.faults_stopped.store(true, Ordering::Relaxed);
         held(&self.cut).clear();
     }
 
-    /// Nothing goes wrong any more.
-    pub fn is_calm(&self) -> bool {
-        self.calm.load(Ordering::Relaxed)
+    /// Whether faults have stopped.
+    pub fn faults_stopped(&self) -> bool {
+        self.faults_stopped.load(Ordering::Relaxed)
     }
 
-    /// Nothing gets through any more, one way.
+    /// Drops all messages in one direction.
     pub fn cut(&self, from: Place, to: Place) {
         held(&self.cut).insert((from, to));
     }
 
-    /// It does again.
-    pub fn mend(&self, from: Place, to: Place) {
+    /// Delivers them again.
+    pub fn heal(&self, from: Place, to: Place) {
         held(&self.cut).remove(&(from, to));
     }
 
-    /// Does anything get through?
+    /// Whether messages in this direction are dropped.
     pub fn is_cut(&self, from: Place, to: Place) -> bool {
         held(&self.cut).contains(&(from, to))
     }
 
-    /// A message on its way; false if it does not arrive.
+    /// Waits for a message to travel. Returns false if it is lost.
     pub async fn travel(&self, from: Place, to: Place) -> bool {
         if self.is_cut(from, to) {
             return false;
@@ -138,19 +138,19 @@ impl World {
         !self.is_cut(from, to)
     }
 
-    /// How long a message is on its way.
+    /// A random message latency.
     pub fn delay(&self) -> Duration {
-        let late = !self.is_calm() && self.now_and_then(3);
+        let late = !self.faults_stopped() && self.with_percent(3);
         if late { self.ms(5..900) } else { self.ms(1..4) }
     }
 
-    /// Something has happened.
-    pub fn tell(&self, line: impl FnOnce() -> String) {
+    /// Adds a line to the trace.
+    pub fn log(&self, line: impl FnOnce() -> String) {
         let line = format!("{:9.3} {}", self.age().as_secs_f64(), line());
         let mut record = held(&self.record);
         record.hash.update(line.as_bytes());
         record.lines += 1;
-        if record.aloud {
+        if record.verbose {
             println!("{line}");
         }
         if record.last.len() == LAST {
@@ -159,29 +159,29 @@ impl World {
         record.last.push_back(line);
     }
 
-    /// Something has happened that never may.
+    /// Records the first violation of an invariant.
     pub fn violate(&self, what: impl FnOnce() -> String) {
         if held(&self.record).violation.is_none() {
             let what = what();
-            self.tell(|| format!("VIOLATION: {what}"));
+            self.log(|| format!("VIOLATION: {what}"));
             held(&self.record).violation = Some(what);
         }
     }
 
-    /// What may never happen, if it has.
+    /// The violation, if there is one.
     pub fn violation(&self) -> Option<String> {
         held(&self.record).violation.clone()
     }
 
-    /// The last lines, for who wants to know how it came about.
-    pub fn last_words(&self) -> String {
+    /// The last lines of the trace.
+    pub fn trace_tail(&self) -> String {
         held(&self.record).last.iter().fold(String::new(), |mut all, line| {
             let _ = writeln!(all, "  {line}");
             all
         })
     }
 
-    /// Lines told, and their hash: the same in every run of a seed.
+    /// The number of trace lines and their hash. Both are the same in every run of a seed.
     pub fn trace(&self) -> (u64, u32) {
         let record = held(&self.record);
         (record.lines, record.hash.clone().finalize())

@@ -1,7 +1,7 @@
-//! A proxy's connection to whoever leads: requests that are asked again under the same ids, tasks, and hints.
+//! A proxy's connection to the leader: requests with retries under the same ids, tasks, and branch reports.
 
 use crate::coordinators::{Coordinators, Running};
-use crate::world::{Place, World, while_alive};
+use crate::environment::{Env, Place, while_alive};
 use atone_protocol::Task;
 use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
 use atone_tc_server::parts::{LeaderRef, SessionId};
@@ -12,11 +12,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// As long as the real client tries.
+/// The real client's retry budget.
 pub const BUDGET: Duration = Duration::from_secs(5);
-/// The same for decisions.
+/// The retry budget for decisions.
 pub const DECISION: Duration = Duration::from_secs(15);
-/// Whoever is cut off notices after this.
+/// A partition is detected after this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// One stream to one leader.
@@ -25,38 +25,38 @@ pub struct Stream {
     running: Arc<Running>,
     leader: LeaderRef,
     id: SessionId,
-    /// Ends with the stream, as the proxy sees it.
+    /// Cancelled when the proxy sees the stream close.
     open: CancellationToken,
-    /// Ends when the node notices.
+    /// Cancelled when the node sees the stream close.
     noticed: CancellationToken,
-    /// When the last message arrives, there and back: none overtakes another.
+    /// The arrival time of the last message in each direction, which keeps messages in order.
     last: [Mutex<Instant>; 2],
 }
 
-/// A proxy's hand on the coordinators.
-pub struct Line {
-    world: Arc<World>,
+/// A proxy's client for the coordinators.
+pub struct CoordinatorClient {
+    env: Arc<Env>,
     coordinators: Arc<Coordinators>,
     proxy: usize,
     stream: watch::Sender<Option<Arc<Stream>>>,
 }
 
-impl Line {
-    pub fn new(world: &Arc<World>, coordinators: &Arc<Coordinators>, proxy: usize) -> Self {
-        let (world, coordinators) = (Arc::clone(world), Arc::clone(coordinators));
-        Self { world, coordinators, proxy, stream: watch::channel(None).0 }
+impl CoordinatorClient {
+    pub fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>, proxy: usize) -> Self {
+        let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
+        Self { env, coordinators, proxy, stream: watch::channel(None).0 }
     }
 
     fn here(&self) -> Place {
         Place::Proxy(self.proxy)
     }
 
-    /// Keeps a stream to the leader, for ever.
+    /// Keeps a stream open to the leader, forever.
     pub async fn keep(&self, resources: impl Fn() -> Vec<Resource>, tasks: mpsc::Sender<Task>) {
         let mut node = self.proxy;
         loop {
             let (there, running) = (Place::Node(node), self.coordinators.running(node));
-            let reached = self.world.travel(self.here(), there).await;
+            let reached = self.env.travel(self.here(), there).await;
             let leader = running.as_ref().and_then(|running| running.cluster.leader());
             if let (true, Some(running), Some(leader)) = (reached, running, leader) {
                 self.serve(node, running, leader, resources(), &tasks).await;
@@ -74,21 +74,21 @@ impl Line {
         resources: Vec<Resource>,
         tasks: &mpsc::Sender<Task>,
     ) {
-        let (outbox, mut unasked) = mpsc::channel(512);
+        let (outbox, mut pushed) = mpsc::channel(512);
         let who = (format!("proxy-{}", self.proxy), "".into());
         let id = match leader.connect(who, resources, outbox) {
             Ok(id) => id,
-            Err(why) => return self.world.violate(|| format!("proxy {} is refused: {why}", self.proxy)),
+            Err(why) => return self.env.violate(|| format!("proxy {} is refused: {why}", self.proxy)),
         };
         let (open, noticed) = (CancellationToken::new(), CancellationToken::new());
         let there = Place::Node(node);
         let last = [Mutex::new(Instant::now()), Mutex::new(Instant::now())];
         let stream = Arc::new(Stream { node, running, leader: Arc::clone(&leader), id, open, noticed, last });
-        // The node notices by itself when its other end is gone, and not at once.
-        let (world, ended) = (Arc::clone(&self.world), Arc::clone(&stream));
+        // The node notices a closed stream only after a delay.
+        let (env, ended) = (Arc::clone(&self.env), Arc::clone(&stream));
         tokio::spawn(async move {
             ended.open.cancelled().await;
-            sleep(world.ms(1..2_500)).await;
+            sleep(env.ms(1..2_500)).await;
             ended.noticed.cancel();
             ended.leader.disconnect(id);
         });
@@ -99,9 +99,9 @@ impl Line {
                 biased;
                 () = stream.running.alive.cancelled() => break,
                 () = leader.leadership_lost() => break,
-                said = unasked.recv() => match said {
+                said = pushed.recv() => match said {
                     Some(ToProxy::Task(task)) => {
-                        if !self.world.travel(there, self.here()).await || tasks.try_send(task).is_err() {
+                        if !self.env.travel(there, self.here()).await || tasks.try_send(task).is_err() {
                             break;
                         }
                     }
@@ -109,7 +109,7 @@ impl Line {
                     None => break,
                 },
                 () = sleep(Duration::from_millis(200)) => {
-                    let cut = self.world.is_cut(there, self.here()) || self.world.is_cut(self.here(), there);
+                    let cut = self.env.is_cut(there, self.here()) || self.env.is_cut(self.here(), there);
                     silent = if cut { silent.or_else(|| Some(Instant::now())) } else { None };
                     if silent.is_some_and(|since| since.elapsed() > KEEP_ALIVE) {
                         break;
@@ -121,7 +121,7 @@ impl Line {
         self.stream.send_replace(None);
     }
 
-    /// Asks the leader, whoever that is, until somebody answers or the time is up; then the outcome is unknown.
+    /// Sends a request to the leader, with retries. Returns `None`, an unknown outcome, when the budget is spent.
     pub async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
         let deadline = Instant::now() + budget;
         let mut streams = self.stream.subscribe();
@@ -130,7 +130,7 @@ impl Line {
                 Ok(Ok(stream)) => stream.clone()?,
                 Ok(Err(_)) | Err(_) => return None,
             };
-            let asked = self.ask(&stream, request.clone());
+            let asked = self.request(&stream, request.clone());
             match timeout_at(deadline, while_alive(&stream.open, asked)).await {
                 Ok(Some(Some(Answer::NotLeader(_) | Answer::Unavailable(_)))) | Ok(None | Some(None)) => {
                     sleep(Duration::from_millis(20)).await;
@@ -142,53 +142,54 @@ impl Line {
         None
     }
 
-    /// Asks once. What is on its way arrives, whatever becomes of who has asked.
-    async fn ask(&self, stream: &Arc<Stream>, request: Request) -> Option<Answer> {
+    /// Sends a request once. A message in flight arrives even if its sender dies.
+    async fn request(&self, stream: &Arc<Stream>, request: Request) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
-        let twice = !self.world.is_calm() && self.world.now_and_then(5);
+        let twice = !self.env.faults_stopped() && self.env.with_percent(5);
         if twice {
-            // A frame that was written into a connection that broke, and is read later all the same.
-            let (world, late, request) = (Arc::clone(&self.world), Arc::clone(stream), request.clone());
+            // A duplicate: a frame from a broken connection that is still read later.
+            let (env, late, request) = (Arc::clone(&self.env), Arc::clone(stream), request.clone());
             tokio::spawn(async move {
-                sleep(world.ms(1..1_500)).await;
+                sleep(env.ms(1..1_500)).await;
                 late.answer(request).await;
             });
         }
         let (there, back) = (self.carry(stream, true), Arc::clone(stream));
-        let (world, proxy) = (Arc::clone(&self.world), self.proxy);
+        let (env, proxy) = (Arc::clone(&self.env), self.proxy);
         tokio::spawn(async move {
             if !there.await {
                 return;
             }
             if let Some(said) = back.answer(request).await
-                && carry(world, proxy, back, false).await
+                && carry(env, proxy, back, false).await
             {
                 let _ = reply.send(said);
             }
         });
-        // Nobody answers into a broken connection: the stream's end is noticed elsewhere.
+        // A broken stream gives no reply. The caller notices that the stream closed.
         match answer.await {
             Ok(answer) => Some(answer),
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// What some node has in its memory, whether it leads or not.
-    pub fn anybody(&self, look: impl FnOnce(&State) -> bool) -> bool {
+    /// Inspects the state of a random node, leader or not.
+    pub fn inspect_any_node(&self, look: impl FnOnce(&State) -> bool) -> bool {
         let count = self.coordinators.count();
-        let node = self.coordinators.running(self.world.any(0..count)).and_then(|there| there.cluster.node());
+        let node =
+            self.coordinators.running(self.env.random(0..count)).and_then(|there| there.cluster.node());
         node.is_some_and(|node| node.read(look))
     }
 
-    /// The proxy has died.
+    /// Closes the stream when the proxy dies.
     pub fn close(&self) {
         if let Some(stream) = self.stream.send_replace(None) {
             stream.open.cancel();
         }
     }
 
-    /// Says something that is not answered.
-    pub fn say(&self, what: impl FnOnce(&LeaderRef, SessionId) + Send + 'static) {
+    /// Sends a message that has no reply.
+    pub fn send(&self, what: impl FnOnce(&LeaderRef, SessionId) + Send + 'static) {
         let Some(stream) = self.stream.borrow().clone() else { return };
         let there = self.carry(&stream, true);
         tokio::spawn(async move {
@@ -199,29 +200,28 @@ impl Line {
     }
 
     fn carry(&self, stream: &Arc<Stream>, there: bool) -> impl Future<Output = bool> + Send + 'static {
-        carry(Arc::clone(&self.world), self.proxy, Arc::clone(stream), there)
+        carry(Arc::clone(&self.env), self.proxy, Arc::clone(stream), there)
     }
 
-    /// The same, and it is there at once.
-    pub fn say_at_once(&self, what: impl FnOnce(&LeaderRef, SessionId)) {
+    /// Like `send`, with no delay.
+    pub fn send_now(&self, what: impl FnOnce(&LeaderRef, SessionId)) {
         if let Some(stream) = self.stream.borrow().as_ref().filter(|s| !s.running.alive.is_cancelled()) {
             what(&stream.leader, stream.id);
         }
     }
 }
 
-/// A message of a stream on its way, to the node or back. It stands behind those before it, and what the network loses is sent
-/// again; false if the stream ends before it arrives.
+/// Carries a message to the node or back, in order and with retransmission. Returns false if the stream closes first.
 fn carry(
-    world: Arc<World>,
+    env: Arc<Env>,
     proxy: usize,
     stream: Arc<Stream>,
     there: bool,
 ) -> impl Future<Output = bool> + Send + 'static {
     let arrives = {
-        // A proxy that hangs for seconds has written before, and what it wrote is read afterwards.
-        let hangs = !world.is_calm() && there && world.any(0..400) == 0;
-        let delay = if hangs { world.ms(1_000..8_000) } else { world.delay() };
+        // A proxy may stall for seconds after a write, which then arrives late.
+        let hangs = !env.faults_stopped() && there && env.random(0..400) == 0;
+        let delay = if hangs { env.ms(1_000..8_000) } else { env.delay() };
         let mut last = stream.last[usize::from(there)].lock().unwrap_or_else(PoisonError::into_inner);
         *last = (*last + Duration::from_millis(1)).max(Instant::now() + delay);
         *last
@@ -230,7 +230,7 @@ fn carry(
         let (here, node) = (Place::Proxy(proxy), Place::Node(stream.node));
         let (from, to) = if there { (here, node) } else { (node, here) };
         sleep_until(arrives).await;
-        while world.is_cut(from, to) && !stream.noticed.is_cancelled() {
+        while env.is_cut(from, to) && !stream.noticed.is_cancelled() {
             sleep(Duration::from_millis(50)).await;
         }
         !stream.noticed.is_cancelled() && !stream.running.alive.is_cancelled()
@@ -238,7 +238,7 @@ fn carry(
 }
 
 impl Stream {
-    /// The leader's answer, if it lives to give one, and if somebody still waits for it.
+    /// The leader's reply, unless the leader dies or the stream closes first.
     async fn answer(&self, request: Request) -> Option<Answer> {
         let answer = while_alive(&self.noticed, self.leader.answer_for("", request));
         while_alive(&self.running.alive, answer).await.flatten()

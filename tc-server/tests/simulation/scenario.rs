@@ -1,0 +1,300 @@
+//! One run from start to finish: its coordinators, proxies, databases and clients.
+
+use crate::bugs::Bug;
+use crate::checker::Checker;
+use crate::client::{BUDGET, DECISION};
+use crate::coordinators::{Coordinators, EPOCH};
+use crate::database::{Database, ROWS, Writer};
+use crate::environment::Env;
+use crate::faults::{self, Faults};
+use crate::proxy::{Ended, Proxy};
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::{Refusal, TxStatus, Xid};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::runtime::{Builder, RngSeed};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Nodes of the cluster.
+pub const NODES: usize = 3;
+/// Databases.
+pub const DATABASES: usize = 2;
+/// Proxies. Each reaches all databases.
+const PROXIES: usize = 2;
+const CLIENTS: usize = 8;
+/// How long faults are injected, in milliseconds.
+const FAULT_PERIOD: std::ops::Range<u64> = 6_000..16_000;
+const SUCCESSIONS: Duration = Duration::from_secs(90);
+/// How long all work may take to finish after the last fault.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The steps between two full invariant checks when nothing changes. No message is faster than one step.
+const CHECK_EVERY: u32 = 20;
+const STEP: Duration = Duration::from_millis(1);
+
+/// All components of a run.
+pub struct Scenario {
+    pub env: Arc<Env>,
+    pub checker: Arc<Checker>,
+    pub coordinators: Arc<Coordinators>,
+    pub databases: Vec<Arc<Database>>,
+    proxies: Mutex<Vec<Arc<Proxy>>>,
+    closed: AtomicBool,
+    /// Held during a membership change.
+    pub members: tokio::sync::Mutex<()>,
+}
+
+/// The result of a run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outcome {
+    pub committed: usize,
+    pub rolled_back: usize,
+    /// The number of trace lines, and their hash.
+    pub trace: (u64, u32),
+    /// The violated invariant, and the last trace lines.
+    pub violation: Option<(String, String)>,
+}
+
+/// Runs one seed.
+pub fn run(seed: u64, fault_mode: Faults, bug: Option<Bug>, verbose: bool) -> Outcome {
+    let mut builder = Builder::new_current_thread();
+    let builder = builder.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = builder.build().expect("a runtime");
+    runtime.block_on(async {
+        let env = Env::new(seed, bug, verbose);
+        let decided = Scenario::run(&env, fault_mode).await;
+        let violation = env.violation().map(|what| (what, env.trace_tail()));
+        Outcome { committed: decided.0, rolled_back: decided.1, trace: env.trace(), violation }
+    })
+}
+
+impl Scenario {
+    async fn run(env: &Arc<Env>, fault_mode: Faults) -> (usize, usize) {
+        let coordinators = Coordinators::new(env, NODES);
+        let checker = Checker::new(env, &coordinators);
+        let databases: Vec<_> = (0..DATABASES).map(|number| Database::new(env, &checker, number)).collect();
+        checker.watch(&databases);
+        coordinators.set_checker(&checker);
+        coordinators.form(NODES).await;
+        let begin = |number| Proxy::start(number, (env, &checker), &coordinators, &databases);
+        let proxies = Mutex::new((0..PROXIES).map(begin).collect());
+        let (env, closed) = (Arc::clone(env), AtomicBool::new(false));
+        let scenario = Arc::new(Self {
+            env,
+            checker,
+            coordinators,
+            databases,
+            proxies,
+            closed,
+            members: tokio::sync::Mutex::default(),
+        });
+        scenario.clone().drive(fault_mode).await;
+        scenario.checker.final_check()
+    }
+
+    async fn drive(self: Arc<Self>, fault_mode: Faults) {
+        let watched = Arc::clone(&self);
+        let watch = async move {
+            while watched.env.violation().is_none() {
+                watched.checker.check();
+                for _ in 0..CHECK_EVERY {
+                    sleep(STEP).await;
+                    watched.checker.check_if_changed();
+                }
+            }
+        };
+        let clients = (0..CLIENTS).map(|_| {
+            let client = Arc::clone(&self);
+            tokio::spawn(async move { client.run_client().await })
+        });
+        let clients: Vec<_> = clients.collect();
+        let workload = async {
+            let long = match fault_mode {
+                Faults::Any => self.env.ms(FAULT_PERIOD),
+                Faults::Successions => SUCCESSIONS,
+            };
+            let _ = timeout(long, faults::inject(&self, fault_mode)).await;
+            self.env.log(|| "faults stop".to_owned());
+            self.env.stop_faults();
+            faults::recover(&self);
+            self.closed.store(true, Ordering::Relaxed);
+            for client in clients {
+                let _ = client.await;
+            }
+            self.drain().await;
+        };
+        // Stop at the first violation.
+        tokio::select! {
+            biased;
+            () = watch => {}
+            () = workload => {}
+        }
+    }
+
+    /// Checks liveness: without faults, all work finishes.
+    async fn drain(&self) {
+        let begun = Instant::now();
+        while let Some(left) = self.checker.unfinished() {
+            if begun.elapsed() > DRAIN_TIMEOUT {
+                return self.env.violate(|| format!("work does not finish: {left}"));
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// A random proxy.
+    pub fn proxy(&self) -> Arc<Proxy> {
+        let number = self.env.random(0..PROXIES);
+        Arc::clone(&self.proxies.lock().unwrap_or_else(PoisonError::into_inner)[number])
+    }
+
+    /// Replaces a proxy with a new process.
+    pub fn restart_proxy(&self, number: usize) {
+        let new = Proxy::start(number, (&self.env, &self.checker), &self.coordinators, &self.databases);
+        self.proxies.lock().unwrap_or_else(PoisonError::into_inner)[number] = new;
+    }
+
+    /// All proxies, including dead ones.
+    pub fn all_proxies(&self) -> Vec<Arc<Proxy>> {
+        self.proxies.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn run_client(self: Arc<Self>) {
+        let mut number = 0;
+        while !self.closed.load(Ordering::Relaxed) {
+            sleep(self.env.ms(1..150)).await;
+            number += 1;
+            let (database, row) = (self.env.random(0..DATABASES), self.env.random(0..ROWS));
+            let what = self.env.random(0..100);
+            let proxy = self.proxy();
+            match what {
+                0..70 => self.global_transaction().await,
+                70..85 => {
+                    let by = self.env.random(0..1 << 40) + number;
+                    let writer = Arc::clone(&proxy);
+                    through(&proxy, async move { writer.write(by, database, row).await }).await;
+                }
+                85..93 => {
+                    let reader = Arc::clone(&proxy);
+                    through(&proxy, async move { reader.lock_and_read(database, row).await }).await;
+                }
+                _ => {
+                    let reader = Arc::clone(&proxy);
+                    through(&proxy, async move { reader.read(database).await }).await;
+                }
+            }
+        }
+    }
+
+    /// Runs one global transaction.
+    async fn global_transaction(&self) {
+        let now = EPOCH + self.env.age().as_millis() as u64;
+        let xid = Xid::new(now, self.env.random(0..=u128::MAX));
+        let begin = Request::Begin { xid, name: String::new(), timeout: self.env.ms(1_000..8_000) };
+        let begun = self.request(begin, BUDGET).await;
+        if begun != Some(Answer::Done) {
+            return;
+        }
+        for _ in 0..self.env.random(1..=3) {
+            if !self.run_branch(xid).await && self.env.with_percent(70) {
+                break;
+            }
+        }
+        // The client pauses.
+        if self.env.with_percent(15) {
+            sleep(self.env.ms(1..3_000)).await;
+        }
+        match self.env.random(0..100) {
+            0..75 => self.commit(xid).await,
+            75..90 => {
+                let wait = self.env.ms(1..5_000);
+                let request = Request::Rollback { xid, reason: String::new(), wait };
+                self.check_reply(xid, self.request(request, DECISION).await);
+            }
+            // The client dies, and the transaction times out.
+            _ => {}
+        }
+    }
+
+    async fn request(&self, request: Request, budget: Duration) -> Option<Answer> {
+        let proxy = self.proxy();
+        let asked = Arc::clone(&proxy);
+        through(&proxy, async move { asked.call(request, budget).await }).await.flatten()
+    }
+
+    async fn commit(&self, xid: Xid) {
+        self.checker.requests_commit(xid);
+        for _ in 0..4 {
+            let answer = self.request(Request::Commit { xid }, DECISION).await;
+            if self.check_reply(xid, answer) {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the reply has a final status, and checks that status.
+    fn check_reply(&self, xid: Xid, answer: Option<Answer>) -> bool {
+        let status = match answer {
+            Some(Answer::Status(status, _) | Answer::Refused(Refusal::Finished { status, .. })) => status,
+            Some(Answer::Refused(Refusal::RollbackOnly { .. })) => TxStatus::RollingBack,
+            _ => return false,
+        };
+        match status {
+            TxStatus::Committed => self.checker.answered(xid, true),
+            TxStatus::RollingBack | TxStatus::RolledBack | TxStatus::Blocked => {
+                self.checker.answered(xid, false)
+            }
+            TxStatus::Active => return false,
+        }
+        true
+    }
+
+    /// Runs a branch, with some retries. Returns whether it committed locally.
+    async fn run_branch(&self, xid: Xid) -> bool {
+        let mut id = self.proxy().new_branch_id();
+        for _ in 0..3 {
+            let database = self.env.random(0..DATABASES);
+            let rows: BTreeSet<usize> =
+                (0..self.env.random(1..=2)).map(|_| self.env.random(0..ROWS)).collect();
+            let rows: Vec<usize> = rows.into_iter().collect();
+            let wrote: Vec<_> = rows.iter().map(|row| (database, *row)).collect();
+            let proxy = self.proxy();
+            let writer = Arc::clone(&proxy);
+            let branch = async move { writer.branch((xid, id), database, &rows).await };
+            let ended = through(&proxy, branch).await;
+            self.env.log(|| format!("{} writes {wrote:?}: {ended:?}", Writer::Branch(xid, id)));
+            match ended {
+                Some(Ended::Committed) => {
+                    self.checker.branch_committed((xid, id), wrote);
+                    return true;
+                }
+                Some(Ended::Failed) => {
+                    self.checker.failed((xid, id));
+                    if !self.env.with_percent(50) {
+                        return false;
+                    }
+                }
+                Some(Ended::Unknown) | None => return false,
+            }
+            // Each attempt has its own branch id.
+            if !self.env.has(Bug::SameBranchAgain) {
+                id = proxy.new_branch_id();
+            }
+        }
+        false
+    }
+}
+
+/// Runs work in a proxy. Returns `None` if the proxy dies first.
+async fn through<T: Send + 'static>(
+    proxy: &Proxy,
+    what: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let (done, result) = oneshot::channel();
+    proxy.run(async move {
+        let _ = done.send(what.await);
+    });
+    result.await.ok()
+}
