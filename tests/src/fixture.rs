@@ -5,7 +5,7 @@ use crate::api::Api;
 use crate::servers::binaries::Profile;
 use crate::servers::database::SERVICE;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
-use crate::{Result, schema_owners, sql, wait};
+use crate::{Result, load, schema_owners, sql, wait};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use std::sync::OnceLock;
@@ -36,6 +36,7 @@ impl Fixture {
 
     /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
+        load::enter();
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
 

@@ -11,6 +11,7 @@
 //! | `sql`, `postgres::sql`, `session`, `api` | clients for SQL and for the HTTP API |
 //! | `mysql`, `postgres` | packet-level clients |
 //! | `history` | the checker for isolation anomalies |
+//! | `load` | runs heavy tests alone |
 //! | `tier` | selects the quick or the full test tier |
 //! | `demo` | `cargo demo` |
 
@@ -21,6 +22,7 @@ pub mod fixture;
 pub mod foreign_keys;
 pub mod history;
 pub mod install;
+pub mod load;
 pub mod mysql;
 pub mod postgres;
 pub mod schema_owners;

@@ -8,7 +8,7 @@ use crate::servers::binaries::Profile;
 use crate::servers::database::{APP, SERVICE};
 use crate::servers::postgres::SHOP;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy};
-use crate::{Result, schema_owners, wait};
+use crate::{Result, load, schema_owners, wait};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Mutex;
 use tokio_postgres::Client;
@@ -42,6 +42,7 @@ impl PgFixture {
 
     /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
+        load::enter();
         SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
     }
 

@@ -23,7 +23,9 @@ const COMMON_FLAGS: [&str; 10] = [
     "--local-infile=ON",
 ];
 
-const MYSQL_FLAGS: [&str; 6] = [
+const MYSQL_FLAGS: [&str; 7] = [
+    // With less, large transactions stall until a checkpoint.
+    "--innodb-redo-log-capacity=128M",
     "--secure-file-priv=NULL",
     "--mysqlx=OFF",
     // These save CPU time when many servers share few cores.
@@ -34,7 +36,7 @@ const MYSQL_FLAGS: [&str; 6] = [
 ];
 
 /// A small redo log keeps the template small.
-const MYSQL_REDO_LOG: &str = "--innodb-redo-log-capacity=32M";
+const MYSQL_TEMPLATE_REDO_LOG: &str = "--innodb-redo-log-capacity=32M";
 const MARIADB_REDO_LOG: &str = "--innodb-log-file-size=8M";
 
 /// Starts the server and waits until it accepts connections.
@@ -54,7 +56,7 @@ pub(super) fn spawn(launch: &Launch) -> Result<Process> {
         command.arg("--skip-innodb-doublewrite");
     }
     let name = if launch.kind == Kind::MySql {
-        command.args(MYSQL_FLAGS).arg(MYSQL_REDO_LOG);
+        command.args(MYSQL_FLAGS);
         "mysqld"
     } else {
         command.arg(MARIADB_REDO_LOG);
@@ -70,7 +72,7 @@ pub(super) fn initialise(mut launch: Launch) -> Result<TempDir> {
     let mut init;
     if launch.kind == Kind::MySql {
         init = with_data_dir(Command::new(&launch.installation.server), &launch);
-        init.args(["--initialize-insecure", MYSQL_REDO_LOG]);
+        init.args(["--initialize-insecure", MYSQL_TEMPLATE_REDO_LOG]);
     } else {
         let script = install::program("mariadb-install-db", &["mariadb-server"])?;
         init = with_data_dir(Command::new(script), &launch);

@@ -307,7 +307,9 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn ten_thousand_rows_are_counted_and_come_back() {
+    let _alone = atone_tests::load::run_alone();
     let digits = "(SELECT 0 d UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4 UNION SELECT 5 UNION SELECT 6 \
         UNION SELECT 7 UNION SELECT 8 UNION SELECT 9)";
     let fill = format!(
@@ -321,7 +323,9 @@ async fn ten_thousand_rows_are_counted_and_come_back() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_row_near_the_packet_limit_comes_back_or_is_refused() {
+    let _alone = atone_tests::load::run_alone();
     let schema = schema(
         "large_row",
         "CREATE TABLE l (id INT PRIMARY KEY, v INT, b LONGBLOB);

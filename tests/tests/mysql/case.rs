@@ -5,7 +5,7 @@
 
 use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::servers::Kind;
-use atone_tests::sql;
+use atone_tests::{sql, tier};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
@@ -39,10 +39,13 @@ pub async fn check(name: &str, tables: &str, statements: &[&str]) {
     check_modes(name, tables, statements, &Mode::ALL).await;
 }
 
-/// Runs a case in some modes on both servers.
+/// Runs a case in these modes on both servers. The quick tier divides several modes between the servers.
 pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
-    for kind in Kind::MYSQL_FAMILY {
-        for &mode in modes {
+    for (side, kind) in Kind::MYSQL_FAMILY.into_iter().enumerate() {
+        for (index, &mode) in modes.iter().enumerate() {
+            if !tier::is_full() && modes.len() > 1 && (index + name.len()) % 2 != side {
+                continue;
+            }
             check_one(name, tables, statements, kind, mode).await;
         }
     }

@@ -36,7 +36,9 @@ async fn add(schema: &Schema<'_>, kind: Kind, client: usize) {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn everybody_gets_a_hot_row_in_the_end() {
+    let _alone = atone_tests::load::run_alone();
     let tables = "CREATE TABLE hot (id INT PRIMARY KEY, v INT);\nINSERT INTO hot VALUES (1, 0);\n";
     let schema = schema("hot_row", tables).await;
     for kind in Kind::MYSQL_FAMILY {

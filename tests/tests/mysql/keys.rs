@@ -198,7 +198,9 @@ async fn both_keys_are_locked() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn many_rows_move() {
+    let _alone = atone_tests::load::run_alone();
     let values: Vec<String> = (1..=1300).map(|id| format!("({id}, {})", id % 7)).collect();
     let tables =
         format!("CREATE TABLE t (id INT PRIMARY KEY, v INT);\nINSERT INTO t VALUES {};\n", values.join(","));

@@ -9,7 +9,9 @@ use mysql_async::prelude::Queryable;
 const FULL: usize = 0xFF_FFFF;
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn queries_around_and_over_a_full_packet() {
+    let _alone = atone_tests::load::run_alone();
     let schema = schema("payload_up", "").await;
     for kind in Kind::MYSQL_FAMILY {
         let mut conn = schema.app(kind).await;
@@ -23,7 +25,9 @@ async fn queries_around_and_over_a_full_packet() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn answers_around_and_over_a_full_packet() {
+    let _alone = atone_tests::load::run_alone();
     let schema = schema("payload_down", "").await;
     for kind in Kind::MYSQL_FAMILY {
         let mut conn = schema.app(kind).await;
@@ -43,7 +47,9 @@ async fn answers_around_and_over_a_full_packet() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_value_over_a_full_packet_in_a_global_transaction() {
+    let _alone = atone_tests::load::run_alone();
     let tables = "CREATE TABLE big (id INT PRIMARY KEY, b LONGBLOB);
         INSERT INTO big VALUES (1, REPEAT('old', 6000000)), (2, 'small');\n";
     let schema = schema("payload_global", tables).await;

@@ -255,7 +255,9 @@ async fn tables_named_with_their_schema() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn many_rows() {
+    let _alone = atone_tests::load::run_alone();
     let values: Vec<String> = (1..=20_000).map(|id| format!("({id}, {})", id % 7)).collect();
     let tables =
         format!("CREATE TABLE t (id INT PRIMARY KEY, v INT);\nINSERT INTO t VALUES {};\n", values.join(","));

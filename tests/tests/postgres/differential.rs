@@ -40,6 +40,7 @@ async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
 static TURNS: [tokio::sync::Mutex<()>; 2] = [const { tokio::sync::Mutex::const_new(()) }; 2];
 
 async fn turn(kind: Kind) -> tokio::sync::MutexGuard<'static, ()> {
+    atone_tests::load::enter();
     atone_tests::schema_owners::share("shop_differential");
     TURNS[usize::from(kind == Kind::Pg18)].lock().await
 }

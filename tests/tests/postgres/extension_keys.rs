@@ -9,6 +9,7 @@ use tokio::sync::OnceCell;
 /// Makes the extensions in both databases, once.
 async fn extensions() {
     static MADE: OnceCell<()> = OnceCell::const_new();
+    atone_tests::load::enter();
     MADE.get_or_init(async || {
         for kind in Kind::postgres_versions() {
             let schema = PgFixture::shared().schema(kind, "extensions", "").await;

@@ -362,7 +362,9 @@ async fn a_transaction_that_is_prepared_is_checked_before() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn more_rows_than_are_kept_are_checked_by_their_table() {
+    let _alone = atone_tests::load::run_alone();
     let tables = format!(
         "{TABLE}; CREATE TABLE many (id int PRIMARY KEY, v int);
         INSERT INTO many SELECT g, 0 FROM generate_series(1, 100100) g"

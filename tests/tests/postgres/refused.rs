@@ -356,7 +356,9 @@ async fn parents_by_a_generated_column() {
 
 /// What a statement leaves is small, and what it must be able to put back is not.
 #[tokio::test]
+#[ignore = "full tier"]
 async fn more_than_an_undo_record_may_hold() {
+    let _alone = atone_tests::load::run_alone();
     let kind = Kind::Pg15;
     let tables = "CREATE TABLE docs (id int PRIMARY KEY, body text);
         INSERT INTO docs SELECT n, repeat('x', 1 << 20) FROM generate_series(1, 300) n";

@@ -201,7 +201,9 @@ async fn reads_between_writes() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn many_rows() {
+    let _alone = atone_tests::load::run_alone();
     let tables = "CREATE TABLE many (id int PRIMARY KEY, v int, s text);
         INSERT INTO many SELECT g, g % 7, repeat('x', g % 50) FROM generate_series(1, 20000) g";
     let values: Vec<String> = (30_001..=31_000).map(|id| format!("({id}, 0, 'new')")).collect();
