@@ -49,7 +49,7 @@ pub struct AdminState {
 type SharedAdmin = Arc<AdminState>;
 
 impl AdminState {
-    /// The leader. [`follow`] has already redirected requests that reached another node.
+    /// The leader. [`redirect_to_leader`] has already handled requests that reached another node.
     fn leader(&self) -> Result<LeaderRef, ApiError> {
         self.cluster.leader().ok_or_else(ApiError::starting)
     }

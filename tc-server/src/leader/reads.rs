@@ -5,7 +5,7 @@
 //!
 //! * The lock is still held. The check waits for the holders of that moment, and not for later ones.
 //! * A commit released it, so the row is committed.
-//! * An undo released it. `State::undone` has counted that, and the read must be repeated.
+//! * An undo released it. `UndoCounts` has counted that, and the read must be repeated.
 
 use super::Leader;
 use super::deadlock::WaitingRead;
