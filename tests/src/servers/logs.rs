@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once};
 
-const LINES: usize = 40;
+const LINES: usize = 20;
 
 /// Lines with these texts occur in every run and would hide the relevant ones.
-const USUAL: [&str; 2] = ["Aborted connection", "innodb_redo_log_capacity"];
+const USUAL: [&str; 4] = ["[Note]", "skip-name-resolve", "Aborted connection", "innodb_redo_log_capacity"];
 
 static LOGS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 

@@ -25,7 +25,7 @@ func equal[T comparable](what string, got, want T) {
 // Every row as the server writes it, so that nothing is lost.
 const allRows = "SELECT coalesce(string_agg(d::text, E'\\n' ORDER BY id), '') FROM driver d"
 
-// The two values that the story ends with.
+// The two values that the check ends with.
 const values = "SELECT string_agg(v::text, ' ' ORDER BY id) FROM driver"
 
 func state(err error, code string) {

@@ -51,7 +51,7 @@ func checkPgx(address string) {
 	must(tx.Commit(ctx))
 	must(conn.QueryRow(ctx, "DELETE FROM driver WHERE id = $1 RETURNING v", 2).Scan(&v))
 	equal("returned", v, 21)
-	// A batch goes out in one go.
+	// A batch is sent in one write.
 	batch := &pgx.Batch{}
 	for number := range 3 {
 		batch.Queue("INSERT INTO driver (v) VALUES ($1)", number)
@@ -69,7 +69,7 @@ func checkPgx(address string) {
 	equal("status", text("SELECT atone_rollback()"), "rolled_back")
 	equal("rows", text(allRows), before)
 
-	// An error inside a local transaction is the server's own, and takes that one back only.
+	// An error inside a local transaction is the server's own, and rolls back only that one.
 	text("SELECT atone_begin()")
 	tx, err = conn.Begin(ctx)
 	must(err)

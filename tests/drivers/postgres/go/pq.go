@@ -72,7 +72,7 @@ func checkPq(address string) {
 	equal("status", text("SELECT atone_rollback($1)", second), "rolled_back")
 	equal("rows", text(allRows), before)
 
-	// An error inside a local transaction is the server's own, and takes that one back only.
+	// An error inside a local transaction is the server's own, and rolls back only that one.
 	text("SELECT atone_begin()")
 	tx, err = conn.BeginTx(ctx, nil)
 	must(err)

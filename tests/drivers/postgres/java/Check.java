@@ -100,7 +100,7 @@ public final class Check {
         equal("status", one("SELECT atone_rollback(?)", second), "rolled_back");
         equal("rows", one(ROWS), before);
 
-        // An error inside a local transaction is the server's own, and takes that one back only.
+        // An error inside a local transaction is the server's own, and rolls back only that one.
         one("SELECT atone_begin()");
         connection.setAutoCommit(false);
         update("UPDATE driver SET v = 55 WHERE id = ?", 1);

@@ -50,7 +50,7 @@ async function main() {
   assert.strictEqual(await one('SELECT atone_rollback($1)', [second]), 'rolled_back');
   assert.deepStrictEqual(await rows(), before);
 
-  // An error inside a local transaction is the server's own, and takes that one back only.
+  // An error inside a local transaction is the server's own, and rolls back only that one.
   await one('SELECT atone_begin()');
   await client.query('BEGIN');
   await client.query('UPDATE driver SET v = 55 WHERE id = $1', [1]);
@@ -67,7 +67,7 @@ async function main() {
   assert.strictEqual(await one('SELECT atone_rollback()'), 'rolled_back');
   await client.end();
 
-  // Its pool resets nothing; whoever begins on a borrowed connection ends there, and the next one finds it unbound.
+  // Its pool resets nothing; a borrower must end its transaction, so that the next one finds the connection unbound.
   const pool = new Pool({ ...where, max: 1 });
   const borrowed = await pool.connect();
   await borrowed.query('SELECT atone_begin()');

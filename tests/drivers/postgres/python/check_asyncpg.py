@@ -45,7 +45,7 @@ async def check(connection):
         insert = await connection.prepare("INSERT INTO driver (v, s) VALUES ($1, $2) RETURNING id")
         ids = [await insert.fetchval(number, None) for number in range(8)]
         assert ids == sorted(set(ids)) and min(ids) > 2, ids
-        # executemany sends all of them in one go.
+        # executemany sends them in one write.
         await connection.executemany("INSERT INTO driver (v) VALUES ($1)", [(6,), (7,), (8,)])
         async with connection.transaction():
             await connection.execute("UPDATE driver SET v = v + 1 WHERE id = $1", 2)
@@ -63,7 +63,7 @@ async def check(connection):
     assert await one("SELECT atone_rollback()") == "rolled_back"
     assert await rows() == before, await rows()
 
-    # An error inside a local transaction is the server's own, and takes that one back only.
+    # An error inside a local transaction is the server's own, and rolls back only that one.
     await one("SELECT atone_begin()")
     try:
         async with connection.transaction():

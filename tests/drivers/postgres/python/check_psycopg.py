@@ -49,7 +49,7 @@ def check(connection):
         ]
         assert ids == sorted(set(ids)) and min(ids) > 2, ids
         with connection.cursor() as cursor:
-            # executemany sends all of them in one go.
+            # executemany sends them in one write.
             cursor.executemany("INSERT INTO driver (v) VALUES (%s)", [(6,), (7,), (8,)])
             assert cursor.rowcount == 3, cursor.rowcount
         with connection.transaction():
@@ -59,7 +59,7 @@ def check(connection):
     assert one("SELECT atone_rollback(%s)", (xid,)) == "rolled_back"
     assert rows() == before, rows()
 
-    # What the driver collects in a pipeline goes out in one go.
+    # What the driver collects in a pipeline is sent in one write.
     one("SELECT atone_begin()")
     with connection.pipeline():
         for number in range(3):
@@ -69,7 +69,7 @@ def check(connection):
     assert one("SELECT atone_rollback()") == "rolled_back"
     assert rows() == before, rows()
 
-    # An error inside a local transaction is the server's own, and takes that one back only.
+    # An error inside a local transaction is the server's own, and rolls back only that one.
     one("SELECT atone_begin()")
     try:
         with connection.transaction():

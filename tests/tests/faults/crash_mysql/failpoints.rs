@@ -80,7 +80,7 @@ async fn crash_at(who: Victim, place: &str, ends: &'static [End]) {
     bank.check_invariants(place).await;
 }
 
-macro_rules! deaths {
+macro_rules! crash_tests {
     ($($test:ident: $who:ident at $place:literal while $($end:ident),+;)+) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,7 +91,7 @@ macro_rules! deaths {
     };
 }
 
-deaths! {
+crash_tests! {
     proxy_before_register: Proxy at "proxy.before_register" while Commit;
     proxy_after_register: Proxy at "proxy.after_register" while Commit;
     proxy_before_local_commit: Proxy at "proxy.before_local_commit" while Commit;

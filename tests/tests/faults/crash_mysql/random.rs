@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 const CLIENTS: u64 = 4;
-const DEATHS: usize = 8;
+const CRASHES: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_crashes() {
@@ -26,7 +26,7 @@ async fn random_crashes() {
             tokio::spawn(work(bank.ports(), SmallRng::seed_from_u64(seed ^ (client + 1)), over.clone()))
         })
         .collect();
-    for _ in 0..DEATHS {
+    for _ in 0..CRASHES {
         tokio::time::sleep(Duration::from_millis(random.random_range(100..700))).await;
         // A proxy crash loses the sessions, and a coordinator crash loses the leader's memory. A power cut loses both.
         let (proxy, coordinator) = [(true, false), (false, true), (true, true)][random.random_range(0..3)];

@@ -58,7 +58,7 @@ impl Bank {
     async fn open() -> Result<Self> {
         let fixture = PgFixture::start(Profile::Debug, Durability::Full)?;
         let bank = Self { fixture, attempts: Vec::new() };
-        for kind in Kind::postgres_versions() {
+        for kind in Kind::POSTGRES {
             let service = bank.service(kind).await?;
             service
                 .batch_execute(&format!(
@@ -91,7 +91,7 @@ impl Bank {
         for attempt in &self.attempts {
             wait::until(&format!("{place}: {attempt:?} is finished"), async || self.outcome(attempt)).await;
         }
-        for kind in Kind::postgres_versions() {
+        for kind in Kind::POSTGRES {
             let client = self.service(kind).await.unwrap();
             wait::until(&format!("{place}: no undo row is left in {kind:?}"), async || {
                 match sql::one(&client, "SELECT count(*) FROM atone.undo_log").await {
@@ -119,7 +119,7 @@ impl Bank {
     async fn check(&self, place: &str) {
         let mut total = 0;
         let mut journals = Vec::new();
-        for kind in Kind::postgres_versions() {
+        for kind in Kind::POSTGRES {
             let client = self.service(kind).await.unwrap();
             let sum = sql::one(&client, "SELECT sum(balance) FROM bank.account").await.unwrap().unwrap();
             total += sum.parse::<usize>().unwrap();

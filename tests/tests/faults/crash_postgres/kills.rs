@@ -45,7 +45,7 @@ async fn crash_proxy_at(place: &str, ends: &'static [End]) {
     bank.check_invariants(place).await;
 }
 
-macro_rules! deaths {
+macro_rules! crash_tests {
     ($($test:ident at $place:literal while $($end:ident),+;)+) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,7 +56,7 @@ macro_rules! deaths {
     };
 }
 
-deaths! {
+crash_tests! {
     before_register at "proxy.before_register" while Commit;
     after_register at "proxy.after_register" while Commit;
     before_local_commit at "proxy.before_local_commit" while Commit;
