@@ -1,4 +1,4 @@
-//! The configuration file: read once, every mistake named with file, key and mend.
+//! The configuration file. Every error names the file and the key, and says how to fix it.
 
 use atone_protocol::tls::{Files, Peer, Tls as Certificate};
 use serde::Deserialize;
@@ -14,33 +14,33 @@ use std::{
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Where the coordinators listen for gRPC; none: one inside this process.
+    /// The coordinators' gRPC addresses. If empty, an embedded coordinator runs.
     #[serde(default)]
     pub coordinators: Vec<String>,
-    /// State of the coordinator inside this process.
+    /// The embedded coordinator's data directory.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
-    /// Health and metrics.
+    /// The address for health and metrics.
     #[serde(default = "default_http")]
     pub http: SocketAddr,
-    /// The HTTP API of the coordinator inside this process.
+    /// The address of the embedded coordinator's HTTP API.
     #[serde(default = "default_coordinator_http")]
     pub coordinator_http: SocketAddr,
-    /// With `coordinators`: this proxy's certificate, which they ask for. Without: the certificate of the coordinator inside,
-    /// for its HTTP API.
+    /// With `coordinators`: this proxy's client certificate. Otherwise: the certificate of the embedded
+    /// coordinator's HTTP API.
     pub coordinator_tls: Option<Files>,
-    /// Who may use the HTTP API of the coordinator inside.
+    /// The tokens for the embedded coordinator's HTTP API.
     pub coordinator_tokens_file: Option<PathBuf>,
-    /// Other machines may use it without TLS, and without tokens.
+    /// Allows remote access to that API without TLS and tokens.
     #[serde(default)]
     pub coordinator_insecure: bool,
     /// How long a COMMIT waits for global locks, in milliseconds; at most 3000.
     #[serde(default = "default_lock_wait")]
     pub lock_wait_timeout_ms: u64,
-    /// Rows that one local transaction may change inside a global one.
+    /// The most rows that one branch may change.
     #[serde(default = "default_max_rows")]
     pub max_rows: usize,
-    /// How long sessions may take to finish their local transactions when this proxy ends, in seconds.
+    /// How long sessions may take to finish their local transactions at shutdown, in seconds.
     #[serde(default = "default_drain")]
     pub drain_timeout_s: u64,
     /// The databases.
@@ -54,37 +54,37 @@ pub struct Config {
 #[derive(Deserialize, Clone, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct Database {
-    /// The resource's name, for ever: it is recorded in the database.
+    /// The resource name. It is recorded in the database and cannot change.
     pub name: String,
     /// Where applications connect.
     pub listen: SocketAddr,
-    /// The server, with the proxy's own account.
+    /// The server and the service account.
     pub url: String,
     /// A file that holds the account's password.
     pub password_file: Option<PathBuf>,
-    /// What becomes of writes outside global transactions; they are guarded unless it says otherwise.
+    /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
-    /// Whose it is: its sessions see the global transactions of this tenant alone.
+    /// Its sessions see only the global transactions of this tenant.
     pub tenant: Option<String>,
 }
 
-/// What becomes of writes outside global transactions.
+/// How writes outside global transactions are handled.
 #[derive(Debug, Deserialize, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalWrites {
-    /// They wait for, or fail on, rows that a global transaction has locked.
+    /// They wait for globally locked rows, and fail after the lock wait.
     Guard,
-    /// They are passed on.
+    /// They are relayed without a check.
     Pass,
 }
 
-/// Our certificate.
+/// The certificate that the proxy shows to clients.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// PEM.
+    /// The certificate chain, in PEM.
     pub certificate: PathBuf,
-    /// PEM.
+    /// The private key, in PEM.
     pub key: PathBuf,
 }
 
@@ -112,7 +112,7 @@ fn default_max_rows() -> usize {
     100_000
 }
 
-// By hand, because the URL holds a password.
+// Not derived, because the URL holds a password.
 impl std::fmt::Debug for Database {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Database")
@@ -122,7 +122,7 @@ impl std::fmt::Debug for Database {
     }
 }
 
-/// What a database speaks.
+/// A database's wire protocol and SQL dialect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// MySQL and MariaDB.
@@ -131,12 +131,12 @@ pub enum Dialect {
     Postgres,
 }
 
-/// Where a database is and how the proxy itself signs in.
+/// A database's address and service account.
 #[derive(Clone, PartialEq)]
 pub struct Account {
-    /// What it speaks.
+    /// The dialect, from the URL's scheme.
     pub dialect: Dialect,
-    /// PostgreSQL: the database that is protected.
+    /// PostgreSQL: the protected database.
     pub database: String,
     /// Host name or address.
     pub host: String,
@@ -148,7 +148,8 @@ pub struct Account {
     pub password: String,
 }
 
-/// Where the file is wrong, and at which key. toml would print the whole line, with a password in it perhaps.
+/// Formats a parse error with its line and key. The `toml` crate would print the whole line, which may hold a
+/// password.
 fn without_values(text: &str, error: &toml::de::Error) -> String {
     let Some(span) = error.span() else { return error.message().to_owned() };
     let before = text[..span.start].rsplit('\n').next().unwrap_or_default();
@@ -169,15 +170,15 @@ impl Config {
         Ok(config)
     }
 
-    /// What this proxy shows to coordinators; nothing to the one inside.
+    /// The client certificate for the coordinators. The embedded coordinator needs none.
     pub fn certificate(&self) -> Result<Option<Arc<Certificate>>, String> {
         let files = self.coordinator_tls.as_ref().filter(|_| !self.coordinators.is_empty());
         files.map(Certificate::of_proxy).transpose().map_err(|error| format!("[coordinator_tls] {error}"))
     }
 
-    /// Keys whose new values only a restart makes true.
+    /// The keys that differ in `new` and take effect only after a restart.
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
-        // Paths, addresses and numbers: what they print is what they are, and no secret.
+        // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
         let keys: [(&str, &dyn Debug, &dyn Debug); 11] = [
             ("coordinators", &self.coordinators, &new.coordinators),
@@ -229,17 +230,17 @@ impl Config {
 }
 
 impl Database {
-    /// What it speaks.
+    /// The dialect, from the URL's scheme.
     pub fn dialect(&self) -> Dialect {
         if self.url.starts_with("postgres") { Dialect::Postgres } else { Dialect::MySql }
     }
 
-    /// Are writes outside global transactions checked?
+    /// Whether writes outside global transactions are checked for global locks.
     pub fn checks_writes(&self) -> bool {
         self.local_writes != Some(LocalWrites::Pass)
     }
 
-    /// Whose transactions its sessions see, as the proxy's certificate allows.
+    /// The tenant, checked against the proxy's certificate.
     pub fn tenant(&self, certificate: Option<&Certificate>) -> Result<String, String> {
         let peer = certificate.map_or(Peer::Anybody, Certificate::peer);
         let named = self.tenant.as_deref().unwrap_or_default();
@@ -292,7 +293,7 @@ impl Database {
             )
         };
         let config: tokio_postgres::Config =
-            self.url.parse().map_err(|_| wrong("it cannot be read (special characters are %-escaped)"))?;
+            self.url.parse().map_err(|_| wrong("it cannot be parsed (percent-encode special characters)"))?;
         let [tokio_postgres::config::Host::Tcp(host)] = config.get_hosts() else {
             return Err(wrong("it names no host, or several, or a socket"));
         };

@@ -1,15 +1,15 @@
-//! Drawing names: the only place of the proxy that asks the clock and chance for them.
+//! Generates ids from the clock and random numbers.
 
 use atone_protocol::{BranchId, Lineage, Xid};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A new global transaction.
+/// A new global transaction id.
 pub fn xid() -> Xid {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Xid::new(now.as_millis() as u64, rand::random())
 }
 
-/// The identity of a database that has none yet.
+/// A new database identity.
 pub fn lineage() -> Lineage {
     loop {
         if let Some(lineage) = Lineage::new(rand::random()) {
@@ -18,7 +18,7 @@ pub fn lineage() -> Lineage {
     }
 }
 
-/// A new attempt at a local transaction.
+/// A new branch id.
 pub fn branch() -> BranchId {
     BranchId::new(rand::random())
 }

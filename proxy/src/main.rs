@@ -1,25 +1,25 @@
-//! `atone-proxy`: the arguments, the configuration, and nothing else.
+//! The `atone-proxy` program: parses the arguments and calls the library.
 
 use atone_protocol::{log, socket};
 use clap::Parser;
 use std::{path::PathBuf, process::ExitCode};
 
-/// Gives unchanged applications distributed transactions.
+/// A database proxy that gives unchanged applications distributed transactions.
 ///
-/// Applications connect to the addresses in the configuration as they would to their databases. Inside
-/// SELECT atone_begin() … SELECT atone_commit() their local transactions, on any number of databases and in any
-/// number of services, succeed or are undone together.
+/// Applications connect to the configured addresses as they would to their databases. Between SELECT
+/// atone_begin() and SELECT atone_commit(), their local transactions in any number of databases and services
+/// commit or roll back together.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
-    /// The configuration file (TOML): [[database]] with name, listen and url at least; see README.md.
+    /// The configuration file (TOML). It needs at least one [[database]] with name, listen and url.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Checks the configuration against databases, coordinators and ports, says what to mend, and ends; 1 if something
-    /// must be mended. Changes nothing, and may be run beside a running proxy.
+    /// Check the configuration, databases, coordinators and ports, then exit (1 if a check fails). Changes
+    /// nothing, and may run beside a running proxy.
     #[arg(long)]
     check: bool,
-    /// How the log is written to standard error: text or json. RUST_LOG says what is logged.
+    /// The log format on standard error: text or json. RUST_LOG sets the level.
     #[arg(long, value_name = "FORM", default_value = "text", env = "ATONE_LOG")]
     log: log::Form,
 }

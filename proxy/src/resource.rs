@@ -12,27 +12,23 @@ use crate::{
 use atone_protocol::{Client, Xid};
 use std::{sync::Arc, time::Duration};
 
-/// A database as sessions use it.
+/// What all sessions of one database share, whatever their protocol.
 pub struct Resource {
-    /// The proxy's own side of it.
+    /// The service account's access to the database.
     pub backend: Arc<Backend>,
-    /// The coordinator.
     pub coordinator: Client,
 
-    /// Who is bound to which transaction.
     pub rollback_signals: Arc<RollbackSignals>,
 
-    /// Rows that a local transaction may change.
+    /// The most rows that one branch may change.
     pub max_rows: usize,
-    /// Writes outside global transactions are checked against their locks.
+    /// Writes outside global transactions are checked for global locks.
     pub checks_writes: bool,
-    /// How long a COMMIT queues for global locks.
+    /// The default wait for global locks.
     pub lock_wait: Duration,
-    /// Known before reads that must be committed.
+    /// Undo marks for `read_committed`.
     pub marks: UndoMarks,
-    /// What runs inside global transactions.
     pub monitor: Arc<DeadlockMonitor>,
-    /// Global transactions that want the same rows.
     pub hot_rows: Arc<HotRowQueues>,
 }
 

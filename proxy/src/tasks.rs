@@ -1,5 +1,5 @@
-//! Every task of the proxy is started here, has a name, and is waited for at the end; but for those of phase two and
-//! interruptions, which are kept in sets of their own by what starts them and end with it.
+//! Spawns named tasks and waits for them at shutdown. Phase-two tasks and interrupts are the exception: their
+//! owners keep them in join sets.
 
 use std::{future::Future, sync::OnceLock, time::Duration};
 use tokio_util::task::TaskTracker;
@@ -9,7 +9,7 @@ fn tracker() -> &'static TaskTracker {
     TRACKER.get_or_init(TaskTracker::new)
 }
 
-/// Starts a task.
+/// Spawns a task.
 pub fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     tracker().spawn(async move {
         task.await;
@@ -17,7 +17,7 @@ pub fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static
     });
 }
 
-/// Waits for every task, but not for ever; false when some were still running.
+/// Waits for every task. Returns false on timeout.
 pub async fn drain(limit: Duration) -> bool {
     tracker().close();
     tokio::time::timeout(limit, tracker().wait()).await.is_ok()

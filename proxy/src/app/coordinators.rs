@@ -1,5 +1,5 @@
-//! The connections to the coordinator: one for each tenant, since all that comes by one is about his transactions. Mostly there
-//! is one tenant, who has no name. Databases join and leave them while they are open.
+//! Connections to the coordinator, one per tenant. Usually there is only the unnamed default tenant.
+//! Databases are added to and removed from a connection while it is open.
 
 use crate::{
     backend::Backend,
@@ -17,30 +17,27 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// All of them.
+/// The connections of all tenants.
 pub struct Coordinators {
-    /// The coordinators' addresses.
     pub addresses: Vec<String>,
-    /// This proxy's certificate.
+    /// This proxy's client certificate.
     pub tls: Option<Arc<Tls>>,
-    /// Who is bound to which transaction.
     pub rollback_signals: Arc<RollbackSignals>,
-    /// Ends them.
+    /// Closes the connections.
     pub stop: CancellationToken,
-    /// By tenant.
+    /// The open connections, by tenant.
     pub open: BTreeMap<String, Arc<TenantConnection>>,
 }
 
 /// A tenant's connection.
 pub struct TenantConnection {
-    /// To ask the coordinator.
     pub client: Client,
     served: watch::Sender<Backends>,
     watched: watch::Sender<MonitoredDatabases>,
 }
 
 impl Coordinators {
-    /// These databases of a tenant are served from now on, in place of others of their names.
+    /// Starts serving these databases of a tenant, replacing any with the same names.
     pub fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
         if let Some(connection) = self.open.get(tenant) {
             connection.change(|served| served.extend(backends));
@@ -54,20 +51,20 @@ impl Coordinators {
         tasks::spawn("coordinator connection", until(self.stop.clone(), driver));
         let runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
         tasks::spawn("phase two", until(self.stop.clone(), runner.run(phase_two)));
-        tasks::spawn("errands of the coordinator", until(self.stop.clone(), serve_requests(errands, known)));
+        tasks::spawn("deadlock requests", until(self.stop.clone(), serve_requests(errands, known)));
         let connection = Arc::new(TenantConnection { client, served, watched });
         self.open.insert(tenant.to_owned(), connection.clone());
         connection
     }
 
-    /// Would the coordinator have these databases of a tenant too? It refuses all of a proxy's for one that it refuses. Err: why
-    /// not. One whose name is served already may be in place of another, which only changing it can tell.
+    /// Checks that the coordinator would accept these databases, because one refused database makes it refuse
+    /// the whole connection. A name that is already served is not checked: only the switch itself can tell.
     pub async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {
         let mut resources = announced(backends);
         if let Some(connection) = self.open.get(tenant) {
             resources.retain(|resource| !connection.served.borrow().contains_key(&resource.name));
         }
-        // Who only asks has seen no primary.
+        // A dry run must not report a primary.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
         if let Some(log) = accepts(&self.options(tenant, resources)).await? {
             try_join_all(backends.values().map(|backend| backend.judge(&log))).await?;
@@ -93,12 +90,12 @@ impl TenantConnection {
         self.client.serve(&resources);
     }
 
-    /// What runs in a database of its, for the coordinator's questions about circles.
+    /// Registers a database's deadlock monitor, so that it gets the coordinator's requests.
     pub fn watch(&self, monitor: Arc<DeadlockMonitor>, backend: Arc<Backend>) {
         self.watched.send_modify(|all| drop(all.insert(backend.name().to_owned(), (monitor, backend))));
     }
 
-    /// A database is served no more. Another may have taken its place under its name.
+    /// Stops serving a database, unless another has replaced it under the same name.
     pub fn leave(&self, backend: &Arc<Backend>) {
         self.watched.send_modify(|all| all.retain(|_, (_, other)| !Arc::ptr_eq(other, backend)));
         let there = self.served.borrow().get(backend.name()).is_some_and(|other| Arc::ptr_eq(other, backend));
@@ -108,12 +105,12 @@ impl TenantConnection {
     }
 }
 
-/// The databases know which coordinators have decided about them.
+/// Checks a coordinator's log position against the one that each database has recorded.
 fn witness(served: watch::Receiver<Backends>) -> Witness {
     Box::new(move |log| {
         let backends = served.borrow().clone();
         Box::pin(async move {
-            // None is taken over before all agree.
+            // No database adopts the coordinator until all of them accept it.
             try_join_all(backends.values().map(|backend| backend.judge(&log))).await?;
             try_join_all(backends.values().map(|backend| backend.trust(&log))).await.map(drop)
         })
@@ -130,7 +127,7 @@ fn announced(backends: &Backends) -> Vec<Announced> {
     backends.values().map(announced).collect()
 }
 
-/// Runs a task until all is to end.
+/// Runs a task until `stop` is cancelled.
 pub async fn until(stop: CancellationToken, task: impl Future<Output = ()>) {
     tokio::select! {
         () = stop.cancelled() => {}

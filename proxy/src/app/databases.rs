@@ -1,6 +1,7 @@
-//! The databases that are served, and how they change while others go on.
+//! The set of served databases, and how a reload changes it.
 //!
-//! The start is a change from none to all. Whatever may fail is done in [`Databases::prepare`], before anything changes.
+//! Start-up is a change from the empty set. Everything that can fail happens in [`Databases::prepare`],
+//! before anything changes.
 
 use super::{
     address, bind,
@@ -32,71 +33,67 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
-/// What all databases have in common; only a restart changes it.
+/// State shared by all databases. Only a restart changes it.
 pub struct SharedState {
-    /// For clients that want TLS: MySQL's, and PostgreSQL's.
+    /// TLS for MySQL clients and for PostgreSQL clients.
     pub acceptors: (Option<TlsAcceptor>, Option<TlsAcceptor>),
-    /// For databases that have TLS.
+    /// TLS towards databases.
     pub connector: TlsConnector,
-    /// Who is bound to which transaction.
     pub rollback_signals: Arc<RollbackSignals>,
-    /// For passwords of clients without TLS.
+    /// Decrypts the passwords of MySQL clients without TLS.
     pub password_key: Arc<PasswordKey>,
-    /// All sessions.
+    /// Counts the sessions of the whole proxy.
     pub metrics: Arc<SessionCounter>,
-    /// Rows that a local transaction may change.
     pub max_rows: usize,
-    /// How long a COMMIT queues for global locks.
     pub lock_wait: Duration,
-    /// How long sessions may take when their database is served no more.
+    /// How long the sessions of a removed database may take to finish.
     pub drain: Duration,
-    /// Cancelled when nobody is let in any more.
+    /// Cancelled when the proxy stops accepting connections.
     pub accepting: CancellationToken,
-    /// Cancelled when all is to end.
+    /// Cancelled when all tasks must end.
     pub stop: CancellationToken,
-    /// The coordinator is inside this process.
+    /// The coordinator runs in this process.
     pub embedded: bool,
-    /// For the pages.
+    /// Publishes the served databases to the HTTP endpoints.
     pub status_view: watch::Sender<Status>,
 }
 
-/// The databases.
 pub struct Databases {
     shared: SharedState,
     databases: BTreeMap<String, ServedDatabase>,
 }
 
-/// A database that can be served: it is reached and fit, and there is a port for its clients.
+/// A database that is connected, has passed the start-up checks, and has a listening socket.
 struct PreparedDatabase {
     config: Database,
     account: Account,
     tenant: String,
     backend: Arc<Backend>,
     claim: Option<Claim>,
-    /// Where clients come in, port 0 replaced.
+    /// The listening address, with port 0 resolved.
     address: SocketAddr,
 }
 
 struct ServedDatabase {
     ready: PreparedDatabase,
-    /// Its entrance's, which closes it: nobody is to wait at a door that will not be opened.
+    /// Weak, so that the socket closes with its listener task and no client waits in its backlog.
     listener: Weak<TcpListener>,
     connection: Arc<TenantConnection>,
     sessions: Arc<SessionCounter>,
-    /// Ends its entrance, and its sessions between local transactions.
+    /// Stops the listener, and ends sessions between local transactions.
     closing: CancellationToken,
-    /// Ends what runs beside.
+    /// Stops the background tasks.
     stop: CancellationToken,
 }
 
-/// What is to be changed.
+/// The databases to remove and to add.
 pub struct Reconfiguration {
     gone: Vec<String>,
     new: Vec<(PreparedDatabase, Arc<TcpListener>)>,
 }
 
 impl Reconfiguration {
-    /// What is new, by tenant.
+    /// The added databases, by tenant.
     fn joining(&self) -> BTreeMap<String, Backends> {
         let mut joining: BTreeMap<String, Backends> = BTreeMap::new();
         for (ready, _) in &self.new {
@@ -115,12 +112,11 @@ async fn close(new: Vec<(PreparedDatabase, Arc<TcpListener>)>) {
 }
 
 impl Databases {
-    /// None yet.
     pub fn new(shared: SharedState) -> Self {
         Self { shared, databases: BTreeMap::new() }
     }
 
-    /// Opens what is new or otherwise than it was. Nothing has changed when this fails.
+    /// Opens the new and changed databases. If this fails, nothing has changed.
     pub async fn prepare(
         &self,
         wanted: &[Database],
@@ -142,7 +138,8 @@ impl Databases {
         }
     }
 
-    /// The same while others are served, whom the coordinator must not turn away for what is new.
+    /// Like [`Self::prepare`], and checks that the coordinator will not drop the running databases because of
+    /// a new one.
     pub async fn prepare_reload(
         &self,
         wanted: &[Database],
@@ -164,7 +161,7 @@ impl Databases {
         certificate: Option<&Tls>,
         new: &mut Vec<(PreparedDatabase, Arc<TcpListener>)>,
     ) -> Result<(), String> {
-        // One server under two names would have two sets of locks.
+        // One server under two names would have two separate sets of global locks.
         let mut seen = BTreeMap::new();
         for database in wanted {
             let account = database.account()?;
@@ -200,13 +197,15 @@ impl Databases {
             };
             if let Some(other) = seen.insert(backend.sight().primary, database.name.clone()) {
                 let name = &database.name;
-                return Err(format!("databases '{other}' and '{name}' are one server; keep one of them"));
+                return Err(format!(
+                    "databases '{other}' and '{name}' are the same server; remove one of them"
+                ));
             }
         }
         Ok(())
     }
 
-    /// Clients find a port open all the time that only leads elsewhere.
+    /// Reuses an open socket with the same address, so that the port never closes during a reload.
     async fn listener(&self, database: &Database) -> Result<Arc<TcpListener>, String> {
         let same = |one: &&ServedDatabase| {
             let known = &one.ready.config;
@@ -221,12 +220,12 @@ impl Databases {
         }
     }
 
-    /// Serves what was prepared. Databases that are gone, or are otherwise now, let their sessions finish first.
+    /// Applies a prepared change. Removed and changed databases drain their sessions first.
     pub fn change(&mut self, change: Reconfiguration, coordinators: &mut Coordinators) {
         for one in change.gone.iter().filter_map(|name| self.databases.remove(name)) {
             one.closing.cancel();
             let drain = self.shared.drain;
-            tasks::spawn("a database that is served no more", async move { one.retire(drain).await });
+            tasks::spawn("drain removed database", async move { one.retire(drain).await });
         }
         for (tenant, backends) in change.joining() {
             coordinators.join(&tenant, backends);
@@ -266,20 +265,21 @@ impl Databases {
             monitor: monitor.clone(),
             hot_rows: Arc::default(),
         });
-        // A session may want to read only what is decided within a local transaction that it has begun before.
+        // A session may turn on `read_committed` inside a transaction that it began earlier, so a mark must
+        // exist.
         let marked = resource.clone();
         let mark = async move { marked.refresh_mark(false).await };
-        tasks::spawn("first mark of undone rows", until(stop.clone(), mark));
+        tasks::spawn("initial undo mark", until(stop.clone(), mark));
         backend.announce_to(connection.client.clone());
         let primary = watch(backend.clone(), connection.client.clone());
-        tasks::spawn("watch of a primary", until(stop.clone(), primary));
-        tasks::spawn("watch of definitions", until(stop.clone(), watch_catalog(backend.clone())));
+        tasks::spawn("primary monitor", until(stop.clone(), primary));
+        tasks::spawn("catalog monitor", until(stop.clone(), watch_catalog(backend.clone())));
         if shared.embedded {
             let claim = keep(backend.clone(), ready.claim.take());
-            tasks::spawn("claim on a database", until(stop.clone(), claim));
+            tasks::spawn("embedded coordinator claim", until(stop.clone(), claim));
         }
         let waits = monitor.clone().watch(backend.clone());
-        tasks::spawn("watch of waiting statements", until(stop.clone(), waits));
+        tasks::spawn("deadlock monitor", until(stop.clone(), waits));
         connection.watch(monitor, backend.clone());
         let ((mysql_tls, postgres_tls), connector) = (shared.acceptors.clone(), shared.connector.clone());
         let frontend = match backend.mysql() {
@@ -302,7 +302,7 @@ impl Databases {
         ServedDatabase { ready, listener: weak_listener, connection, sessions, closing, stop }
     }
 
-    /// ` name=address` of each, in the order of the file.
+    /// ` name=address` for each database, in the order of the configuration file.
     pub fn addresses(&self, order: &[Database]) -> Result<String, String> {
         let of = |database: &Database| {
             let one = self.databases.get(&database.name).ok_or("a database is not served")?;
@@ -311,7 +311,7 @@ impl Databases {
         order.iter().map(of).collect()
     }
 
-    /// Closes the connections of the proxy's own accounts.
+    /// Closes the service connections.
     pub async fn close(&self) {
         for one in self.databases.values() {
             one.ready.backend.close().await;
@@ -320,7 +320,7 @@ impl Databases {
 }
 
 impl ServedDatabase {
-    /// Lets its sessions finish, leaves its undo to other proxies, and closes.
+    /// Drains the sessions, leaves phase two to other proxies, and closes the service connections.
     async fn retire(self, drain: Duration) {
         let Self { ready: PreparedDatabase { backend, address, .. }, connection, sessions, stop, .. } = self;
         let resource = backend.name();
@@ -328,12 +328,12 @@ impl ServedDatabase {
             tracing::warn!(
                 resource,
                 sessions = sessions.open(),
-                "some sessions go on with the former database"
+                "drain timeout: sessions still use the removed database"
             );
         }
         connection.leave(&backend);
         stop.cancel();
         backend.close().await;
-        tracing::info!(resource, %address, "served no more as it was");
+        tracing::info!(resource, %address, "stopped serving database");
     }
 }

@@ -1,5 +1,5 @@
-//! `atone-proxy --check`: holds a configuration against what is there, and says what to mend. It changes nothing, and reuses
-//! the checks of the start; it may be run beside the proxy that serves the same file.
+//! `atone-proxy --check`: runs the start-up checks against the real environment and reports what to fix. It
+//! changes nothing, and may run beside a proxy that uses the same file.
 
 use super::embedded;
 use crate::{
@@ -14,19 +14,19 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// A proxy on this machine answers sooner.
+/// How long to wait for the health page of a proxy on this machine.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// An answer of ours is shorter.
+/// The most that is read of that page.
 const PAGE_LIMIT: u64 = 1 << 20;
-/// Clocks that differ by more, in seconds: xids of a proxy's future are refused in the end, and timelines lie before that.
+/// With more clock skew, timelines are misleading, and eventually the coordinator refuses xids from its
+/// future.
 const MAX_CLOCK_SKEW_S: u64 = 5;
 
-/// Prints a line for each check; true if nothing must be mended.
+/// Prints one line per check. Returns true if none failed.
 pub async fn run(file: &Path) -> bool {
     let found = match Config::load(file) {
         Ok(config) => {
-            let mut found =
-                vec![Found::Fine(format!("{}: it can be read, and fits together", file.display()))];
+            let mut found = vec![Found::Fine(format!("{}: the configuration is valid", file.display()))];
             found.extend(files(&config));
             found.extend(ports(&config).await);
             for database in &config.databases {
@@ -45,7 +45,7 @@ pub async fn run(file: &Path) -> bool {
         match found {
             Found::Fine(text) => println!("ok    {text}"),
             Found::Note(text) => println!("note  {text}"),
-            Found::Mend(text) => println!("MEND  {text}"),
+            Found::Mend(text) => println!("FAIL  {text}"),
         }
     }
     failures == 0
@@ -62,7 +62,7 @@ fn files(config: &Config) -> Vec<Found> {
     found
 }
 
-/// Each address is free, or taken by the proxy that runs with this file.
+/// Checks that each address is free, or used by the proxy that runs with this file.
 async fn ports(config: &Config) -> Vec<Found> {
     let page = health_page(config.http).await;
     let reports = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
@@ -75,16 +75,16 @@ async fn ports(config: &Config) -> Vec<Found> {
     for (key, address, ours) in wanted {
         found.push(match TcpListener::bind(address).await {
             Ok(_) => Found::Fine(format!("{key} {address} is free")),
-            Err(_) if ours => Found::Fine(format!("{key} {address} is used by the proxy that runs")),
-            Err(error) => {
-                Found::Mend(format!("{key} {address}: {error}; choose another address, or end who uses it"))
-            }
+            Err(_) if ours => Found::Fine(format!("{key} {address} is used by the running proxy")),
+            Err(error) => Found::Mend(format!(
+                "{key} {address}: {error}; choose another address, or stop the process that uses it"
+            )),
         });
     }
     found
 }
 
-/// What a proxy there says of its health.
+/// The health page of a running proxy, if there is one.
 async fn health_page(http: SocketAddr) -> Option<String> {
     let ask = async {
         let mut stream = TcpStream::connect(http).await.ok()?;
@@ -99,7 +99,7 @@ async fn health_page(http: SocketAddr) -> Option<String> {
 async fn coordinators(config: &Config) -> Vec<Found> {
     if let Some(examined) = embedded::examine(config) {
         let mut found =
-            vec![Found::Fine("the coordinator runs inside the proxy: coordinators names no other".into())];
+            vec![Found::Fine("the coordinator is embedded, because coordinators is not set".into())];
         found.extend(examined.into_iter().map(|one| one.map_or_else(Found::Mend, Found::Fine)));
         return found;
     }
@@ -116,13 +116,13 @@ async fn coordinators(config: &Config) -> Vec<Found> {
             Ok(Probed { leader, ahead, .. }) => {
                 let leads = leader.is_none();
                 led |= leads || leader.is_some_and(|leader| !leader.is_empty());
-                let how =
-                    if leads { "it leads, and would take this proxy" } else { "it is there, and follows" };
+                let how = if leads { "leader, accepts this proxy" } else { "follower, reachable" };
                 found.push(Found::Fine(format!("coordinator {address}: {how}")));
                 if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > MAX_CLOCK_SKEW_S) {
                     let which = if ahead > 0 { "ahead of" } else { "behind" };
                     found.push(Found::Mend(format!(
-                        "coordinator {address}: its clock is {} s {which} this machine's; let both be set by NTP",
+                        "coordinator {address}: its clock is {} s {which} this machine's; \
+                             synchronize both with NTP",
                         ahead.unsigned_abs()
                     )));
                 }
@@ -131,7 +131,7 @@ async fn coordinators(config: &Config) -> Vec<Found> {
         }
     }
     if !led {
-        let text = "coordinators: none of them leads, or knows who does; see atone cluster status";
+        let text = "coordinators: no leader found; see atone cluster status";
         found.push(Found::Mend(text.into()));
     }
     found

@@ -1,34 +1,31 @@
-//! The coordinator inside this process, where `coordinators` names no other.
+//! The embedded coordinator, which runs when `coordinators` is not set.
 
 use crate::config::Config;
 use atone_tc_server::Running;
 
-/// It runs, if there is to be one.
+/// The embedded coordinator, if there is one.
 pub struct Embedded(Option<Running>);
 
 impl Embedded {
-    /// Starts it, and gives the addresses of the coordinators to use.
+    /// Starts it if it is configured. Also returns the coordinator addresses to use.
     pub async fn start(config: &Config) -> Result<(Self, Vec<String>), String> {
         let Some(own) = settings(config) else { return Ok((Self(None), config.coordinators.clone())) };
-        let running = atone_tc_server::start(own)
-            .await
-            .map_err(|e| format!("the coordinator inside this process: {e}"))?;
-        tracing::info!(http = %running.http, "coordinator inside this process");
+        let running = atone_tc_server::start(own).await.map_err(|e| format!("embedded coordinator: {e}"))?;
+        tracing::info!(http = %running.http, "embedded coordinator started");
         let address = running.grpc.to_string();
         Ok((Self(Some(running)), vec![address]))
     }
 
-    /// Waits until it cannot go on, and says why.
+    /// Waits until it fails, and returns the reason.
     pub async fn failure(&self) -> String {
         match &self.0 {
             Some(running) => {
-                format!("the coordinator inside this process stopped: {}", running.failed().await)
+                format!("the embedded coordinator stopped: {}", running.failed().await)
             }
             None => std::future::pending().await,
         }
     }
 
-    /// Ends it.
     pub async fn stop(self) {
         if let Some(running) = self.0 {
             running.stop().await;
@@ -36,7 +33,7 @@ impl Embedded {
     }
 }
 
-/// What a doctor finds: fine, or to be mended. Nothing, if there is to be none.
+/// The results of its `doctor` checks, or `None` if there is no embedded coordinator.
 pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
     settings(config).map(|own| atone_tc_server::doctor::examine(&own))
 }

@@ -1,4 +1,4 @@
-//! Health and metrics of this proxy.
+//! The proxy's HTTP endpoints: health and metrics.
 
 use crate::{
     backend::Backend,
@@ -21,27 +21,24 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-/// What is served.
+/// What the proxy currently serves.
 #[derive(Clone, Default)]
 pub struct Status {
-    /// Are they connected? One for each tenant.
+    /// One client per tenant.
     pub coordinators: Vec<Client>,
-    /// The databases, and where each has its clients.
+    /// The databases and their listening addresses.
     pub backends: Vec<(Arc<Backend>, SocketAddr)>,
 }
 
-/// What the pages show.
 #[derive(Clone)]
 pub struct HttpState {
-    /// What is served now.
     pub status_view: watch::Receiver<Status>,
-    /// The counters.
     pub metrics: Arc<SessionCounter>,
-    /// Cancelled when this proxy begins to end.
+    /// Cancelled when shutdown begins.
     pub shutdown: CancellationToken,
 }
 
-/// Serves `GET /v1/health` (is it ready?), `GET /v1/health/alive` and `GET /metrics`.
+/// Serves `GET /v1/health` (readiness), `GET /v1/health/alive` (liveness) and `GET /metrics`.
 pub async fn serve(listener: TcpListener, page: HttpState) {
     let router = Router::new()
         .route("/v1/health", get(health))
@@ -50,7 +47,7 @@ pub async fn serve(listener: TcpListener, page: HttpState) {
         .with_state(page);
     let listener = listener.tap_io(|socket_stream| socket::set(socket_stream));
     if let Err(error) = axum::serve(listener, router).await {
-        tracing::error!(%error, "the HTTP pages ended");
+        tracing::error!(%error, "HTTP server stopped");
     }
 }
 
@@ -59,15 +56,15 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     struct Health {
         status: &'static str,
         coordinator_connected: bool,
-        /// Why not.
+        /// Why no coordinator is connected.
         #[serde(skip_serializing_if = "Option::is_none")]
         coordinator_trouble: Option<String>,
         databases: Vec<String>,
-        /// Where the clients of each come in.
+        /// The listening address of each database.
         listening: BTreeMap<String, SocketAddr>,
-        /// Which server each database is now.
+        /// The identity of each database's primary.
         primaries: BTreeMap<String, String>,
-        /// Databases whose address leads to a server that cannot be theirs, and why.
+        /// Databases whose address leads to an unacceptable server, with the reason.
         refused: BTreeMap<String, String>,
     }
     let status_view = page.status_view.borrow().clone();

@@ -1,4 +1,4 @@
-//! Builds everything in order, serves, reads its configuration again when told to, and ends in order.
+//! The proxy process: start-up, configuration reload and graceful shutdown.
 
 mod coordinators;
 mod databases;
@@ -31,13 +31,13 @@ use std::{
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-/// Starts, serves until a signal, ends. Errors name what to mend.
+/// Runs the proxy until a signal stops it. `file` is read again on SIGHUP.
 pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
     let mut signals = Signals::new()?;
     let own = config.tls.as_ref().map(|files| tls::Own::load(&files.certificate, &files.key)).transpose()?;
     let own = own.map(Arc::new);
     let acceptor = |protocols: &[&[u8]]| own.clone().map(|own| tls::acceptor(own, protocols)).transpose();
-    // PostgreSQL's clients may begin with TLS at once, if it is agreed on what is spoken inside.
+    // PostgreSQL clients may start with a direct TLS handshake, which requires ALPN.
     let acceptors = (acceptor(&[])?, acceptor(&[b"postgresql"])?);
     let (certificate, connector) = (config.certificate()?, tls::connector().map_err(|e| e.to_string())?);
     let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
@@ -58,7 +58,7 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
         embedded: config.coordinators.is_empty(),
         status_view,
     });
-    // The databases first: what is wrong with one is told before a coordinator begins.
+    // Databases come first, so that a bad one is reported before a coordinator starts.
     let change = tokio::select! {
         change = served.prepare(&config.databases, certificate.as_deref()) => change?,
         () = signals.end() => return Ok(()),
@@ -79,7 +79,7 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
         tokio::select! {
             asked = signals.next() => match asked {
                 Request::Shutdown => break None,
-                // A database that is new may take its time to answer.
+                // A new database may be slow to connect, and must not delay shutdown.
                 Request::Reload => tokio::select! {
                     () = reload(file, &mut config, &mut served, &mut coordinators, own.as_deref()) => {}
                     () = signals.end() => break None,
@@ -90,32 +90,29 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
     };
     let shutdown = async {
         let limit = Duration::from_secs(config.drain_timeout_s);
-        tracing::info!(
-            sessions = metrics.open(),
-            "ending: for {limit:?} at most sessions may finish their local transactions"
-        );
+        tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
         accepting.cancel();
         if !metrics.wait_for_sessions(limit).await {
             tracing::warn!(
                 sessions = metrics.open(),
-                "some did not end in time; their databases roll them back"
+                "drain timeout: the databases will roll back the open transactions"
             );
         }
         stop.cancel();
-        // First, because connections to PostgreSQL are tasks that end when they are closed.
+        // This comes first: each PostgreSQL connection is a task that ends only when it is closed.
         served.close().await;
         tasks::drain(Duration::from_secs(2)).await;
         embedded.stop().await;
     };
     tokio::select! {
         () = shutdown => {}
-        // Nothing is lost by it: what is not committed the databases roll back, and all else is on some disk.
-        () = signals.end() => tracing::warn!(sessions = metrics.open(), "ending at once: asked for a second time"),
+        // Nothing is lost: the databases roll back what is uncommitted, and everything else is on disk.
+        () = signals.end() => tracing::warn!(sessions = metrics.open(), "second signal: shutting down immediately"),
     }
     failed.map_or(Ok(()), Err)
 }
 
-/// Serves the databases that the file names now. A file with a mistake, or a database that is not as it must be, changes nothing.
+/// Applies the databases in the file. An invalid file or an unusable database changes nothing.
 async fn reload(
     file: &Path,
     config: &mut Config,
@@ -125,29 +122,31 @@ async fn reload(
 ) {
     let new = match Config::load(file) {
         Ok(new) => new,
-        Err(error) => return tracing::error!("nothing is changed: {error}"),
+        Err(error) => return tracing::error!("reload failed, configuration unchanged: {error}"),
     };
     if let Err(error) = own.map_or(Ok(()), tls::Own::renew) {
-        return tracing::error!("nothing is changed: [tls]: {error}");
+        return tracing::error!("reload failed, configuration unchanged: [tls]: {error}");
     }
     match served.prepare_reload(&new.databases, coordinators).await {
         Ok(change) => served.change(change, coordinators),
-        Err(error) => return tracing::error!("nothing is changed: {}: {error}", file.display()),
+        Err(error) => {
+            return tracing::error!("reload failed, configuration unchanged: {}: {error}", file.display());
+        }
     }
     let fixed = config.fixed(&new);
     if !fixed.is_empty() {
-        tracing::warn!(keys = fixed.join(", "), "changed in the file, but only a restart makes it so");
+        tracing::warn!(keys = fixed.join(", "), "these changed keys take effect only after a restart");
     }
     config.databases = new.databases;
-    tracing::info!("the databases are served as {} has them now", file.display());
+    tracing::info!("reloaded the databases from {}", file.display());
 }
 
-/// Listens; an error names the key.
+/// Binds a socket. The error names the configuration key.
 pub async fn bind(address: SocketAddr, key: &str) -> Result<TcpListener, String> {
     TcpListener::bind(address).await.map_err(|e| format!("{key} {address}: {e}; choose another address"))
 }
 
-/// Where it listens really.
+/// The bound address, with port 0 resolved.
 pub fn address(listener: &TcpListener) -> Result<SocketAddr, String> {
     listener.local_addr().map_err(|e| e.to_string())
 }

@@ -1,5 +1,4 @@
-//! Looks who the primary of a database is, every second and when a connection has broken, and tells the coordinator; and
-//! what was defined there past the proxy.
+//! Background probes of a database: which server is the primary, and DDL that bypassed the proxy.
 
 use crate::backend::{Backend, RETRY_PAUSE};
 use atone_protocol::Client;
@@ -8,27 +7,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Between two looks without any doubt. A failover that breaks no connection is seen this late.
+/// A failover that breaks no connection is noticed within this time.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Many connections that break together are one reason to look.
+/// Connections that break together cause one probe.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// A large catalogue is left alone for so many times as long as it took to read.
+/// After a slow catalog read, the pause is this multiple of its duration.
 const CATALOG_BACKOFF_FACTOR: u32 = 20;
 
-/// For ever.
+/// Keeps the cache of views and routines with side effects up to date.
 pub async fn watch_catalog(backend: Arc<Backend>) {
     let mut took = Duration::ZERO;
     loop {
         let begun = Instant::now();
         backend.learn_disguises().await;
-        // One slow answer does not make a catalogue large.
+        // Only two slow reads in a row indicate a large catalog.
         let before = std::mem::replace(&mut took, begun.elapsed());
         tokio::time::sleep(PROBE_INTERVAL.max(took.min(before) * CATALOG_BACKOFF_FACTOR)).await;
     }
 }
 
-/// For ever.
+/// Probes the primary every second and after a broken connection, and reports it to the coordinator.
 pub async fn watch(backend: Arc<Backend>, coordinator: Client) {
     loop {
         if tokio::time::timeout(PROBE_INTERVAL, backend.doubted()).await.is_ok() {
@@ -37,10 +36,10 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client) {
         let looked = backend.look().await;
         backend.metrics().reached(looked.is_ok());
         match looked {
-            // Also one that is refused: it is not the primary, but neither is the one before it now.
+            // A refused server is reported too: the previous server is no longer the primary either.
             Ok(sight) => coordinator.sees(backend.name(), &sight.primary),
             Err(error) => {
-                tracing::debug!(resource = backend.name(), %error, "cannot see who the primary is");
+                tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -1,16 +1,16 @@
-//! What the system asks of this process. What follows from it is the application's business.
+//! Unix signals.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What is asked.
+/// What a signal asks for.
 pub enum Request {
-    /// To end.
+    /// SIGTERM or SIGINT.
     Shutdown,
-    /// To read the configuration again.
+    /// SIGHUP.
     Reload,
 }
 
-/// The signals that we listen to, from when this was made.
+/// The signal handlers.
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -18,14 +18,14 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// From now on they do not end the process by themselves.
+    /// Installs the handlers. From then on these signals no longer kill the process.
     pub fn new() -> Result<Self, String> {
         let listen = |kind| signal(kind).map_err(|error| format!("signals: {error}"));
         let (terminate, interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
         Ok(Self { terminate, interrupt, hangup: listen(SignalKind::hangup())? })
     }
 
-    /// Waits until something is asked.
+    /// Waits for the next signal.
     pub async fn next(&mut self) -> Request {
         tokio::select! {
             _ = self.terminate.recv() => Request::Shutdown,
@@ -34,7 +34,7 @@ impl Signals {
         }
     }
 
-    /// Waits until we are asked to end.
+    /// Waits for a shutdown signal.
     pub async fn end(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

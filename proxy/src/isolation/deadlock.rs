@@ -1,6 +1,8 @@
-//! Statements inside global transactions that wait in their database for a row lock. The coordinator is told whom they wait
-//! for, and in which global transactions those are that it asks about, so that it finds circles that no database sees; and
-//! what it chooses of these is interrupted.
+//! The deadlock monitor: finds deadlocks that span databases.
+//!
+//! It reports to the coordinator which statements of global transactions wait for row locks, and for which
+//! connections. The coordinator finds cycles that no single database can see, and this module interrupts the
+//! victim that it picks.
 
 use super::interrupt::{InterruptGate, InterruptOutcome};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
@@ -15,20 +17,20 @@ use tokio::{
     task::JoinSet,
 };
 
-/// A statement that has run for so long may be waiting.
+/// A statement that runs this long may be waiting for a lock.
 const WAIT_THRESHOLD: Duration = Duration::from_millis(40);
-/// While the same statements go on running, the database is asked this seldom in the end.
+/// Polling backs off to this interval while the same statements keep running.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
-/// What was told is told again after this, if it still holds: a coordinator that has just come to lead does not know it.
+/// A wait is reported again after this time, because a new leader does not know of it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the database may take to say who waits for whom.
+/// Timeout of the query for lock waits.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an interruption may take: the end of the statement waits for it.
+/// Timeout of an interrupt. The session cannot finish its statement meanwhile.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interruptions under way at once; more come again.
+/// The limit on concurrent interrupts. The coordinator repeats requests that are dropped.
 const MAX_INTERRUPTS: usize = 16;
 
-/// Those of one database that run now.
+/// Tracks the running statements of one database.
 pub struct DeadlockMonitor {
     resource: String,
     coordinator: Client,
@@ -38,49 +40,49 @@ pub struct DeadlockMonitor {
 
 #[derive(Default)]
 struct State {
-    /// By the database's number of the connection.
+    /// By connection id.
     running: BTreeMap<u64, Statement>,
-    /// What the coordinator was told and must hear the end of.
+    /// Waits reported to the coordinator, whose end must be reported too.
     reported: BTreeMap<u64, Report>,
-    /// Sessions that are in a global transaction.
+    /// Sessions bound to a global transaction.
     bound: BTreeMap<u64, BoundSession>,
     registrations: u64,
 }
 
 struct Statement {
     xid: Xid,
-    /// None while it asks nothing of its database.
+    /// `None` while the statement waits in the proxy instead of the database.
     since: Option<Instant>,
     gate: Arc<InterruptGate>,
 }
 
 struct Report {
     waiting: Waiting,
-    /// When it is told again.
+    /// When to repeat the report.
     due: Instant,
 }
 
 struct BoundSession {
     xid: Xid,
     number: u64,
-    /// The coordinator was told of it, and must hear when it is so no more.
+    /// The binding was reported to the coordinator, so its end must be reported too.
     reported: bool,
 }
 
-/// A connection that waits, in a transaction if we know of one, and for whom.
+/// A waiting connection: its global transaction if known, and the connections that block it.
 #[derive(Clone, PartialEq)]
 struct Waiting {
     xid: Option<Xid>,
     by: Vec<u64>,
 }
 
-/// A statement that runs; it is over when this is dropped.
+/// Marks a statement as running until it is dropped.
 pub struct Running<'a> {
     all: &'a DeadlockMonitor,
     connection: u64,
 }
 
-/// A session that is in a global transaction, until this is dropped.
+/// Marks a session as bound until it is dropped.
 pub struct Registration {
     all: Arc<DeadlockMonitor>,
     connection: u64,
@@ -88,12 +90,11 @@ pub struct Registration {
 }
 
 impl DeadlockMonitor {
-    /// None runs yet.
     pub fn new(resource: &str, coordinator: Client) -> Self {
         Self { resource: resource.to_owned(), coordinator, state: Mutex::default(), begun: Notify::new() }
     }
 
-    /// A session enters a global transaction: its row locks are held for that.
+    /// Registers a bound session, whose row locks now count as held by `xid`.
     pub fn enter(self: &Arc<Self>, connection: u64, xid: Xid) -> Registration {
         let mut state = self.state();
         state.registrations += 1;
@@ -102,7 +103,7 @@ impl DeadlockMonitor {
         Registration { all: self.clone(), connection, number }
     }
 
-    /// A statement begins, which may be interrupted as long as the gate is open.
+    /// Registers a statement, which may be interrupted while its gate is open.
     pub fn begin(&self, connection: u64, xid: Xid, gate: Arc<InterruptGate>) -> Running<'_> {
         let mut state = self.state();
         state.running.insert(connection, Statement { xid, since: Some(Instant::now()), gate });
@@ -112,13 +113,13 @@ impl DeadlockMonitor {
         if let Some(member) = state.bound.get_mut(&connection)
             && std::mem::take(&mut member.reported)
         {
-            // It goes on: whoever waits for it waits for no more than this does.
+            // The session is no longer idle, so those that wait for it depend only on this statement's waits.
             self.send_binding(connection, None);
         }
         Running { all: self, connection }
     }
 
-    /// A statement waits for something else than its database, or does so no more: meanwhile there is nothing to ask that for.
+    /// Pauses or resumes monitoring while a statement waits for something other than the database.
     pub fn set_paused(&self, connection: u64, paused: bool) {
         let mut state = self.state();
         let Some(statement) = state.running.get_mut(&connection) else { return };
@@ -131,14 +132,15 @@ impl DeadlockMonitor {
         }
     }
 
-    /// For ever. The database is only asked while a statement runs for long.
+    /// Runs forever. The database is queried only while some statement runs long.
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
         let (mut before, mut pause) = (BTreeSet::new(), Duration::ZERO);
         loop {
             if self.state().is_idle() {
                 self.begun.notified().await;
             }
-            // Other proxies may ask at the same pace, and MariaDB remembers its answer as long as it is asked.
+            // Jitter: MariaDB refreshes its lock tables only after a pause in queries, and other proxies may
+            // poll at the same rate.
             tokio::time::sleep(WAIT_THRESHOLD + pause.mul_f64(rand::random_range(1.0..1.5))).await;
             let long = self.state().long();
             if long.is_empty() {
@@ -150,7 +152,7 @@ impl DeadlockMonitor {
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
                 Ok(waits) => self.report_waits(&long, reachable(&long, &waits)),
                 Err(error) => {
-                    tracing::debug!(resource = self.resource, %error, "cannot see who waits for whom");
+                    tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
@@ -168,7 +170,7 @@ impl DeadlockMonitor {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells what is new, or due again. What ended while the database was asked is left out.
+    /// Reports new waits and those due again. Statements that ended during the query are left out.
     fn report_waits(&self, long: &BTreeMap<u64, (Xid, Instant)>, mut waits: BTreeMap<u64, Waiting>) {
         let mut state = self.state();
         waits.retain(|connection, _| match long.get(connection) {
@@ -203,8 +205,8 @@ impl DeadlockMonitor {
         self.coordinator.bound(Bound { resource: self.resource.clone(), session, xid });
     }
 
-    /// The coordinator asks in which global transactions these are. Of one that runs a statement nothing is said: whether it
-    /// waits is told already, and otherwise it may end its local transaction by itself.
+    /// Reports the global transactions of idle connections. A running statement is skipped: its waits are
+    /// reported anyway, and it may end its local transaction.
     fn report_bindings(&self, connections: &[u64]) {
         let mut state = self.state();
         for connection in connections {
@@ -216,7 +218,8 @@ impl DeadlockMonitor {
         }
     }
 
-    /// A statement is to be interrupted, if it is the one that is meant and waits as the coordinator believes.
+    /// Interrupts the victim, if the same statement is still running and still waits as the coordinator
+    /// believes.
     async fn interrupt_if_waiting(&self, reported: Yield, backend: &Backend) {
         let Yield { xid, chain, circle: cycle, .. } = reported;
         let Some(connection) = chain.first().copied() else { return };
@@ -227,36 +230,34 @@ impl DeadlockMonitor {
         let waits = async || match backend.row_lock_waits().await {
             Ok(waits) => chain.windows(2).all(|pair| waits.contains(&(pair[0], pair[1]))),
             Err(error) => {
-                tracing::debug!(resource = self.resource, %error, "cannot see who waits for whom");
+                tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
                 false
             }
         };
         let shown = cycle.join(" waits for ");
         let yielded = tokio::time::timeout(INTERRUPT_TIMEOUT, gate.interrupt_if_waiting(cycle, waits)).await;
-        match yielded
-            .unwrap_or_else(|_| InterruptOutcome::Failed("its database does not answer in time".into()))
-        {
+        match yielded.unwrap_or_else(|_| InterruptOutcome::Failed("the database timed out".into())) {
             InterruptOutcome::Interrupted => {
-                tracing::info!(resource = self.resource, %xid, connection, cycle = shown, "a statement was interrupted for a deadlock");
+                tracing::info!(resource = self.resource, %xid, connection, cycle = shown, "interrupted a deadlock victim");
             }
             InterruptOutcome::AlreadyDone => {}
             InterruptOutcome::NotWaiting => {
-                // If it waits all the same, or for others, that is said now.
+                // If it waits for other connections now, report that at once.
                 if let Some(reported) = self.state().reported.get_mut(&connection) {
                     reported.due = Instant::now();
                 }
             }
             InterruptOutcome::Failed(why) => {
-                tracing::warn!(resource = self.resource, %xid, connection, cycle = shown, "a statement could not be interrupted for a deadlock: {why}");
+                tracing::warn!(resource = self.resource, %xid, connection, cycle = shown, "cannot interrupt a deadlock victim: {why}");
             }
         }
     }
 }
 
-/// What runs inside global transactions, by database.
+/// The deadlock monitor of each database, by name.
 pub type MonitoredDatabases = BTreeMap<String, (Arc<DeadlockMonitor>, Arc<Backend>)>;
 
-/// Does what the coordinator asks about circles, until its client ends.
+/// Handles the coordinator's deadlock requests until the connection ends.
 pub async fn serve_requests(mut requests: Errands, databases: watch::Receiver<MonitoredDatabases>) {
     let mut interruptions = JoinSet::new();
     while let Some(request) = requests.next().await {
@@ -315,7 +316,7 @@ impl Drop for Registration {
     }
 }
 
-/// Whom these wait for, whom those wait for, and so on.
+/// The part of the wait-for graph that is reachable from the long-running statements.
 fn reachable(long: &BTreeMap<u64, (Xid, Instant)>, waits: &[(u64, u64)]) -> BTreeMap<u64, Waiting> {
     let mut all: BTreeMap<u64, Waiting> = BTreeMap::new();
     let mut next: Vec<u64> = long.keys().copied().collect();

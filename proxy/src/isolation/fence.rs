@@ -1,8 +1,11 @@
-//! What commits by itself cannot be asked about at its end: procedures with a COMMIT of their own, and some DDL. It runs behind a fence,
-//! which keeps global transactions from taking keys of its tables, once those have finished that hold some.
+//! Fences, for statements that commit by themselves: procedures with their own COMMIT, and some DDL.
 //!
-//! A fence is held by a global transaction that writes nothing. So it outlives a change of leader, people see it and can end it, and
-//! when its proxy dies it ends by its timeout. Around what runs for long, one such transaction takes over from the other.
+//! Such a statement cannot be checked before its commit. A fence waits for the current lock holders of its
+//! tables, and keeps global transactions from locking rows there while it runs.
+//!
+//! A fence is held by a global transaction that writes nothing. It therefore survives a leader change,
+//! operators can see and end it, and it times out if its proxy dies. For a long statement, a new transaction
+//! regularly takes over.
 
 use super::{
     deadlock::DeadlockMonitor,
@@ -20,29 +23,29 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// How long a fence stands of which nobody takes care,
+/// How long a fence lasts without renewal.
 const LEASE: Duration = Duration::from_secs(30);
-/// and how often it is put up anew.
+/// How often it is renewed.
 const RENEW: Duration = Duration::from_secs(5);
-/// So long newcomers are kept out while those within finish. For slower ones it is waited without a fence.
+/// How long a new fence blocks newcomers while the current holders finish. Slower holders are awaited without
+/// a fence.
 const DRAIN: Duration = Duration::from_millis(100);
 
-/// No global transaction holds a key of its tables, nor comes to, until it is lifted or dropped.
+/// While this exists, no global transaction holds or takes a lock in its tables.
 pub struct Fence {
     lift: oneshot::Sender<()>,
     lifted: oneshot::Receiver<()>,
 }
 
-/// Where a fence is to stand.
+/// Where to raise a fence.
 pub struct FenceSite {
-    /// In which database.
     pub backend: Arc<Backend>,
     pub coordinator: Client,
     /// The deadlock monitor of that database.
     pub monitor: Arc<DeadlockMonitor>,
-    /// Around what.
+    /// The tables to fence.
     pub reach: Reach,
-    /// For which connection, by the database's number.
+    /// The database's id of the connection that runs the statement.
     pub session: u64,
 }
 
@@ -50,7 +53,7 @@ pub struct FenceSite {
 type Holder = (Xid, BranchId);
 
 impl Fence {
-    /// Returns when global transactions are let in again.
+    /// Lifts the fence and waits until that has taken effect.
     pub async fn lift(self) {
         drop(self.lift);
         let _ = self.lifted.await;
@@ -58,7 +61,8 @@ impl Fence {
 }
 
 impl FenceSite {
-    /// Puts it up, and waits as a writer does until nobody is within. `interrupt` ends the statement, should it have to yield.
+    /// Raises the fence and waits for the current holders. `interrupt` stops the statement if it becomes a
+    /// deadlock victim.
     pub async fn fence(self, wait: Duration, interrupt: Interrupt) -> Result<Fence, CallError> {
         let deadline = Instant::now() + wait;
         let left = || deadline.saturating_duration_since(Instant::now());
@@ -79,7 +83,7 @@ impl FenceSite {
         Ok(Fence { lift, lifted })
     }
 
-    /// Waits until no global transaction holds a key there.
+    /// Waits until no global transaction holds a lock in these tables.
     pub async fn await_free(&self, wait: Duration) -> Result<(), CallError> {
         let mut wanted = LockRequest::default();
         wanted.reach(&self.reach);
@@ -88,28 +92,30 @@ impl FenceSite {
 
     async fn keep(&self, mut holder: Holder, gate: Arc<InterruptGate>, mut lift: oneshot::Receiver<()>) {
         loop {
-            // Who waits at the fence holds row locks: if the statement waits for these, that is a circle.
+            // A transaction that waits at the fence holds row locks. If the statement waits for those, that
+            // is a deadlock.
             let _running = self.monitor.begin(self.session, holder.0, gate.clone());
             if timeout(RENEW, &mut lift).await.is_ok() {
                 break;
             }
-            // It does not queue: those in front of it would wait for this very fence.
+            // Renewal must not queue: the requests ahead of it are waiting for this same fence.
             match self.take(Duration::ZERO).await {
                 Ok(next) => {
                     let former = std::mem::replace(&mut holder, next);
                     let stood = self.coordinator.status(former.0).await;
                     self.release(former).await;
                     if !matches!(stood, Ok(Some((TxStatus::Active, _))) | Err(_)) {
-                        // By a person, or by its timeout: anybody may have come in.
+                        // An operator or the timeout ended the fence, so other transactions may hold locks by
+                        // now.
                         let statement =
                             timeout(RENEW, gate.interrupt_if_waiting(Vec::new(), async || true)).await;
-                        tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement ran");
+                        tracing::warn!(xid = %former.0, ?statement, "a fence was ended while its statement was running");
                         break;
                     }
                 }
                 Err(error) => {
                     let (xid, resource) = (holder.0, self.backend.name());
-                    tracing::warn!(%xid, resource, %error, "a fence was not renewed; it ends {LEASE:?} after it last was");
+                    tracing::warn!(%xid, resource, %error, "cannot renew a fence; it expires {LEASE:?} after its last renewal");
                 }
             }
         }
@@ -138,7 +144,7 @@ impl FenceSite {
         taken.map(|_| (xid, branch))
     }
 
-    /// A branch that has failed frees its keys at once, and leaves nothing to undo.
+    /// Reporting the branch as failed frees its locks at once and leaves nothing to undo.
     async fn release(&self, (xid, branch): Holder) {
         let coordinator = &self.coordinator;
         let released = async {
@@ -146,7 +152,7 @@ impl FenceSite {
             coordinator.rollback(xid, "the fence is lifted", Duration::ZERO).await
         };
         if let Err(error) = released.await {
-            tracing::warn!(%xid, %error, "a fence was not lifted; it ends by its timeout");
+            tracing::warn!(%xid, %error, "cannot lift a fence; it will time out");
         }
     }
 }

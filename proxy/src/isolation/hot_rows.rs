@@ -1,10 +1,12 @@
-//! Global transactions that want to write the same rows at the same time. In the database's own queue for a row lock an undo
-//! stands behind all who wait there, each of whom is turned away before it: so of a crowd only few go there, and the others
-//! wait here, first come, first served, until one of those has been decided, and undone if need be.
+//! The hot-row queue: limits how many global transactions wait in the database for the same row.
 //!
-//! A throttle, never a lock: nothing is true because of it, and who has waited long enough goes on. Who waits here has
-//! written nothing yet itself. Another who joined its transaction and left may have, so that nobody waits for long. Rows are known by what statements say of them;
-//! two that say it otherwise are two crowds.
+//! An undo queues for the row lock behind every waiter, and each of those must be refused first. So only a
+//! few writers of a hot row go to the database. The rest wait here in arrival order until one of those is
+//! decided, and undone if necessary.
+//!
+//! This is a throttle, not a lock. Correctness never depends on it, and every wait is bounded. Only sessions
+//! that have written nothing wait here. Rows are identified by the statement's condition, so two spellings of
+//! one row have separate queues.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,19 +16,19 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// So many at once are no crowd yet.
+/// A row becomes hot with more concurrent writers than this.
 const HOT_THRESHOLD: usize = 8;
-/// Of a crowd so many go on at once: one writes while the one before it is being decided.
+/// Writers admitted to a hot row at once: one writes while the previous one is being decided.
 const CONCURRENCY: usize = 2;
-/// More do not wait here.
+/// Writers beyond this queue length are admitted at once.
 const MAX_QUEUE: usize = 10_000;
-/// Nobody waits here for longer: whoever has joined a transaction of others may hold what they wait for, and words that mean
-/// other rows each time are no crowd. Not for as long as a session waits for locks, which is less: the crowd would go on together.
+/// The longest wait. Another session of the waiter's transaction may hold a lock, and equal conditions may
+/// match different rows. It exceeds the lock wait so that the queue is not released all at once.
 const MAX_WAIT: Duration = Duration::from_secs(3);
-/// Nor behind those who do not get on for so long.
+/// A waiter is also admitted when the queue has not moved for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All crowds before one database.
+/// The queues of one database.
 #[derive(Default)]
 pub struct HotRowQueues {
     hasher: RandomState,
@@ -35,28 +37,28 @@ pub struct HotRowQueues {
 
 #[derive(Default)]
 struct HotRow {
-    /// Those who have gone on and are not decided.
+    /// Admitted writers that are not decided yet.
     admitted: usize,
-    /// There have been many since it was last empty.
+    /// The threshold was reached since the queue was last empty.
     hot: bool,
-    /// When the last one was called, or the first began to wait.
+    /// When the last writer was admitted, or the first began to wait.
     called: Option<Instant>,
     waiting: VecDeque<oneshot::Sender<Turn>>,
 }
 
-/// Somebody who has gone on, until this is dropped.
+/// A writer's admission. Dropping it admits the next.
 pub struct Turn {
     all: Arc<HotRowQueues>,
     row_hash: u64,
 }
 
 impl HotRowQueues {
-    /// The crowd that all writes belong to of which this is true.
+    /// The queue key for writes with this table and condition.
     pub fn row_hash(&self, condition: impl Hash) -> u64 {
         self.hasher.hash_one(condition)
     }
 
-    /// Waits for a turn. Whoever drops this leaves the queue.
+    /// Waits for admission. Dropping the future leaves the queue.
     pub async fn turn(self: &Arc<Self>, row_hash: u64) -> Turn {
         let mut called = match self.join(row_hash) {
             Ok(turn) => return turn,
@@ -74,7 +76,7 @@ impl HotRowQueues {
         self.admit(row_hash)
     }
 
-    /// How long nobody has been called.
+    /// The time since the last admission.
     fn stalled_for(&self, row_hash: u64) -> Duration {
         self.rows().get(&row_hash).and_then(|row| row.called).map_or(STALL_TIMEOUT, |called| called.elapsed())
     }
@@ -87,7 +89,7 @@ impl HotRowQueues {
         let mut rows = self.rows();
         let row = rows.entry(row_hash).or_default();
         row.admitted += 1;
-        // The others need not come all at once.
+        // Restart the stall timer, so that the others do not all follow at once.
         row.called = Some(Instant::now());
         Turn { all: self.clone(), row_hash }
     }
@@ -107,7 +109,7 @@ impl HotRowQueues {
         Err(called)
     }
 
-    /// One has been decided; who is called in its place.
+    /// Removes a decided writer, and returns the waiter to admit in its place.
     fn leave(&self, row_hash: u64) -> Option<oneshot::Sender<Turn>> {
         let mut rows = self.rows();
         let row = rows.get_mut(&row_hash)?;
@@ -133,7 +135,7 @@ impl HotRowQueues {
 impl Drop for Turn {
     fn drop(&mut self) {
         if let Some(next) = self.all.leave(self.row_hash) {
-            // If it has gone this very moment, its turn ends here, and the next is called.
+            // If that waiter has just left, the returned turn is dropped, which admits the next.
             let _ = next.send(Self { all: self.all.clone(), row_hash: self.row_hash });
         }
     }
@@ -145,7 +147,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    /// Is it its turn?
+    /// Polls a waiter once.
     fn called<F: Future<Output = Turn>>(waiting: std::pin::Pin<&mut F>) -> Option<Turn> {
         match waiting.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(turn) => Some(turn),
@@ -163,14 +165,14 @@ mod tests {
         let mut admitted = fill_to_threshold(&all);
         let mut waiting: Vec<_> = (0..3).map(|_| Box::pin(all.turn(1))).collect();
         assert!(waiting.iter_mut().all(|w| called(w.as_mut()).is_none()));
-        // Another row is another matter.
+        // Another row has its own queue.
         assert!(called(pin!(all.turn(2))).is_some());
         admitted.truncate(CONCURRENCY);
         assert!(waiting.iter_mut().all(|w| called(w.as_mut()).is_none()));
         admitted.pop();
         let first = called(waiting[0].as_mut()).expect("the first is called");
         assert!(called(waiting[1].as_mut()).is_none() && called(waiting[2].as_mut()).is_none());
-        // One that goes leaves the queue, even if it has just been called.
+        // A waiter may leave even after it was admitted.
         drop(first);
         drop(waiting.remove(1));
         let last = called(waiting[1].as_mut()).expect("the next is called");
@@ -182,7 +184,7 @@ mod tests {
     async fn a_stalled_queue_lets_a_writer_through() {
         let all = Arc::new(HotRowQueues::default());
         let admitted = fill_to_threshold(&all);
-        // Nobody was called for so long.
+        // The queue has stalled.
         all.rows().get_mut(&1).expect("the crowd").called = Instant::now().checked_sub(STALL_TIMEOUT);
         drop(all.turn(1).await);
         assert!(called(pin!(all.turn(1))).is_none(), "the next waits as long again");

@@ -1,14 +1,16 @@
-//! A statement that waits in its database may have to yield, for a circle of which no part is at the coordinator. It is
-//! interrupted there, by what a client's own KILL QUERY or cancel does; and nothing else than that statement is ever hit:
-//! the session and he who interrupts pass one gate.
+//! Interrupts the victim of a deadlock in which every participant waits inside a database.
+//!
+//! It uses KILL QUERY or a cancel request. The session and the interrupter share a gate, so that no other
+//! statement is ever hit.
 
 use std::{future::Future, pin::Pin};
 use tokio::sync::Mutex;
 
-/// Interrupts whatever runs on the session's database connection; Err: why it was not, or may not have been.
+/// Interrupts whatever runs on the session's database connection. After an `Err` the interrupt may still have
+/// been sent.
 pub type Interrupt = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
-/// Lets an interruption in while the client's statement runs, and none of our own that end it.
+/// Allows an interrupt while the client's statement runs, but not during the proxy's own statements after it.
 pub struct InterruptGate {
     interrupt: Interrupt,
     state: Mutex<GateState>,
@@ -18,30 +20,28 @@ pub struct InterruptGate {
 struct GateState {
     closed: bool,
     cycle: Option<Vec<String>>,
-    /// The interruption was sent. Otherwise it was given up halfway.
+    /// The interrupt was sent completely. If `cycle` is set without this, the attempt was abandoned midway.
     sent: bool,
 }
 
-/// What came of a request to yield.
+/// The result of a request to interrupt.
 #[derive(Debug, PartialEq, Eq)]
 pub enum InterruptOutcome {
-    /// The statement was interrupted.
     Interrupted,
-    /// It is over, or was interrupted before.
+    /// The statement has finished, or was interrupted before.
     AlreadyDone,
-    /// It does not wait, as far as its database says.
+    /// According to the database, the statement is not waiting.
     NotWaiting,
-    /// It could not be interrupted, and why.
+    /// The interrupt could not be sent.
     Failed(String),
 }
 
 impl InterruptGate {
-    /// An open one.
     pub fn new(interrupt: Interrupt) -> Self {
         Self { interrupt, state: Mutex::default() }
     }
 
-    /// Interrupts the statement, if it still waits. Meanwhile the session does not get past its end.
+    /// Interrupts the statement if it still waits. The session cannot close the gate meanwhile.
     pub async fn interrupt_if_waiting(
         &self,
         cycle: Vec<String>,
@@ -54,7 +54,7 @@ impl InterruptGate {
         if !waits().await {
             return InterruptOutcome::NotWaiting;
         }
-        // If this is given up halfway, the statement may be interrupted all the same.
+        // Record the cycle first: if this future is dropped, the interrupt may arrive anyway.
         state.cycle = Some(cycle);
         match (self.interrupt)().await {
             Ok(()) => {
@@ -68,12 +68,13 @@ impl InterruptGate {
         }
     }
 
-    /// The statement was interrupted: the circle, if it was for one, and not by a client.
+    /// The deadlock cycle, if the proxy interrupted the statement and not a client.
     pub async fn cycle(&self) -> Option<Vec<String>> {
         self.state.lock().await.cycle.clone()
     }
 
-    /// From here on nothing is interrupted; true if something was, perhaps too late for the statement.
+    /// Closes the gate. Returns true if an interrupt was sent, which may have arrived too late for the
+    /// statement.
     pub async fn close(&self) -> bool {
         let mut state = self.state.lock().await;
         state.closed = true;

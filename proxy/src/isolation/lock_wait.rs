@@ -1,12 +1,12 @@
-//! How long a session queues for global locks, if it says so: `SET @atone_lock_wait_ms = 2000` on MySQL, `SET
-//! atone.lock_wait = '2s'` on PostgreSQL.
+//! The session's lock wait setting: `SET @atone_lock_wait_ms = 2000` on MySQL, `SET atone.lock_wait = '2s'`
+//! on PostgreSQL.
 
 use std::time::Duration;
 
-/// Below the databases' own wait for row locks: the coordinator waits no longer.
+/// The coordinator's maximum wait. It is below the databases' own row lock timeouts.
 pub const MAX: Duration = Duration::from_secs(3);
 
-/// The setting's value: milliseconds, or a number with the unit `ms` or `s`. None: it is not set.
+/// Parses milliseconds, or a number with the unit `ms` or `s`. `None`: the setting is not set.
 pub fn read(name: &str, text: Option<&str>) -> Result<Option<Duration>, String> {
     let Some(text) = text.map(str::trim).filter(|text| !text.is_empty()) else { return Ok(None) };
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));

@@ -4,40 +4,36 @@ use atone_protocol::LockKey;
 use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, References};
 use std::collections::BTreeSet;
 
-/// Keys that the coordinator looks at in one check.
+/// The most keys that the coordinator accepts in one check.
 pub const CHECK_LIMIT: usize = 100_000;
 
 /// Canonical keys longer than this are locked by their hash.
 const KEY_LIMIT: usize = 256;
 
-/// The locks.
+/// A set of global locks.
 #[derive(Debug, Clone, Default)]
 pub struct Locks {
-    /// Those that nobody else may hold.
     pub exclusive: BTreeSet<LockKey>,
-    /// Those that others may hold too.
     pub shared: BTreeSet<LockKey>,
 }
 
 impl Locks {
-    /// None.
     pub fn is_empty(&self) -> bool {
         self.exclusive.is_empty() && self.shared.is_empty()
     }
 
-    /// These too.
     pub fn extend(&mut self, others: &Self) {
         self.exclusive.extend(others.exclusive.iter().cloned());
         self.shared.extend(others.shared.iter().cloned());
     }
 
-    /// The keys of a row.
+    /// Adds a row's key and unique values.
     pub fn row(&mut self, table: &str, row: &Captured) {
         let keys = std::iter::once(&row.key).chain(&row.uniques);
         self.exclusive.extend(keys.map(|key| lock_key(table, key)));
     }
 
-    /// What a row refers to and did not before, or the other way round, and what may refer to it likewise.
+    /// Adds the references and referenced values that differ between two states of a row.
     pub fn changed(&mut self, table: &str, was: Option<&Captured>, is: Option<&Captured>) {
         let none = References::default();
         let [was, is] = [was, is].map(|row| row.map_or(&none, |row| &row.references));
@@ -52,14 +48,14 @@ impl Locks {
         }
     }
 
-    /// What a row refers to, and what may refer to it.
+    /// Adds all of a row's references and referenced values.
     pub fn references(&mut self, table: &str, row: &Captured) {
         self.exclusive.extend(row.references.referenced.iter().map(|key| lock_key(table, key)));
         self.shared.extend(row.references.parents.iter().map(|(table, key)| lock_key(table, key)));
     }
 }
 
-/// The lock of a key of this table.
+/// The lock key for a key value of this table.
 pub fn lock_key(table: &str, key: &Canonical) -> LockKey {
     let (mut bytes, shown) = match key.index.ends_with(ANY_VALUE) {
         true => (Vec::new(), "*".to_owned()),

@@ -1,5 +1,8 @@
-//! `atone.isolation`: may plain reads see what global transactions have committed locally and not decided yet? How that is told
-//! apart is `dispatch/reads.rs` of the coordinator's business; how reads are held back, each protocol's.
+//! The `read_committed` setting, and the undo marks that checked reads need.
+//!
+//! An undo mark is a position in the coordinator's sequence of undos. Given a mark from before a read, the
+//! coordinator can tell whether rows of its tables were undone since. Each dialect buffers the result until
+//! then.
 
 use atone_protocol::{CallError, CheckRead, Client, UndoMark, failpoint};
 use std::{
@@ -7,14 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes of a result that are held back until it is known to be committed; more is refused.
+/// The largest result that is buffered until its check.
 pub const BUFFER_LIMIT: usize = 64 << 20;
-/// A local transaction, which cannot read again, does not begin with a mark older than this.
+/// A transaction cannot repeat its reads, so it does not begin with an older mark than this.
 const MAX_MARK_AGE: Duration = Duration::from_secs(1);
-/// How often a read is done again that met undone rows.
+/// The maximum number of attempts for a read that sees undone rows.
 pub const MAX_READS: usize = 5;
 
-/// The setting's value: must what is read be committed? Not set or empty: no.
+/// Parses the setting. Returns true for `read_committed`.
 pub fn read(name: &str, text: Option<&str>) -> Result<bool, String> {
     let text = text.map(str::trim).unwrap_or_default();
     match text.to_ascii_lowercase().as_str() {
@@ -26,12 +29,12 @@ pub fn read(name: &str, text: Option<&str>) -> Result<bool, String> {
     }
 }
 
-/// The newest mark that the coordinator has told this proxy.
+/// The latest undo mark that this proxy has received.
 #[derive(Debug, Default)]
 pub struct UndoMarks(Mutex<Option<(UndoMark, Instant)>>);
 
 impl UndoMarks {
-    /// What is known now: of a read that begins after this call it can be told whether an undo came in between.
+    /// A mark that is valid for any read that starts after this call.
     pub fn known(&self) -> Option<UndoMark> {
         self.latest().map(|(mark, _)| mark)
     }
@@ -40,13 +43,13 @@ impl UndoMarks {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The coordinator has told it. An older one that comes late does not matter: reads would only be done again.
+    /// Storing an older mark out of order is harmless: it can only cause a repeated read.
     fn store(&self, mark: UndoMark) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((mark, Instant::now()));
     }
 
-    /// Asks for one, if none is known, or none that is fresh enough for a local transaction that `begins`. Without an answer
-    /// the read will be refused, not this.
+    /// Fetches a mark if none is known, or none fresh enough for a transaction that `begins`. A failure
+    /// surfaces at the read's check.
     pub async fn prepare(&self, coordinator: &Client, resource: &str, begins: bool) {
         if self.latest().is_none_or(|(_, at)| begins && at.elapsed() > MAX_MARK_AGE) {
             let nothing = CheckRead {
@@ -63,7 +66,7 @@ impl UndoMarks {
         }
     }
 
-    /// Asks whether what was read is committed; if not, it must be read again, with this mark.
+    /// Checks that a read saw only committed data. `Some`: it must be repeated with this mark.
     pub async fn check(&self, coordinator: &Client, check: CheckRead) -> Result<Option<UndoMark>, CallError> {
         failpoint::reach("proxy.before_check_read").await;
         let (mark, again) = coordinator.check_read(check).await?;

@@ -1,15 +1,15 @@
-//! Rows that a read with SKIP LOCKED meets although others hold them: how often it may, until it is told so.
+//! Bounds how often a SKIP LOCKED read is repeated because of globally locked rows.
 
 use atone_protocol::LockKey;
 use std::collections::BTreeMap;
 
-/// A read is run so many times at most.
+/// The maximum number of runs of one read.
 const MAX_RUNS: usize = 256;
-/// Nor does it meet the same row more often. Somebody may have had it locked just when we tried to; or has it locked in a way that
-/// lets the read have it, and not us: the same local transaction, or one that shares it.
+/// The maximum number of runs that may return the same locked row. The service account may fail to lock it
+/// once by chance, or always if the reader's own transaction or a sharer holds the row lock.
 const MAX_RUNS_PER_ROW: usize = 16;
 
-/// The rows met so far.
+/// The runs so far.
 #[derive(Debug, Default)]
 pub struct SkipAttempts {
     runs: usize,
@@ -17,18 +17,18 @@ pub struct SkipAttempts {
 }
 
 impl SkipAttempts {
-    /// A run met these. Err: that was once too often, and why.
+    /// Records a run that returned these locked rows. `Err` gives the reason to stop.
     pub fn with(&mut self, keys: impl IntoIterator<Item = LockKey>) -> Result<(), String> {
         self.runs += 1;
         if self.runs >= MAX_RUNS {
-            return Err(format!("SKIP LOCKED met such rows {MAX_RUNS} times in a row"));
+            return Err(format!("SKIP LOCKED returned globally locked rows {MAX_RUNS} times in a row"));
         }
         for key in keys {
             let times = self.rows.entry(key).or_default();
             *times += 1;
             if *times > MAX_RUNS_PER_ROW {
-                let why = "SKIP LOCKED cannot pass over it: a local transaction has it locked in a way that does not keep \
-                    the read from it, this one itself or one that shares it";
+                let why = "SKIP LOCKED cannot skip it, because this transaction or a shared lock already holds \
+                     the row";
                 return Err(why.to_owned());
             }
         }

@@ -1,4 +1,4 @@
-//! What is measured of one database, for `/metrics`. Every label has few values: they are all named here.
+//! Metrics of one database. Every label value is listed here, so cardinality is bounded.
 
 use atone_protocol::{
     TaskKind,
@@ -15,38 +15,35 @@ use std::{
 /// How the local commit of a branch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BranchOutcome {
-    /// It is there.
     Committed,
-    /// A global lock was not free in time.
+    /// A global lock was not released in time.
     LockWait,
-    /// It would have waited in a circle.
     Deadlock,
-    /// A lock's holder was being rolled back.
     HolderRollingBack,
-    /// The global transaction was decided already.
+    /// The global transaction was already decided.
     Decided,
-    /// Something in it cannot be protected, or was too large.
+    /// The branch could not be captured, or was too large.
     Unprotected,
-    /// The database said no.
+    /// The database returned an error.
     Database,
-    /// The coordinator did not answer.
+    /// The coordinator did not reply.
     NoCoordinator,
-    /// A connection was lost, and it surely did not commit.
+    /// A connection was lost, and the branch did not commit.
     Lost,
-    /// Nobody knows yet.
+    /// The outcome is unknown.
     InDoubt,
 }
 
-/// Why phase two of a branch will be tried again.
+/// Why a phase-two task will be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryReason {
-    /// The database answered with an error, or not at all.
+    /// The database returned an error or did not reply.
     Database,
-    /// No connection in time.
+    /// Connecting timed out.
     NoConnection,
-    /// The server is not the primary, or not as it must be.
+    /// The server is not the primary, or is refused.
     NotPrimary,
-    /// Too much is under way here.
+    /// This proxy is running too many tasks.
     Busy,
 }
 
@@ -70,7 +67,7 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
     (RetryReason::Busy, "busy"),
 ];
 
-/// Kinds of tasks; a look is one whatever it looks at.
+/// Label values for the task kinds.
 const KINDS: [&str; 6] = ["resolve", "roll back", "restore", "keep", "forget", "look"];
 
 fn kind(task: TaskKind) -> usize {
@@ -84,44 +81,43 @@ fn kind(task: TaskKind) -> usize {
     }
 }
 
-/// What is in the undo table.
+/// Statistics of the undo table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UndoTableStats {
     /// Rows, up to [`UndoTableStats::MAX_COUNTED`].
     pub rows: u64,
-    /// How old the oldest is.
+    /// The age of the oldest row.
     pub age: Duration,
 }
 
 impl UndoTableStats {
-    /// More are not counted: it must stay cheap when something is wrong.
+    /// Counting stops here, so that it stays cheap when the table grows.
     pub const MAX_COUNTED: u64 = 10_000;
 }
 
-/// The numbers.
 #[derive(Debug, Default)]
 pub struct DatabaseMetrics {
-    /// Until the coordinator has registered a branch, with its wait for locks.
+    /// Time until the branch is registered, including the lock wait.
     pub register: Latency,
-    /// Until the undo record and the local transaction are committed.
+    /// Time to insert the undo record and commit.
     pub commit: Latency,
-    /// The whole local commit.
+    /// Time for the whole local commit.
     pub whole: Latency,
     ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
     again: [Counter; RETRY_REASONS.len()],
     undo: Mutex<Option<UndoTableStats>>,
-    /// The last look at it failed.
+    /// The last probe failed.
     unreachable: AtomicBool,
 }
 
 impl DatabaseMetrics {
-    /// A look at it has succeeded, or not.
+    /// Records the result of a probe.
     pub fn reached(&self, reached: bool) {
         self.unreachable.store(!reached, Relaxed);
     }
 
-    /// A local commit has ended.
+    /// Records the end of a local commit.
     pub fn ended(&self, how: BranchOutcome, begun: Instant) {
         self.ended[how as usize].inc();
         if how == BranchOutcome::Committed {
@@ -129,7 +125,7 @@ impl DatabaseMetrics {
         }
     }
 
-    /// A task of phase two was carried out, or will be again.
+    /// Records a completed phase-two task, or why it must be retried.
     pub fn task(&self, task: TaskKind, begun: Instant, result: Result<(), RetryReason>) {
         match result {
             Ok(()) => self.tasks[kind(task)].observe(begun.elapsed()),
@@ -137,7 +133,7 @@ impl DatabaseMetrics {
         }
     }
 
-    /// What the undo table holds now; None when the database does not say.
+    /// Stores the undo table's statistics; `None` if the query failed.
     pub fn undo(&self, undo: Option<UndoTableStats>) {
         *self.undo.lock().unwrap_or_else(PoisonError::into_inner) = undo;
     }

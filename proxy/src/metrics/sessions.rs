@@ -1,4 +1,4 @@
-//! Sessions, which are counted for `/metrics` and waited for at the end. What is measured of each database is in `metrics`.
+//! Counts client sessions, for `/metrics` and for draining.
 
 use atone_protocol::metrics::Scrape;
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The counters.
+/// The number of open sessions, and of all sessions so far.
 #[derive(Default)]
 pub struct SessionCounter {
     open: AtomicU64,
@@ -18,23 +18,22 @@ pub struct SessionCounter {
     ended: Notify,
 }
 
-/// An open session, counted until it is dropped.
+/// Counts a session as open until it is dropped.
 pub struct SessionGuard(Arc<SessionCounter>);
 
 impl SessionCounter {
-    /// A session begins.
+    /// Counts a new session.
     pub fn session(self: &Arc<Self>) -> SessionGuard {
         self.open.fetch_add(1, Relaxed);
         self.total.fetch_add(1, Relaxed);
         SessionGuard(self.clone())
     }
 
-    /// Sessions open now.
     pub fn open(&self) -> u64 {
         self.open.load(Relaxed)
     }
 
-    /// Waits until no session is open; false when that took too long.
+    /// Waits until no session is open. Returns false on timeout.
     pub async fn wait_for_sessions(&self, limit: Duration) -> bool {
         let none_open = async {
             loop {

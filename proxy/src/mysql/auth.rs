@@ -1,5 +1,5 @@
-//! The exchange of authentication packets, both ways, until the database says yes or no. Where one leg is encrypted and
-//! the other is not, a whole password changes its form in between (`wire::auth`).
+//! Relays authentication packets until the server accepts or rejects the client. If only one of the two
+//! connections uses TLS, a full password is re-encoded in between (`wire::mysql::auth`).
 
 use super::handshake::PACKET_LIMIT;
 use crate::{
@@ -16,34 +16,30 @@ use crate::{
 };
 use std::io;
 
-/// Both sides while a client signs in, or changes its user.
+/// One authentication exchange, at connect or for COM_CHANGE_USER.
 pub struct AuthExchange<'a> {
-    /// The client.
     pub client: &'a mut Packets,
-    /// The number of the next packet to the client.
+    /// The next sequence id towards the client.
     pub to_client: u8,
-    /// The database.
     pub database: &'a mut Packets,
-    /// The number of the next packet to the database.
+    /// The next sequence id towards the server.
     pub to_database: u8,
-    /// Our key.
     pub key: &'a PasswordKey,
-    /// How the client signs in.
     pub method: &'a mut Method,
 }
 
-/// How it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthOutcome {
-    /// The database said OK, with these status flags.
+    /// The server sent OK with these status flags.
     Accepted(u16),
-    /// The database said no; the client was told. Whether the connection goes on is the database's to say.
+    /// The server rejected the client, which has received the error. The server decides whether to
+    /// disconnect.
     Refused,
-    /// We said no while the database waits for an answer, so that the connection cannot go on.
+    /// The proxy refused while the server awaits a packet, so the connection is unusable.
     Failed,
 }
 
-/// Which of the legs are encrypted.
+/// Which of the two connections use TLS.
 pub fn legs(client: &Packets, database: &Packets) -> Legs {
     match (client.is_tls(), database.is_tls()) {
         (false, true) => Legs::BareClient,
@@ -53,7 +49,7 @@ pub fn legs(client: &Packets, database: &Packets) -> Legs {
 }
 
 impl AuthExchange<'_> {
-    /// Goes on until the database says yes or no, or we do.
+    /// Runs until the server or the proxy ends the exchange.
     pub async fn run(mut self) -> io::Result<AuthOutcome> {
         let legs = legs(self.client, self.database);
         loop {
@@ -97,7 +93,7 @@ impl AuthExchange<'_> {
                 }
             }
             if self.client.arrived().len().max(self.database.arrived().len()) > PACKET_LIMIT {
-                return Err(invalid("an authentication packet over 1 MiB"));
+                return Err(invalid("authentication packet exceeds 1 MiB"));
             }
         }
     }
@@ -145,7 +141,7 @@ fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// Is a whole frame there?
+/// Whether a complete frame is buffered.
 fn whole(bytes: &[u8]) -> bool {
     packet::header(bytes).is_some_and(|(length, _)| bytes.len() >= packet::HEADER + length)
 }

@@ -1,5 +1,5 @@
-//! `SELECT atone_begin()` and its sisters. The proxy acts, and lets the database render the answer, so that it has
-//! the client's own character set, flags and form.
+//! Control statements on MySQL. The proxy executes them and lets the server render the result, so that it has
+//! the client's character set, flags and format.
 
 use super::{Command, End, QueryResult, Session};
 use crate::{
@@ -24,15 +24,16 @@ use atone_undo_log::{
     },
 };
 
-/// How the client is answered.
+/// The format of the reply.
 pub enum Reply<'a> {
-    /// It sent text.
+    /// Text rows, for COM_QUERY.
     Text(&'a Command),
-    /// It executes a prepared statement: rows are binary.
+    /// Binary rows, for COM_STMT_EXECUTE.
     Binary(&'a Command),
 }
 
-/// Is this one of ours? Then as what, or why not. Behind or before another statement it would go unnoticed.
+/// Parses a control statement. `None`: the SQL contains none. One among other statements is an error, since
+/// it would go unnoticed.
 pub fn read(text: &[u8]) -> Option<Result<Control, Unsupported>> {
     let mode = SqlMode::default();
     let parts = split(text, mode).ok()?;
@@ -45,12 +46,13 @@ pub fn read(text: &[u8]) -> Option<Result<Control, Unsupported>> {
         [] => None,
         [one] => ours(&text[one.clone()]),
         many => many.iter().find_map(|part| ours(&text[part.clone()])).map(|_| {
-            Err(Unsupported::control("one of Atone's own statements together with others in one text"))
+            Err(Unsupported::control("an atone function or SET of the xid in a multi-statement query"))
         }),
     }
 }
 
-/// What is prepared in the database in place of one of ours: a statement with as many parameters and one column.
+/// The placeholder that is prepared on the server instead: it has the same number of parameters and one
+/// column.
 pub fn prepared(control: &Control, command: &Command) -> Command {
     if control.function == Function::SetXid {
         return command.clone();
@@ -66,7 +68,7 @@ pub fn prepared(control: &Control, command: &Command) -> Command {
 }
 
 impl Session {
-    /// COM_STMT_EXECUTE of one of ours.
+    /// Executes a prepared control statement.
     pub async fn execute_control(&mut self, control: Control, command: Command) -> Result<(), End> {
         let attributes = self.server.capabilities & crate::wire::mysql::capability::QUERY_ATTRIBUTES != 0;
         let Some(params) = self.statements.params(&command.payload, attributes) else {
@@ -75,7 +77,7 @@ impl Session {
         self.control(Ok(control), &params, Reply::Binary(&command)).await
     }
 
-    /// Does what is asked and answers.
+    /// Executes a control statement and replies.
     pub async fn control(
         &mut self,
         control: Result<Control, Unsupported>,
@@ -91,7 +93,7 @@ impl Session {
         match (done, reply) {
             (Err(ControlError::End(end)), _) => Err(end),
             (Err(ControlError::Refused(failure)), _) => self.fail(&failure).await,
-            // The variable is set in the database too, so that reading it back works.
+            // Set the variable on the server too, so that the client can read it back.
             (Ok(_), Reply::Text(command) | Reply::Binary(command))
                 if control.function == Function::SetXid =>
             {
@@ -107,7 +109,7 @@ impl Session {
         }
     }
 
-    /// Ends the local transaction without the client having said so.
+    /// Rolls the local transaction back without a request from the client.
     pub async fn roll_back_local(&mut self) -> Result<(), End> {
         self.branch = None;
         if let QueryResult::Ok(ok, _) = self.server.roll_back().await? {
@@ -116,12 +118,12 @@ impl Session {
         Ok(())
     }
 
-    /// The text answer of the database, its rows in the binary form.
+    /// Has the server render the value as text, and converts the row to binary.
     async fn send_binary_result(&mut self, result: &Option<String>, column: &str) -> Result<(), End> {
         let payload = self.server.query_payload(&query(result, column));
         self.server.packets.send(&payload, 0).await?;
         let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        // Count, definition, perhaps EOF; then the row; then the end.
+        // The packets are: column count, column definition, optional EOF, row, end.
         let row_at = if deprecate_eof { 2 } else { 3 };
         let mut frames = Vec::new();
         for at in 0..row_at + 2 {
@@ -140,7 +142,7 @@ impl Session {
         Ok(self.client.write(&frames).await?)
     }
 
-    /// The status at the end of rows.
+    /// Stores the status flags of the packet that ends a result set.
     fn note_end(&mut self, payload: &[u8], deprecate_eof: bool) {
         let status = match deprecate_eof {
             true => OkPacket::read(payload).map(|ok| ok.status),
@@ -190,7 +192,7 @@ fn query(result: &Option<String>, column: &str) -> String {
     format!("SELECT {value} AS {}", identifier(column))
 }
 
-/// One nullable string column: a header, a bitmap whose first two bits are unused, the value.
+/// A binary row with one nullable string: header, NULL bitmap with two unused bits, value.
 fn binary_row(text: &[u8]) -> Vec<u8> {
     match Reader(text).0.first() {
         Some(0xfb) => vec![0, 0b100],

@@ -1,6 +1,5 @@
-//! What a statement leaves behind for the next one to ask: its warnings and ROW_COUNT(). A statement that stood
-//! alone was followed by our COMMIT or ROLLBACK, which clears both in the database; here they live one statement longer. So
-//! does FOUND_ROWS(), which our own questions change.
+//! Preserves a statement's diagnostics (warnings, ROW_COUNT() and FOUND_ROWS()) for the client's next
+//! statement. The proxy's own queries, COMMIT and ROLLBACK overwrite them on the server.
 
 use super::{
     Command, End, QueryResult, ServerConnection, Session,
@@ -17,27 +16,27 @@ use atone_undo_log::{
 };
 use std::io;
 
-/// Flags of an execution that asks for a cursor.
+/// The cursor flags of COM_STMT_EXECUTE.
 const CURSORS: u8 = 7;
 
-/// What ROW_COUNT() is after an error, and after rows.
+/// The value of ROW_COUNT() after an error or a result set.
 pub const NO_ROWS: i64 = -1;
 
-/// The questions that a statement's warnings and errors answer.
+/// The queries that return a statement's warnings and errors.
 const DIAGNOSTICS: [&str; 4] =
     ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
 
-/// Asks what FOUND_ROWS() is, and leaves the counts as they are, which to MariaDB are results of a SELECT.
+/// Returns FOUND_ROWS() without resetting the warning counts. MariaDB keeps them if the SELECT reads one.
 const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count";
 
-/// The leavings of one statement.
+/// The saved diagnostics of one statement.
 #[derive(Default)]
 pub struct Diagnostics {
-    /// What ROW_COUNT() is; None: what the server says.
+    /// ROW_COUNT(). `None`: the server's value is right.
     rows: Option<i64>,
-    /// What FOUND_ROWS() is; None: what the server says.
+    /// FOUND_ROWS(). `None`: the server's value is right.
     pub found: Option<i64>,
-    /// The answers to [`DIAGNOSTICS`], as they came; None when there was nothing to tell.
+    /// The raw replies to [`DIAGNOSTICS`]. `None` if there were no warnings.
     reply: Option<[Vec<u8>; 4]>,
 }
 
@@ -73,20 +72,20 @@ impl DiagnosticsArea {
     }
 }
 
-/// The answers to [`DIAGNOSTICS`].
+/// The raw replies to [`DIAGNOSTICS`].
 pub struct DiagnosticsReplies([Vec<u8>; 4]);
 
 impl DiagnosticsReplies {
-    /// What the statement leaves, if it `warned`.
+    /// The statement's diagnostics. The replies are kept only if it `warned`.
     pub fn left(self, rows: i64, warned: bool) -> Diagnostics {
         Diagnostics { rows: Some(rows), found: None, reply: warned.then_some(self.0) }
     }
 }
 
-/// What a statement leaves that is committed by us. It may have to be asked for before anything else is.
+/// The diagnostics of a statement that the proxy commits. They must be fetched before any other query.
 pub enum PendingDiagnostics {
     Known(Diagnostics),
-    /// What ROW_COUNT() is of it.
+    /// Not fetched yet. Holds the value of ROW_COUNT().
     Unasked(i64),
 }
 
@@ -98,7 +97,7 @@ impl PendingDiagnostics {
         }
     }
 
-    /// Nothing.
+    /// No diagnostics to preserve.
     pub fn none() -> Self {
         Self::Known(Diagnostics::default())
     }
@@ -110,7 +109,7 @@ impl PendingDiagnostics {
         }
     }
 
-    /// Asks these at once, and in the same message what is left, if that is not known yet.
+    /// Pipelines `queries`, preceded by the diagnostics queries if these are still needed.
     pub async fn query<Q: AsRef<str>>(
         &mut self,
         server: &mut ServerConnection,
@@ -124,7 +123,7 @@ impl PendingDiagnostics {
         server.results(queries.len()).await
     }
 
-    /// The same with statements of which each is run only if those before it succeeded.
+    /// Like [`Self::query`], for a multi-statement that stops at its first error.
     pub async fn run_together(
         &mut self,
         server: &mut ServerConnection,
@@ -138,16 +137,17 @@ impl PendingDiagnostics {
     }
 }
 
-/// What a question asks for.
+/// What a client's query wants from the saved diagnostics.
 enum Asked {
-    /// One of [`DIAGNOSTICS`], and how much of it.
+    /// An index into [`DIAGNOSTICS`], and a LIMIT.
     DiagnosticsReplies(usize, Option<usize>),
-    /// These columns have these numbers. Some count warnings or errors, if so: to MariaDB such a question leaves them.
+    /// Values for these columns, and whether one is a warning or error count. MariaDB keeps the diagnostics
+    /// after such a query.
     Values(Vec<(usize, i64)>, bool),
 }
 
 impl Diagnostics {
-    /// Asks for what will be gone after the COMMIT.
+    /// Fetches the diagnostics that COMMIT would clear.
     pub async fn keep(server: &mut ServerConnection, rows: i64, warned: bool) -> io::Result<Self> {
         if !warned {
             return Ok(Self { rows: Some(rows), ..Self::default() });
@@ -157,7 +157,7 @@ impl Diagnostics {
         Ok(Self::results(server).await?.left(rows, true))
     }
 
-    /// The questions, for those who send them along with the statement.
+    /// The frames of the diagnostics queries, to pipeline after a statement.
     pub fn queries(server: &ServerConnection) -> Vec<u8> {
         let [warnings, errors, counts @ ..] = DIAGNOSTICS;
         let found = server.found.is_none().then_some(COUNTED);
@@ -165,7 +165,7 @@ impl Diagnostics {
         server.frames_of(&all)
     }
 
-    /// Reads the answers to [`Self::queries`]; nothing may have become known of FOUND_ROWS() in between.
+    /// Reads the replies to [`Self::queries`]. `server.found` must not have changed in between.
     pub async fn results(server: &mut ServerConnection) -> io::Result<DiagnosticsReplies> {
         let found = server.found.is_none();
         let mut results = [const { Vec::new() }; 4];
@@ -176,7 +176,7 @@ impl Diagnostics {
             }
             *result = buffer_reply(server, Expect::Results).await?;
         }
-        // MySQL has forgotten how many errors there were, and counts a warning of FOUND_ROWS() in place of the others.
+        // By now MySQL has reset the counts: it counts only its deprecation warning for FOUND_ROWS().
         let deprecate_eof = server.capabilities & DEPRECATE_EOF != 0;
         for at in 0..if found { 2 } else { 0 } {
             let (listed, count) =
@@ -190,7 +190,7 @@ impl Diagnostics {
         Ok(DiagnosticsReplies(results))
     }
 
-    /// The same, told behind the COMMIT.
+    /// Clears the in-transaction flags in the saved replies, which the client gets after the COMMIT.
     pub fn outside(mut self, deprecate_eof: bool) -> Self {
         for result in self.reply.iter_mut().flatten() {
             let _ = each_frame(result, |frame| {
@@ -210,7 +210,7 @@ impl Diagnostics {
         self
     }
 
-    /// What the question asks for of what is held here.
+    /// Parses a client's query for the saved values that it wants.
     fn asked(&self, text: &[u8], deprecate_eof: bool) -> Option<Asked> {
         let mut tokens = tokens(text, SqlMode::default()).ok()?;
         while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
@@ -253,7 +253,7 @@ impl Diagnostics {
     }
 }
 
-/// What a statement leaves.
+/// A diagnostic value in a select list.
 enum Left {
     Rows,
     Found,
@@ -266,7 +266,7 @@ fn number(text: &[u8]) -> Option<usize> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// What an item asks for. None: it is something else than what statements leave, and may do anything.
+/// Parses one select item. `None`: it is something else, which may have any effect.
 fn left(text: &[u8], item: &[Token]) -> Option<Left> {
     let (found, alias) = match item {
         [function, open, close, alias @ ..] if open.is_punct(text, b'(') && close.is_punct(text, b')') => {
@@ -293,7 +293,7 @@ fn left(text: &[u8], item: &[Token]) -> Option<Left> {
 }
 
 impl Session {
-    /// Answers a command from the echo of the last one; gives both back when it asks for something else.
+    /// Replies from the saved diagnostics. Returns both arguments if the command does not ask for them.
     pub async fn reply_from_diagnostics(
         &mut self,
         diagnostics: Diagnostics,
@@ -316,7 +316,7 @@ impl Session {
                 let Some(reply) = &diagnostics.reply else { return Ok(Some((command, diagnostics))) };
                 let cut = most.and_then(|most| first_rows(&reply[which], most, deprecate_eof));
                 self.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
-                // They may be asked again and again.
+                // The client may ask again.
                 self.diagnostics.saved = Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics });
             }
             Some(Asked::Values(values, counts)) => {
@@ -336,7 +336,7 @@ impl Session {
 }
 
 impl Session {
-    /// The answer to a ping leaves warnings as they are; MySQL's counts them.
+    /// A ping preserves the warnings, and MySQL's reply counts them.
     async fn ping(&mut self, diagnostics: Diagnostics, command: Command) -> Result<(), End> {
         let QueryResult::Ok(ok, payload) = self.server.run_raw(&command.frames).await? else {
             return Err(End::Done);
@@ -354,7 +354,7 @@ impl Session {
     }
 }
 
-/// Keeps an answer as it comes.
+/// Reads one whole reply as raw frames.
 pub async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::Result<Vec<u8>> {
     let malformed = |what| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut tracker = Tracker::new(expect, server.capabilities);
@@ -364,7 +364,7 @@ pub async fn buffer_reply(server: &mut ServerConnection, expect: Expect) -> io::
         let (count, ended) = match progress {
             Progress::End(count) => (count, true),
             Progress::More(count) => (count, false),
-            Progress::File(_) => return Err(malformed("a file is asked for")),
+            Progress::File(_) => return Err(malformed("unexpected LOCAL INFILE request")),
             Progress::Malformed(what) => return Err(malformed(what)),
         };
         result.extend(server.packets.take(count));

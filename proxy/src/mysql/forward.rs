@@ -1,4 +1,4 @@
-//! Passing a client's commands on, and what the answers say of its local transaction.
+//! Forwards a client's commands, and follows the transaction state in the replies.
 
 use super::{
     Command, End, QueryResult, Session,
@@ -10,18 +10,18 @@ use crate::{
     wire::mysql::{capability, changes, command, packet, scan},
 };
 
-/// Where the data begins that is sent ahead of an execution.
+/// The offset of the data in COM_STMT_SEND_LONG_DATA.
 const LONG_DATA: usize = 7;
 
 impl Session {
-    /// Passes a command on and its reply back.
+    /// Relays a command and its reply.
     pub async fn relay(&mut self, command: Command) -> Result<Relayed, End> {
         self.server.restore_multi_statements(&command.payload).await?;
         self.server.send(&command.frames).await?;
         self.relay_reply(command).await
     }
 
-    /// Passes on what answers a command that was sent.
+    /// Relays the reply to a command that was already sent.
     pub async fn relay_reply(&mut self, command: Command) -> Result<Relayed, End> {
         let relayed = relay::relay_reply(&mut self.client, &mut self.server, &command).await?;
         self.note_counts(&command, relayed.outcome.error.is_some());
@@ -32,7 +32,7 @@ impl Session {
         Ok(relayed)
     }
 
-    /// After a command of the client's FOUND_ROWS() is what the server says again, unless it left it as it was.
+    /// Drops the saved FOUND_ROWS() unless the client's command leaves it unchanged.
     pub fn note_counts(&mut self, command: &Command, failed: bool) {
         if self.server.found.is_none() || failed {
             return;
@@ -48,9 +48,9 @@ impl Session {
         }
     }
 
-    /// What a reply said.
+    /// Updates the session state from a relayed reply.
     pub async fn observe_reply(&mut self, relayed: &Relayed) -> Result<(), End> {
-        // That nothing is open is told by MySQL after a deadlock to everybody.
+        // After a deadlock MySQL reports "no transaction" even to clients that do not track it.
         self.state.tracked |= relayed.outcome.transaction.is_some_and(|state| state != tracking::NONE);
         if let Some(status) = relayed.outcome.status {
             self.state.status = status;
@@ -62,13 +62,15 @@ impl Session {
         }
     }
 
-    /// After an error: some (a deadlock, a lock wait with innodb_rollback_on_timeout, a full lock table) roll back the
-    /// whole local transaction, and the next write would then commit by itself, unprotected. ERR packets carry no
-    /// status; the answer to a ping does, and leaves the diagnostics alone.
+    /// Finds out whether an error rolled back the whole local transaction.
+    ///
+    /// A deadlock, a full lock table, or a lock wait with `innodb_rollback_on_timeout` does. The next write
+    /// would then autocommit unprotected. ERR packets carry no status flags, but a ping returns them and
+    /// preserves the diagnostics.
     pub async fn check_local_transaction(&mut self, code: u16) -> Result<(), End> {
         let deadlock_error = self.server.deadlock_error.take();
         let open = self.state.in_transaction();
-        // Without autocommit the first statement has opened one, which an error does not tell.
+        // Without autocommit the first statement opens a transaction, which its error does not show.
         if let Some(failure) = deadlock_error.filter(|_| open || !self.state.autocommit()) {
             return self.abort_deadlock_victim(failure).await;
         }
@@ -76,34 +78,34 @@ impl Session {
             return Ok(());
         }
         if !self.binding.is_bound() {
-            // Asked for when it matters.
+            // The status is queried when it next matters.
             self.state.unverified_error = self.resource.checks_writes.then_some(code);
             return Ok(());
         }
         self.refresh_status(code).await
     }
 
-    /// Is the local transaction still open?
+    /// Pings the server to learn whether the local transaction is still open.
     pub async fn refresh_status(&mut self, code: u16) -> Result<(), End> {
         let ping = packet::frames(&[command::PING], 0).0;
         let QueryResult::Ok(ok, payload) = self.server.run_raw(&ping).await? else {
             return Err(End::Done);
         };
-        // The client's next answer would have said it.
+        // The client's next reply would have carried this state change.
         self.server.tracked.must_report |= changes::transaction(&payload, &ok).is_some();
         if ok.status & capability::IN_TRANS == 0 {
             self.branch = None;
             self.local_writes.clear();
             if self.binding.is_bound() {
                 self.state.aborted =
-                    Some(ClientError::rolled_back(&format!("the database did it with error {code}")));
+                    Some(ClientError::rolled_back(&format!("by the database, after error {code}")));
             }
         }
         self.state.status = ok.status;
         Ok(())
     }
 
-    /// A command too large to hold, outside a global transaction.
+    /// Streams a large command outside a global transaction.
     pub async fn relay_large(&mut self, length: usize) -> Result<(), End> {
         let beginning = packet::HEADER + LONG_DATA;
         self.client.fill_to(beginning).await?;
@@ -111,9 +113,9 @@ impl Session {
         if payload[0] == command::STMT_SEND_LONG_DATA {
             self.statements.too_long(payload);
         } else {
-            // Of one that is prepared only the server knows the number.
+            // For a large COM_STMT_PREPARE, only the server knows the statement id.
             self.statements.note(payload);
-            // What it does to the session is not looked for: the worst is assumed.
+            // The command is not inspected, so assume that it changes everything.
             self.settings.note_effect(scan::Effect::Everything, None);
             self.statements.by_name.clear();
             self.statements.forget_types();

@@ -1,4 +1,4 @@
-//! Inside a global transaction: every statement is a read, is protected, or is refused.
+//! Statement dispatch in a global transaction: every statement is a read, is protected, or is refused.
 
 use super::{
     Command, End, Session, Settings,
@@ -24,7 +24,7 @@ use atone_undo_log::{
 };
 use bytes::Bytes;
 
-/// What it means may have changed.
+/// Such a statement may no longer mean what the proxy would read in its text.
 const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
@@ -62,7 +62,7 @@ impl Session {
             return match &self.state.aborted {
                 Some(why) if !harmless => self.fail(&why.clone()).await,
                 _ => {
-                    // Asking is not ending.
+                    // `atone_xid()` does not end the aborted transaction.
                     if control.function != Function::Xid {
                         self.state.aborted = None;
                     }
@@ -84,7 +84,7 @@ impl Session {
     async fn statement(&mut self, text: Bytes, command: Command, execution: Execution) -> Result<(), End> {
         let settings = self.settings().await?;
         if !settings.readable(&text) {
-            let what = format!("text beyond ASCII in {}, which may hide quotes", settings.charset);
+            let what = format!("non-ASCII text in {}, which may hide quotes", settings.charset);
             return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         let class = classify(&text, settings.mode);
@@ -130,8 +130,7 @@ impl Session {
             }
             Class::Read => self.read(&text, &settings, command).await,
             Class::Set if may_lock(&text) && locks(&text, settings.mode) != Locks::None => {
-                let what =
-                    Unsupported::new("a SET with a read in it that locks rows (FOR UPDATE, FOR SHARE)");
+                let what = Unsupported::new("a SET with a locking read (FOR UPDATE, FOR SHARE)");
                 self.fail(&ClientError::unsupported(&what)).await
             }
             Class::Set => {
@@ -152,7 +151,7 @@ impl Session {
                     if prepared { (text, command) } else { trimmed(text, command, settings.mode) };
                 self.write(text, command, execution, settings).await
             }
-            // It commits only when it turns autocommit on.
+            // This commits only if autocommit was off.
             Class::Autocommit(true) if self.state.autocommit() => self.relay(command).await.map(drop),
             Class::Begin | Class::Commit(_) | Class::Autocommit(true) => {
                 let text = trimmed(text, command.clone(), settings.mode).0;
@@ -160,7 +159,7 @@ impl Session {
             }
             Class::Autocommit(false) => self.relay(command).await.map(drop),
             Class::Rollback(_) => {
-                // One that was killed may have left it open.
+                // A killed ROLLBACK may leave the transaction open.
                 if self.relay(command).await?.outcome.error.is_none() {
                     self.branch = None;
                 }
@@ -196,7 +195,7 @@ impl Session {
         }
     }
 
-    /// What cannot be read is no statement to the server either, perhaps: then it says so itself.
+    /// Refuses a statement. If the server cannot parse it either, the client gets the server's syntax error.
     pub async fn refuse(&mut self, text: &Bytes, command: &Command, what: &Unsupported) -> Result<(), End> {
         let mode = self.settings.mode();
         let run_multi_statement = may_be_multi_statement(text);
@@ -211,10 +210,10 @@ impl Session {
         self.fail(&ClientError::unsupported(what)).await
     }
 
-    /// Several statements in one text, all of them reads.
+    /// Whether this is a multi-statement of plain reads.
     fn only_reads(&self, text: &[u8], mode: SqlMode) -> bool {
         let Ok(parts) = analyze::split(text, mode) else { return false };
-        // A part of a version comment means another thing alone.
+        // A piece of a version comment means something else on its own.
         let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
         whole
             && parts.len() > 1
@@ -223,7 +222,8 @@ impl Session {
             })
     }
 
-    /// After the server rolled back on its own, everything is an error until the client ends the transaction.
+    /// After a rollback that the client did not request, every statement fails until the client ends the
+    /// transaction.
     async fn statement_when_aborted(
         &mut self,
         class: Class,
@@ -242,7 +242,7 @@ impl Session {
             Class::Control(control)
                 if matches!(control.function, Function::Rollback | Function::Leave | Function::Xid) =>
             {
-                // Asking is not ending.
+                // `atone_xid()` does not end the aborted transaction.
                 if control.function != Function::Xid {
                     self.state.aborted = None;
                 }
@@ -252,7 +252,7 @@ impl Session {
         }
     }
 
-    /// A read passes, unless a function in it may write.
+    /// Relays a read, unless it calls a function that may write.
     async fn read(&mut self, text: &[u8], settings: &Settings, command: Command) -> Result<(), End> {
         let mysql = self.frontend.mysql.clone();
         let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
@@ -262,7 +262,7 @@ impl Session {
         }
     }
 
-    /// A statement that commits what is open: the branch is settled by it.
+    /// Runs a statement that commits the open transaction, through phase one.
     async fn end_local(&mut self, text: &[u8], command: Command) -> Result<(), End> {
         let Some(branch) = self.branch.take().filter(|b| !b.changes.is_empty()) else {
             return self.relay(command).await.map(drop);
@@ -279,7 +279,7 @@ impl Session {
                 }
                 self.send_reply(&payload).await
             }
-            // Committed, but the connection is gone: the client hears the truth before it ends.
+            // Committed, but the connection is lost. Report the success before closing.
             Ok(None) => {
                 self.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?;
                 Err(End::Done)
@@ -292,8 +292,8 @@ impl Session {
         }
     }
 
-    /// Settles a branch. Ok: the answer to the commit, None if it was lost. Err: what to tell, and whether the
-    /// database connection is gone.
+    /// Runs phase one. `Ok`: the reply to COMMIT, or `None` if it was lost. `Err`: the client's error, and
+    /// whether the connection is lost.
     pub async fn commit_branch(
         &mut self,
         branch: crate::txn::Branch,
@@ -330,7 +330,7 @@ impl Session {
     }
 }
 
-/// The statement without what stands around it: a semicolon or comment behind it would make the server answer twice.
+/// Strips a trailing semicolon or comment, which would make the server send two results.
 fn trimmed(text: Bytes, command: Command, mode: SqlMode) -> (Bytes, Command) {
     let parts = analyze::split(&text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return (text, command) };

@@ -1,5 +1,5 @@
-//! Signing in. The database's greeting and the client's answer pass through, so that the database alone decides
-//! who gets in; only TLS and compression are ours to settle.
+//! The connection handshake. The greeting and the client's response pass through, so the database alone
+//! decides who may connect. The proxy negotiates only TLS and compression.
 
 use super::auth::{AuthExchange, AuthOutcome, legs};
 use crate::{
@@ -15,39 +15,34 @@ use std::io;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// No packet of signing in is larger.
+/// The size limit for a handshake packet.
 pub const PACKET_LIMIT: usize = 1 << 20;
 
-/// Both sides, signed in.
+/// Both connections after a successful handshake.
 pub struct Connected {
-    /// The client.
     pub client: Packets,
-    /// The database.
     pub database: Packets,
-    /// What they agreed on.
+    /// The client's handshake response.
     pub answer: Answer,
-    /// How the client signed in.
     pub method: Method,
-    /// The server's status flags.
     pub status: u16,
-    /// The server's number of the connection.
+    /// The server's connection id.
     pub number: u64,
 }
 
-/// What signing in needs.
+/// The configuration for handshakes.
 pub struct Handshake<'a> {
-    /// Our certificate, if we have one.
+    /// Set if the proxy offers TLS to clients.
     pub acceptor: Option<&'a TlsAcceptor>,
-    /// For the database.
     pub connector: &'a TlsConnector,
-    /// For passwords, where only the database's side is encrypted.
+    /// Decrypts passwords if only the database connection uses TLS.
     pub key: &'a PasswordKey,
     /// The database's host name.
     pub host: &'a str,
 }
 
 impl Handshake<'_> {
-    /// Takes both through the handshake; None when the database did not let the client in (it was told so).
+    /// Relays the handshake. `None`: the client was rejected, and has received the error.
     pub async fn authenticate(
         &self,
         client: TcpStream,
@@ -57,19 +52,19 @@ impl Handshake<'_> {
             (Packets::new(Stream::Plain(client)), Packets::new(Stream::Plain(database)));
         let first = database.packet(PACKET_LIMIT).await?;
         let Some(greeting) = Greeting::read(first.payload.to_vec()) else {
-            // An error instead of a greeting: too many connections, host blocked.
+            // An error instead of a greeting, such as too many connections or a blocked host.
             client.send(&first.payload, first.sequence).await?;
             return Ok(None);
         };
         client.send(&greeting.for_client(self.acceptor.is_some()), 0).await?;
         let mut reply = client.lone_packet(PACKET_LIMIT).await?;
         let mut answer =
-            Answer::read(&reply.payload).ok_or_else(|| malformed("not an answer of the 4.1 protocol"))?;
+            Answer::read(&reply.payload).ok_or_else(|| malformed("not a protocol 4.1 handshake response"))?;
         if answer.tls_request {
             client = self.accept_tls(client).await?;
             reply = client.packet(PACKET_LIMIT).await?;
-            answer =
-                Answer::read(&reply.payload).ok_or_else(|| malformed("not an answer of the 4.1 protocol"))?;
+            answer = Answer::read(&reply.payload)
+                .ok_or_else(|| malformed("not a protocol 4.1 handshake response"))?;
         }
         if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
             client.send(&ClientError::reserved_schema().payload(), reply.sequence.wrapping_add(1)).await?;
@@ -79,7 +74,7 @@ impl Handshake<'_> {
             client.send(&ClientError::compressed().payload(), reply.sequence.wrapping_add(1)).await?;
             return Ok(None);
         }
-        // Some clients set flags that were not offered; the server uses what both have.
+        // Some clients set flags that were not offered. The server uses the intersection.
         answer.capabilities &= greeting.capabilities();
         let mut own = reply.payload.to_vec();
         set_tls(&mut own, greeting.offers_tls());
@@ -116,7 +111,8 @@ impl Handshake<'_> {
     }
 
     async fn accept_tls(&self, client: Packets) -> io::Result<Packets> {
-        let acceptor = self.acceptor.ok_or_else(|| malformed("TLS was asked for but is not offered"))?;
+        let acceptor =
+            self.acceptor.ok_or_else(|| malformed("the client requested TLS, which is not configured"))?;
         let stream = client.into_stream().ok_or_else(|| malformed("bytes before the TLS handshake"))?;
         let Stream::Plain(stream) = stream else { return Err(malformed("TLS inside TLS")) };
         Ok(Packets::new(Stream::Client(Box::new(acceptor.accept(stream).await?))))

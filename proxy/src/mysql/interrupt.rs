@@ -1,5 +1,4 @@
-//! A command inside a global transaction, which may have to yield: the server's word that it was interrupted becomes ours that
-//! there was a deadlock.
+//! Makes commands in a global transaction interruptible, and reports such an interrupt as a deadlock.
 
 use super::{Command, End, ServerConnection, Session};
 use crate::{
@@ -11,15 +10,15 @@ use atone_protocol::Xid;
 use bytes::Bytes;
 use std::{io, sync::Arc};
 
-/// A statement was interrupted (ER_QUERY_INTERRUPTED).
+/// ER_QUERY_INTERRUPTED.
 pub const INTERRUPTED: u16 = 1317;
-/// An answer to a ping is never larger.
+/// The size limit for the reply to a ping.
 const PING_LIMIT: usize = 1 << 20;
 
 impl Session {
-    /// Runs a command inside a global transaction: as long as it does, it may be interrupted.
+    /// Runs a command in a global transaction, under the deadlock monitor.
     pub async fn dispatch_interruptible(&mut self, xid: Xid, command: Command) -> Result<(), End> {
-        // A statement among several of one text has its own.
+        // Each statement of a multi-statement has its own gate.
         self.server.close_gate().await?;
         let gate = Arc::new(InterruptGate::new(self.interrupt()));
         let resource = self.resource.clone();
@@ -32,7 +31,7 @@ impl Session {
     }
 
     pub fn interrupt(&self) -> Interrupt {
-        // It is known since the session has entered.
+        // The identity is known since the session entered the global transaction.
         let server_identity = self.server.identity.clone().unwrap_or_default();
         let (mysql, number) = (self.frontend.mysql.clone(), self.server.id);
         Box::new(move || {
@@ -41,8 +40,7 @@ impl Session {
         })
     }
 
-    /// The statement had to yield: the server has only undone that, and the rest of the local transaction goes as after a
-    /// deadlock of its own.
+    /// KILL QUERY undid only the statement. Rolls back the rest, as the server does after its own deadlocks.
     pub async fn abort_deadlock_victim(&mut self, failure: ClientError) -> Result<(), End> {
         self.roll_back_local().await?;
         self.state.aborted = Some(failure);
@@ -51,7 +49,7 @@ impl Session {
 }
 
 impl ServerConnection {
-    /// What the server says of an error; of an interruption for a circle we say what it is.
+    /// Replaces the error of an interrupted deadlock victim with a deadlock error.
     pub async fn translate_error(&mut self, code: u16, payload: Bytes) -> ServerError {
         if code == INTERRUPTED
             && let Some(gate) = &self.gate
@@ -65,12 +63,13 @@ impl ServerConnection {
         ServerError { code, payload }
     }
 
-    /// From here on nothing interrupts it.
+    /// Ends the period in which the statement may be interrupted.
     pub async fn close_gate(&mut self) -> io::Result<()> {
         let Some(gate) = self.gate.take() else { return Ok(()) };
         let met = self.deadlock_error.take().is_some();
         if gate.close().await && !met {
-            // It may have come too late for the statement, and is not to hit the next: whatever it hits is over then.
+            // The interrupt may have missed the statement. A ping absorbs it, so that it cannot hit the next
+            // one.
             self.packets.write(&packet::frames(&[command::PING], 0).0).await?;
             self.packets.packet(PING_LIMIT).await?;
         }

@@ -1,5 +1,5 @@
-//! Several statements in one text, of which some write: each is run by itself, and their answers are put together as the
-//! server would have given them.
+//! Multi-statement queries that contain writes. Each statement runs separately, and the results are merged as
+//! the server would send them.
 
 use super::{Command, End, Session, diagnostics::buffer_reply};
 use crate::wire::mysql::{
@@ -18,22 +18,22 @@ use atone_undo_log::{
 use bytes::Bytes;
 use std::ops::Range;
 
-/// Statements of one text.
+/// The statements of one query.
 pub struct Parts {
-    /// Where they stand.
+    /// Their byte ranges.
     pub ranges: Vec<Range<usize>>,
-    /// A semicolon and a comment stand behind the last: to the server that is an empty statement.
+    /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
     empty: bool,
 }
 
-/// Is there a semicolon in it that does not end it?
+/// Whether there is a semicolon before the end.
 pub fn may_be_multi_statement(text: &[u8]) -> bool {
     text.strip_suffix(b";").unwrap_or(text).contains(&b';')
 }
 
-/// Cuts a text of several statements, where the server surely cuts it at the same places.
+/// Splits a query, if the server definitely splits it at the same places.
 pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
-    // What the server makes of a version comment depends on it.
+    // The meaning of a version comment depends on the server.
     if tokens(text, mode).ok()?.iter().any(|t| t.conditional) {
         return None;
     }
@@ -61,13 +61,13 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         .then_some(Parts { ranges, empty })
 }
 
-/// What is defined by a text that may hold several statements.
+/// Objects whose definition may contain several statements.
 pub const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE"];
 
-/// What may hold semicolons of its own, or asks for a file.
+/// First words of statements that contain semicolons or request a file.
 const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR", "DECLARE", "LOAD"];
 
-/// The server does not understand the text.
+/// ER_PARSE_ERROR.
 pub const SYNTAX: u16 = 1064;
 
 impl Session {
@@ -78,10 +78,10 @@ impl Session {
         command: Command,
     ) -> Result<(), End> {
         if !self.server.multi_statements && parts.ranges.len() > 1 {
-            // The server does not take it, and says so.
+            // The server rejects it with its own error.
             return self.relay(command).await.map(drop);
         }
-        // Without them the comment is a part of the one statement.
+        // Without multi-statements the comment is part of the one statement.
         let empty = parts.empty && self.server.multi_statements;
         let head = command.payload.slice(..command.payload.len() - text.len());
         let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
@@ -94,7 +94,7 @@ impl Session {
                 return Err(End::Done);
             }
             if merged.error == Some(SYNTAX) {
-                // It says what stands behind the mistake.
+                // The server's message quotes the text after the error, up to the end of the query.
                 let rest = self.syntax_error(&text[part.start..]).await?.unwrap_or(autocommit);
                 merged = MergedResults { reply: Vec::new(), number, error: Some(SYNTAX) };
                 if merged.add(&rest, false, deprecate_eof).is_none() {
@@ -114,7 +114,7 @@ impl Session {
         Ok(())
     }
 
-    /// Runs one of them; its whole answer.
+    /// Runs one statement and returns its whole reply.
     async fn part(&mut self, head: &Bytes, text: Bytes) -> Result<Vec<u8>, End> {
         let payload = [head, &text[..]].concat();
         let frames = packet::frames(&payload, 0).0.into();
@@ -125,7 +125,7 @@ impl Session {
         done.map(|()| reply)
     }
 
-    /// The error that the server meets in a text, without running it.
+    /// The server's error for a text, found by preparing it without running it.
     pub async fn syntax_error(&mut self, text: &[u8]) -> Result<Option<Vec<u8>>, End> {
         let prepare = [&[command::STMT_PREPARE], text].concat();
         self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
@@ -141,13 +141,13 @@ impl Session {
     }
 }
 
-/// The number of the error that an answer is.
+/// The error number, if a reply is an error.
 pub fn code_of(result: &[u8]) -> Option<u16> {
     let error = result.get(HEADER..)?.strip_prefix(&[0xff])?;
     error.first_chunk().map(|code| u16::from_le_bytes(*code))
 }
 
-/// Answers put together.
+/// Replies renumbered into one sequence.
 struct MergedResults {
     reply: Vec<u8>,
     number: u8,
@@ -155,10 +155,10 @@ struct MergedResults {
 }
 
 impl MergedResults {
-    /// Adds the answer of one statement, with `more` behind it.
+    /// Appends one statement's reply. `more`: another result follows.
     fn add(&mut self, result: &[u8], more: bool, deprecate_eof: bool) -> Option<()> {
         let mut rest = result;
-        // Definitions and the EOF behind them, then rows.
+        // A result set is column definitions, an optional EOF, then rows.
         let (mut definitions, mut rows, mut continued) = (0_u64, false, false);
         while !rest.is_empty() {
             let (length, _) = packet::header(rest)?;
@@ -191,7 +191,7 @@ impl MergedResults {
                 _ if rows => None,
                 Some(0x00) => Some(OkPacket::read(body)?.status_at),
                 _ => {
-                    // With an EOF behind them there is one frame more.
+                    // The EOF after the definitions is one more frame.
                     definitions = Reader(body).lenenc()? + u64::from(!deprecate_eof);
                     None
                 }

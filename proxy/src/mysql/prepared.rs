@@ -1,4 +1,4 @@
-//! The session's prepared statements: their texts, and what was sent ahead of their executions.
+//! The session's prepared statements: their text, parameter types and long data.
 
 use super::{Command, End, Session, session_settings::Epochs};
 use crate::wire::mysql::{
@@ -9,19 +9,19 @@ use atone_undo_log::control::Control;
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
-/// Bytes of long data kept per session; a statement that was sent more is not executed inside a global transaction.
+/// The long data kept per session. A statement that exceeds it is refused in a global transaction.
 const LONG_DATA_LIMIT: usize = 64 << 20;
 
-/// A number that no statement has.
+/// An id that no statement has.
 const NO_STATEMENT: u32 = u32::MAX - 1;
 
 #[derive(Default)]
 pub struct Statements {
     known: HashMap<u32, Prepared>,
     long_data: usize,
-    /// The one that was prepared last, unless that failed.
+    /// The last statement prepared, unless that failed.
     last: Option<u32>,
-    /// One was prepared whose text was too large to be held.
+    /// A statement was prepared whose text was too large to keep.
     pub has_oversized: bool,
     /// Statements prepared with the SQL command PREPARE, by name: the context epoch at that time, and the text.
     pub by_name: BTreeMap<String, (u64, Bytes)>,
@@ -32,17 +32,17 @@ struct Prepared {
     params: u16,
     control: Option<Control>,
     types: Vec<ParamType>,
-    /// The server has not seen them: the execution that bound them was refused before.
-    uncaptured: bool,
+    /// The server has not seen `types`, because the execution that sent them was refused.
+    types_unsent: bool,
     long: Vec<Option<Vec<u8>>>,
     too_long: bool,
     reading: Epochs,
 }
 
 impl Statements {
-    /// `reading` counts the changes of schema and sql_mode, and those of the character set: the text means what it meant when it was prepared.
+    /// Records a prepared statement, with the settings epochs that decide its meaning.
     pub fn prepared(&mut self, id: u32, params: u16, text: Bytes, control: Option<Control>, reading: Epochs) {
-        // A slice would keep the whole read buffer alive for as long as the statement.
+        // Copy the text: a slice would keep the whole read buffer alive.
         let text = Bytes::copy_from_slice(&text);
         let long = vec![None; usize::from(params)];
         self.last = Some(id);
@@ -53,7 +53,7 @@ impl Statements {
                 params,
                 control,
                 types: Vec::new(),
-                uncaptured: false,
+                types_unsent: false,
                 long,
                 too_long: false,
                 reading,
@@ -61,12 +61,12 @@ impl Statements {
         );
     }
 
-    /// The proxy has refused to prepare one: nothing is the last.
+    /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
     pub fn refused(&mut self) {
         self.last = Some(NO_STATEMENT);
     }
 
-    /// MariaDB knows the statement that was prepared last by -1, too, so that clients need not wait for its number.
+    /// Resolves the id -1, which on MariaDB means the last prepared statement.
     pub fn numbered(&self, command: Command) -> Command {
         let names = [
             command::STMT_EXECUTE,
@@ -85,7 +85,7 @@ impl Statements {
         }
     }
 
-    /// Follows the commands that say something about prepared statements.
+    /// Follows the commands that affect prepared statements.
     pub fn note(&mut self, payload: &[u8]) {
         match payload.first() {
             Some(&command::STMT_PREPARE) => self.last = None,
@@ -101,7 +101,7 @@ impl Statements {
         }
     }
 
-    /// What was sent ahead was too large to look into.
+    /// Records long data that was too large to keep.
     pub fn too_long(&mut self, payload: &[u8]) {
         let id = params::statement_id(payload);
         let id = if id == Some(u32::MAX) { self.last } else { id };
@@ -127,7 +127,7 @@ impl Statements {
         }
     }
 
-    /// After an execution or a reset the server has forgotten what was sent ahead.
+    /// The server discards long data after an execution or a reset.
     pub fn forget_long_data(&mut self, payload: &[u8]) {
         let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) else {
             return;
@@ -136,7 +136,7 @@ impl Statements {
         prepared.too_long = false;
     }
 
-    /// Was a parameter of the next execution sent ahead? The server has it for one only.
+    /// Whether the next execution has long data. Such an execution cannot be repeated.
     pub fn sent_ahead(&self, payload: &[u8]) -> bool {
         let known = params::statement_id(payload).and_then(|id| self.known.get(&id));
         known.is_some_and(|p| p.too_long || p.long.iter().any(Option::is_some))
@@ -150,12 +150,12 @@ impl Statements {
         self.known.get(&params::statement_id(payload)?)?.control.clone()
     }
 
-    /// The counts of these changes when it was prepared.
+    /// The settings epochs at which it was prepared.
     pub fn reading(&self, payload: &[u8]) -> Option<Epochs> {
         self.known.get(&params::statement_id(payload)?).map(|p| p.reading)
     }
 
-    /// Remembers what an execution that is only relayed binds: later ones may leave the types out.
+    /// Records the parameter types of a relayed execution. Later ones may omit them.
     pub fn note_types(&mut self, payload: &[u8], attributes: bool) {
         let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) else {
             return;
@@ -167,26 +167,26 @@ impl Statements {
         }
     }
 
-    /// Was an execution sent to the server? If not, the next one must bring the types that it brought.
+    /// Records whether an execution reached the server. If not, the next one must carry its types.
     pub fn executed(&mut self, payload: &[u8], sent: bool) {
         if let Some(prepared) = params::statement_id(payload).and_then(|id| self.known.get_mut(&id)) {
-            prepared.uncaptured = !sent;
+            prepared.types_unsent = !sent;
         }
     }
 
-    /// An execution as the server needs it, if that is not as it came.
+    /// The execution with the types added, if the server has not seen them.
     pub fn with_unseen_types(&self, payload: &[u8], attributes: bool) -> Option<Vec<u8>> {
         let prepared =
-            self.known.get(&params::statement_id(payload)?).filter(|prepared| prepared.uncaptured)?;
+            self.known.get(&params::statement_id(payload)?).filter(|prepared| prepared.types_unsent)?;
         params::with_types(payload, usize::from(prepared.params), attributes, &prepared.types)
     }
 
-    /// An execution passed that was too large to look into.
+    /// An execution was too large to inspect, so any types may have changed.
     pub fn forget_types(&mut self) {
         self.known.values_mut().for_each(|p| p.types.clear());
     }
 
-    /// The parameters of an execution; also remembers their types for the next. None: they cannot be read.
+    /// Decodes an execution's parameters, and remembers their types. `None`: they cannot be decoded.
     pub fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
         let prepared = self.known.get_mut(&params::statement_id(payload)?)?;
         if prepared.too_long {
@@ -198,8 +198,8 @@ impl Statements {
 }
 
 impl Session {
-    /// An execution may be refused before the server has seen it. It would have remembered the types of parameters, which
-    /// clients send once, and forgotten what was sent ahead.
+    /// Runs an execution that the proxy may refuse. The server must end up as if it had seen it: knowing the
+    /// parameter types, which clients send only once, and without the long data.
     pub async fn dispatch_execution(&mut self, mut command: Command) -> Result<(), End> {
         let attributes = self.server.capabilities & capability::QUERY_ATTRIBUTES != 0;
         if let Some(payload) = self.statements.with_unseen_types(&command.payload, attributes) {

@@ -1,4 +1,4 @@
-//! Passing a command on and its reply back, byte for byte.
+//! Relays commands and replies byte for byte.
 
 use super::{Command, End, ServerConnection, interrupt::INTERRUPTED, isolation::local_writes::outside};
 use crate::{
@@ -11,24 +11,23 @@ use crate::{
 };
 use std::io;
 
-/// A frame that ends a reply is never larger.
+/// The size limit for a reply's final frame.
 const END_LIMIT: usize = 1 << 20;
-/// A command too large to look into: it may hold anything.
+/// Stands in for an uninspected command, which may be a multi-statement.
 pub const LARGE: &[u8] = b"\x03;;";
 
-/// Commands whose answers tell how the local transaction fares.
+/// Commands whose replies carry transaction state tracking.
 const TRACKED_COMMANDS: [u8; 5] =
     [command::QUERY, command::STMT_EXECUTE, command::PING, command::INIT_DB, command::STMT_RESET];
 
-/// What was relayed.
+/// A summary of a relayed reply.
 pub struct Relayed {
-    /// What the reply said.
     pub outcome: Outcome,
-    /// How many rows it had.
+    /// The number of rows.
     pub rows: u64,
 }
 
-/// Relays the reply to a whole command.
+/// Relays the reply to a buffered command.
 pub async fn relay_reply(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -56,8 +55,8 @@ pub async fn relay_reply(
     Ok(relayed)
 }
 
-/// The same of a command of which the last frame of the reply, which says how it ended, is not passed on yet but given
-/// back: the payload and its number. What is `ours` is told as if no local transaction were open.
+/// Relays a command and its reply, but returns the final packet instead of sending it. With `ours`, the
+/// status flags hide the proxy's transaction.
 pub async fn relay_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -69,7 +68,7 @@ pub async fn relay_but_end(
     reply_but_end(client, server, Expect::Results, ours).await
 }
 
-/// The same of what was sent already.
+/// Like [`relay_but_end`], for a command that was already sent.
 pub async fn reply_but_end(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -106,7 +105,7 @@ pub async fn reply_but_end(
     }
 }
 
-/// The last packet of a reply.
+/// Reads a reply's final packet.
 async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result<Packet> {
     let mut end = server.packets.packet(END_LIMIT).await?;
     if let Some(code) = tracker.outcome.error {
@@ -116,7 +115,7 @@ async fn end(server: &mut ServerConnection, tracker: &mut Tracker) -> io::Result
     Ok(end)
 }
 
-/// Relays a command whose first frame is announced but not read yet.
+/// Streams a command whose first frame has not been read yet, and relays its reply.
 pub async fn relay_large(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -131,7 +130,7 @@ pub async fn relay_large(
     }
 }
 
-/// Moves a large command from the client to the server.
+/// Streams a large command to the server.
 pub async fn pass_frames(
     client: &mut Packets,
     server: &mut ServerConnection,
@@ -149,7 +148,7 @@ pub async fn pass_frames(
     }
 }
 
-/// Moves one frame from the front of `from`, as it arrives.
+/// Streams one frame.
 async fn pass_frame(from: &mut Packets, to: &mut Packets, length: usize) -> io::Result<()> {
     let mut left = HEADER + length;
     while left > 0 {
@@ -182,7 +181,7 @@ async fn reply(client: &mut Packets, server: &mut ServerConnection, expect: Expe
     }
 }
 
-/// Passes on what is not the end.
+/// Forwards a part of a reply that is not its end.
 async fn progressed(
     progress: Progress,
     tracker: &mut Tracker,
@@ -208,7 +207,7 @@ async fn progressed(
     Ok(())
 }
 
-/// LOCAL INFILE: the client's frames up to an empty one.
+/// LOCAL INFILE: streams the client's frames up to an empty one.
 async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::Result<()> {
     loop {
         client.fill_to(HEADER).await?;
@@ -220,7 +219,7 @@ async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::R
     }
 }
 
-/// After a command we do not know (replication, cloning) both directions are copied until one side ends.
+/// After an unknown command, such as replication or clone, copies both directions until one side closes.
 async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
     loop {
         let (waiting, statement_text) = (client.arrived().len(), server.packets.arrived().len());

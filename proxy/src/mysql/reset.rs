@@ -1,4 +1,5 @@
-//! COM_RESET_CONNECTION and COM_CHANGE_USER: the server rolls back and forgets the session; so do we, when it has.
+//! COM_RESET_CONNECTION and COM_CHANGE_USER. The proxy resets its session state once the server has reset its
+//! own.
 
 use super::{
     Command, End, QueryResult, Session,
@@ -23,7 +24,7 @@ impl Session {
     }
 
     pub async fn change_user(&mut self, command: Command) -> Result<(), End> {
-        // User, password, schema are separated by zeros.
+        // User, password and schema are separated by NUL bytes.
         let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
         if command.payload.windows(7).any(schema) {
             return self.fail(&ClientError::reserved_schema()).await;
@@ -55,8 +56,8 @@ impl Session {
         Ok(())
     }
 
-    /// MariaDB goes on under the old account, with all else of the session forgotten; MySQL closes the connection. ERR
-    /// packets carry no status.
+    /// After a failed COM_CHANGE_USER, MariaDB keeps the old account with a reset session, and MySQL
+    /// disconnects. ERR packets carry no status flags.
     async fn status_when_refused(&mut self) -> Result<u16, End> {
         let ping = packet::frames(&[command::PING], 0).0;
         match self.server.run_raw(&ping).await {

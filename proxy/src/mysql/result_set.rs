@@ -3,7 +3,7 @@
 use super::server::text_row;
 use crate::wire::mysql::packet::{self, HEADER, Reader};
 
-/// Walks over the payloads of frames, which are all small.
+/// Visits each frame's payload. All frames must be small.
 pub fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()>) -> Option<()> {
     let mut at = 0;
     while at < bytes.len() {
@@ -15,7 +15,7 @@ pub fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()
     Some(())
 }
 
-/// Takes an answer apart: how many columns it has, and its frames, each with its number.
+/// Splits a reply into its column count and its frames.
 fn frames_of(result: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     let mut rest = result;
     let mut frames = Vec::new();
@@ -28,7 +28,7 @@ fn frames_of(result: &[u8]) -> Option<(usize, Vec<&[u8]>)> {
     Some((usize::try_from(columns).ok()?, frames))
 }
 
-/// An answer of one row in which these columns have these numbers.
+/// Replaces these columns in a one-row result.
 pub fn with_values(
     result: &[u8],
     values: &[(usize, i64)],
@@ -57,7 +57,7 @@ pub fn with_values(
     Some(reply)
 }
 
-/// A binary row of numbers of eight bytes, some of them replaced.
+/// Replaces columns in a binary row of 8-byte integers.
 fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Vec<u8>> {
     let start = 1 + (columns + 9) / 8;
     let mut row = row.to_vec();
@@ -70,13 +70,13 @@ fn numbers_row(row: &[u8], columns: usize, values: &[(usize, i64)]) -> Option<Ve
     Some(row)
 }
 
-/// How many rows an answer has.
+/// The number of rows in a result.
 pub fn rows_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     let (columns, frames) = frames_of(result)?;
     i64::try_from(frames.len()).ok()?.checked_sub_unsigned(columns as u64 + 2 + u64::from(!deprecate_eof))
 }
 
-/// The number in an answer of one row and column.
+/// The integer in a result of one row and one column.
 pub fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     let (columns, frames) = frames_of(result)?;
     let frame = frames.get(columns + 1 + usize::from(!deprecate_eof))?;
@@ -84,7 +84,7 @@ pub fn count_in(result: &[u8], deprecate_eof: bool) -> Option<i64> {
     std::str::from_utf8(row.first()?.as_deref()?).ok()?.parse().ok()
 }
 
-/// An answer without the rows behind the first so many.
+/// A result truncated to `most` rows.
 pub fn first_rows(result: &[u8], most: usize, deprecate_eof: bool) -> Option<Vec<u8>> {
     let (columns, mut frames) = frames_of(result)?;
     let end = frames.pop()?;

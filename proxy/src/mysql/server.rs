@@ -1,5 +1,5 @@
-//! Our own questions on the application's database connection: sent between its statements, read to the end, and
-//! never seen by it.
+//! A session's connection to the server, and the proxy's own queries on it. They run between the client's
+//! statements, and the client never sees their results.
 
 use super::tracking::StateTracker;
 use crate::{
@@ -17,51 +17,46 @@ use crate::{
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
 
-/// An answer packet that is larger than this breaks the connection.
+/// A larger packet from the server closes the connection.
 const PACKET_LIMIT: usize = 1 << 30;
-/// Bytes of rows that one image may hold.
+/// The size limit for the rows of one result.
 const IMAGE_BYTES: usize = 256 << 20;
-/// So much fits into the socket's buffers: the server does not read while it writes.
+/// This much fits into the socket buffers. The server does not read while it writes.
 const PIPELINE_LIMIT: usize = 16 << 10;
 
-/// Turns several statements in one query on, and off.
+/// COM_SET_OPTION payloads that enable and disable multi-statements.
 const ON: [u8; 3] = [command::SET_OPTION, 0, 0];
 const OFF: [u8; 3] = [command::SET_OPTION, 1, 0];
 
-/// After so long without an answer it is found out whether there will be one.
+/// After this much silence the proxy probes whether another result will come.
 const SILENCE: Duration = Duration::from_secs(1);
-/// What the server says when a statement was killed, 1317.
+/// The server's ERR payload for a killed statement (1317).
 const KILLED: &[u8] = b"\xff\x25\x05#70100Query execution was interrupted";
 
-/// Errors of a statement that was killed, and of one that took too long.
+/// Errors of a statement that was killed or timed out.
 pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
-/// So often a ROLLBACK is tried.
+/// How often a killed ROLLBACK is retried.
 const MAX_ROLLBACKS: usize = 50;
 
-/// Asks what FOUND_ROWS() is.
 pub const FOUND_ROWS: &str = "SELECT FOUND_ROWS()";
 
 /// A row in the text protocol.
 pub type TextRow = Vec<Option<Vec<u8>>>;
 
-/// One result.
+/// The result of one query.
 #[derive(Debug)]
 pub enum QueryResult {
-    /// No rows.
     Ok(OkPacket, Bytes),
-    /// Rows.
     Rows(Vec<TextRow>),
-    /// More rows, or bytes of rows, than allowed; all were read.
+    /// The rows exceeded a limit, and were discarded.
     TooMany,
-    /// An error.
     Error(ServerError),
 }
 
-/// The application's database connection.
+/// The session's database connection.
 pub struct ServerConnection {
-    /// Its packets.
     pub packets: Packets,
-    /// What client and server agreed on.
+    /// The capabilities that client and server agreed on.
     pub capabilities: u32,
     /// The server's id of this connection.
     pub id: u64,
@@ -69,31 +64,32 @@ pub struct ServerConnection {
     pub identity: Option<Arc<str>>,
     /// How the client authenticated.
     pub auth_method: Method,
-    /// Several statements in one query are allowed, as the client asked for.
+    /// The client has enabled multi-statements.
     pub multi_statements: bool,
-    /// The same as the server has it, which we turn on and leave so until it would make a difference; None: not known.
+    /// Whether they are enabled on the server. The proxy enables them and leaves them on until the client
+    /// could notice. `None`: unknown.
     pub server_multi: Option<bool>,
-    /// They were turned on with what was sent last.
+    /// The last write enabled them, and that reply is still unread.
     turns_on: bool,
-    /// What FOUND_ROWS() is to the application, where our own questions may have changed it.
+    /// FOUND_ROWS() as the client must see it, if the proxy's queries may have changed it.
     pub found: Option<i64>,
-    /// How the local transaction fares.
+    /// Transaction state tracking.
     pub tracked: StateTracker,
-    /// Rows that one answer may hold.
+    /// The most rows in one result.
     pub row_limit: usize,
 
-    /// A prepared statement was sent to be executed; for whoever sets it to false before.
+    /// Set whenever a COM_STMT_EXECUTE is sent. The caller clears it first.
     pub executed: bool,
-    /// The number of the last packet of an answer to us.
+    /// The sequence id of the last packet read.
     sequence: u8,
-    /// What may interrupt the statement that runs.
+    /// Set while the running statement may be interrupted.
     pub gate: Option<Arc<InterruptGate>>,
-    /// It was interrupted for a circle, and what the client is told.
+    /// The client's error, if the statement was interrupted as a deadlock victim.
     pub deadlock_error: Option<ClientError>,
 }
 
 impl ServerConnection {
-    /// A connection that has been signed in.
+    /// Wraps an authenticated connection.
     pub fn new(packets: Packets, capabilities: u32, id: u64, auth_method: Method, row_limit: usize) -> Self {
         let multi_statements = capabilities & MULTI_STATEMENTS != 0;
         let server_multi = Some(multi_statements);
@@ -126,19 +122,19 @@ impl ServerConnection {
         payload
     }
 
-    /// Questions as they are sent, one behind the other.
+    /// The frames for a series of queries.
     pub fn frames_of<Q: AsRef<str>>(&self, queries: &[Q]) -> Vec<u8> {
         queries.iter().flat_map(|query| packet::frames(&self.query_payload(query.as_ref()), 0).0).collect()
     }
 
-    /// Asks several questions, each with one answer; in one go when they are small. What FOUND_ROWS() was before them is
-    /// kept.
+    /// Runs queries with one result each, pipelined if they are small. It preserves FOUND_ROWS() for the
+    /// client.
     pub async fn query<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
         let small = queries.iter().map(|q| q.as_ref().len()).sum::<usize>() <= PIPELINE_LIMIT;
         self.query_with(queries, small).await
     }
 
-    /// The same in one go, however long they are. Their answers must not be large.
+    /// Like [`Self::query`], but always pipelined. The results must be small.
     pub async fn query_pipelined<Q: AsRef<str>>(&mut self, queries: &[Q]) -> io::Result<Vec<QueryResult>> {
         self.query_with(queries, true).await
     }
@@ -157,7 +153,7 @@ impl ServerConnection {
         Ok(results)
     }
 
-    /// The answer to [`FOUND_ROWS`]. If it followed others of our questions, it is known already.
+    /// Stores the result of [`FOUND_ROWS`], unless an earlier value is already saved.
     pub fn note_found(&mut self, result: QueryResult) {
         if let (None, QueryResult::Rows(rows)) = (self.found, result) {
             let text = rows.into_iter().next().and_then(|row| row.into_iter().next()).flatten();
@@ -165,7 +161,7 @@ impl ServerConnection {
         }
     }
 
-    /// Writes several commands at once, and keeps the answers that come meanwhile.
+    /// Writes pipelined commands, buffering any replies that arrive meanwhile.
     pub async fn write(&mut self, all: &[u8]) -> io::Result<()> {
         match all.len() <= PIPELINE_LIMIT {
             true => self.packets.write(all).await,
@@ -186,13 +182,13 @@ impl ServerConnection {
         Ok(results)
     }
 
-    /// Asks one question.
+    /// Runs one query.
     pub async fn query_one(&mut self, sql: &str) -> io::Result<QueryResult> {
         Ok(self.query(&[sql]).await?.remove(0))
     }
 
-    /// Rolls the local transaction back. A ROLLBACK that is killed may leave it open (on MariaDB), and the next BEGIN would commit
-    /// it: then it is said again, and in the end the connection is given up.
+    /// Rolls the transaction back. On MariaDB a killed ROLLBACK may leave it open, and the next BEGIN would
+    /// commit it. So it is retried, and finally the connection is closed.
     pub async fn roll_back(&mut self) -> io::Result<QueryResult> {
         let ping = packet::frames(&[command::PING], 0).0;
         for _ in 0..MAX_ROLLBACKS {
@@ -211,27 +207,27 @@ impl ServerConnection {
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "every ROLLBACK was killed"))
     }
 
-    /// Runs statements in one message, of which each is run only if those before it succeeded; their answers, up to
-    /// the first error.
+    /// Runs a multi-statement. Returns the results up to the first error.
     pub async fn run_together(&mut self, sql: &str) -> io::Result<Vec<QueryResult>> {
         let payload = self.query_payload(sql);
         self.run_payload(&payload, &[]).await
     }
 
-    /// The same with the whole COM_QUERY, and `behind` it other commands, whose answers are still to be read.
+    /// Like [`Self::run_together`], for a whole COM_QUERY payload. The replies to the commands in `behind`
+    /// stay unread.
     pub async fn run_payload(&mut self, payload: &[u8], behind: &[u8]) -> io::Result<Vec<QueryResult>> {
         self.send_payload(&[], payload, behind).await?;
         self.multi_results(behind).await
     }
 
-    /// Sends a COM_QUERY of several statements, and commands before it and behind it.
+    /// Sends a multi-statement, with other commands before and after it.
     pub async fn send_payload(&mut self, before: &[u8], payload: &[u8], behind: &[u8]) -> io::Result<()> {
         self.turns_on = self.server_multi != Some(true);
         let on = if self.turns_on { packet::frames(&ON, 0).0 } else { Vec::new() };
         self.write(&[before, &on, &packet::frames(payload, 0).0, behind].concat()).await
     }
 
-    /// The answers to its text, when those to what was before it are read.
+    /// Reads the multi-statement's results, once those of the commands before it are read.
     pub async fn multi_results(&mut self, behind: &[u8]) -> io::Result<Vec<QueryResult>> {
         if std::mem::take(&mut self.turns_on) {
             self.packets.packet(PACKET_LIMIT).await?;
@@ -244,8 +240,8 @@ impl ServerConnection {
             if !more {
                 break;
             }
-            // KILL QUERY between two statements ends the text, and the server says no word of it: what is heard next answers
-            // another command. Without one behind there must come one, which changes nothing that could be asked for.
+            // A KILL QUERY between two statements ends the query silently, and the next packet belongs to
+            // another command. If none follows, send one that has no side effects.
             if behind.is_empty() && !asked && self.is_silent().await {
                 self.packets.write(&packet::frames(&[command::STATISTICS], 0).0).await?;
                 asked = true;
@@ -262,19 +258,18 @@ impl ServerConnection {
         Ok(results)
     }
 
-    /// Does the server say nothing for a while?
+    /// Whether the server sends nothing for [`SILENCE`].
     async fn is_silent(&mut self) -> bool {
         tokio::time::timeout(SILENCE, self.packets.fill_to(packet::HEADER)).await.is_err()
     }
 
-    /// One packet.
     async fn next(&mut self) -> io::Result<Bytes> {
         let packet = self.packets.packet(PACKET_LIMIT).await?;
         self.sequence = packet.sequence;
         Ok(packet.payload)
     }
 
-    /// Before a command of the client's: what holds several statements, or may, must find them allowed or not as it wants.
+    /// Restores the client's multi-statement option before a query for which it may matter.
     pub async fn restore_multi_statements(&mut self, payload: &[u8]) -> io::Result<()> {
         if self.multi_statements || self.server_multi != Some(true) {
             return Ok(());
@@ -284,7 +279,7 @@ impl ServerConnection {
         if run_multi_statement { self.give_back_multi_statements().await } else { Ok(()) }
     }
 
-    /// Turns several statements in one query off again, if we turned them on.
+    /// Disables multi-statements if only the proxy enabled them.
     pub async fn give_back_multi_statements(&mut self) -> io::Result<()> {
         if self.server_multi == Some(true) && !self.multi_statements {
             self.packets.write(&packet::frames(&OFF, 0).0).await?;
@@ -294,28 +289,30 @@ impl ServerConnection {
         Ok(())
     }
 
-    /// Sends a command's frames as the application made them, and reads its one answer.
+    /// Sends a client's command unchanged and reads its one result.
     pub async fn run_raw(&mut self, frames: &[u8]) -> io::Result<QueryResult> {
         self.restore_multi_statements(frames.get(packet::HEADER..).unwrap_or_default()).await?;
         self.send(frames).await?;
         self.single_result().await
     }
 
-    /// Sends what came from the client, perhaps with more behind it.
+    /// Sends a client's frames, possibly followed by more.
     pub async fn send(&mut self, frames: &[u8]) -> io::Result<()> {
         self.executed |= frames.get(packet::HEADER) == Some(&command::STMT_EXECUTE);
         self.packets.write(frames).await
     }
 
-    /// An answer that no other follows. If one did, every later answer would be taken for another question's.
+    /// Reads a result that must be the last. A further one would be mistaken for the next query's.
     pub async fn single_result(&mut self) -> io::Result<QueryResult> {
         match self.result().await? {
             (result, false) => Ok(result),
-            (_, true) => Err(io::Error::new(io::ErrorKind::InvalidData, "a second answer to one question")),
+            (_, true) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected second result for one query"))
+            }
         }
     }
 
-    /// So many answers to as many questions.
+    /// Reads the results of `count` queries.
     pub async fn results(&mut self, count: usize) -> io::Result<Vec<QueryResult>> {
         let mut results = Vec::with_capacity(count);
         for _ in 0..count {
@@ -324,7 +321,7 @@ impl ServerConnection {
         Ok(results)
     }
 
-    /// One answer, and whether another follows.
+    /// Reads one result, and whether another follows.
     async fn result(&mut self) -> io::Result<(QueryResult, bool)> {
         let malformed = |what| io::Error::new(io::ErrorKind::InvalidData, what);
         let first = self.next().await?;
@@ -383,7 +380,7 @@ impl ServerConnection {
     }
 }
 
-/// Puts [`FOUND_ROWS`] before the first question that changes what that is, if it is not known; where?
+/// Inserts [`FOUND_ROWS`] before the first SELECT, unless the value is `known`. Returns its position.
 pub fn with_found(queries: &mut Vec<&str>, known: Option<i64>) -> Option<usize> {
     let counts = |query: &&str| query.starts_with("SELECT");
     let at = queries.iter().position(counts).filter(|_| known.is_none())?;
@@ -391,7 +388,7 @@ pub fn with_found(queries: &mut Vec<&str>, known: Option<i64>) -> Option<usize> 
     Some(at)
 }
 
-/// A row of text, cut into its columns.
+/// Splits a text row into its columns.
 pub fn text_row(payload: &[u8], columns: usize) -> Option<TextRow> {
     let mut reader = Reader(payload);
     let mut row = Vec::with_capacity(columns);

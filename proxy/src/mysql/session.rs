@@ -28,17 +28,17 @@ use bytes::Bytes;
 use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
-/// A command that is larger than this is relayed in pieces outside a global transaction.
+/// Outside a global transaction, larger commands may be streamed.
 const WHOLE_COMMAND: usize = 1 << 20;
-/// A statement inside a global transaction may not be larger.
+/// The size limit for a statement in a global transaction.
 pub const STATEMENT_LIMIT: usize = 64 << 20;
 
-/// Why a conversation ended.
+/// Why a session ended.
 #[derive(Debug)]
 pub enum End {
-    /// The client said goodbye or went away, or we are stopping.
+    /// The client quit or disconnected, or the proxy is shutting down.
     Done,
-    /// A connection broke.
+    /// An I/O error.
     Broken(io::Error),
 }
 
@@ -48,12 +48,11 @@ impl From<io::Error> for End {
     }
 }
 
-/// A command, whole.
+/// A complete client command.
 #[derive(Clone)]
 pub struct Command {
-    /// Its frames as they came.
+    /// Its frames as received.
     pub frames: Bytes,
-    /// Its payload.
     pub payload: Bytes,
 }
 
@@ -105,7 +104,7 @@ impl Session {
         }
     }
 
-    /// Serves the client until one side ends, or until we stop and it is between local transactions.
+    /// Serves the client until a side disconnects, or until `stop` between local transactions.
     pub async fn run(mut self, stop: CancellationToken) {
         let end = loop {
             match self.next(&stop).await {
@@ -116,11 +115,11 @@ impl Session {
         match end {
             End::Done => {}
             End::Broken(error) => {
-                tracing::debug!(resource = self.resource.backend.name(), %error, "a session broke");
+                tracing::debug!(resource = self.resource.backend.name(), %error, "session ended with an I/O error");
                 self.resource.backend.doubt();
             }
         }
-        // A branch that was not settled is rolled back by the server when its connection ends.
+        // The server rolls back an uncommitted branch when its connection closes.
         self.client.close().await;
         self.server.packets.close().await;
     }
@@ -150,7 +149,8 @@ impl Session {
         self.dispatch(Command { frames, payload }).await
     }
 
-    /// Waits for the first bytes of a command; what the server says meanwhile (it is closing) goes to the client.
+    /// Waits for the next command. Anything that the server sends meanwhile is a closing error, and goes to
+    /// the client.
     async fn wait_for_command(&mut self, stop: &CancellationToken) -> Result<(), End> {
         while self.client.arrived().len() < packet::HEADER {
             let idle = !self.state.in_transaction() && self.branch.is_none();
@@ -165,7 +165,7 @@ impl Session {
                         return Err(End::Done)
                     }
                 }
-                // As a server that shuts down: it says nothing to whom it owes no answer.
+                // Like a server that shuts down, close an idle connection without a message.
                 () = stop.cancelled(), if idle => return Err(End::Done),
                 () = self.binding.rolled_back(), if !idle && self.binding.is_bound() => {
                     self.roll_back_local().await?;
@@ -190,7 +190,7 @@ impl Session {
             command::RESET_CONNECTION => return self.reset(command).await,
             command::CHANGE_USER => return self.change_user(command).await,
             command::STMT_PREPARE => return self.prepare(command).await,
-            // Which leaves what could be asked for, and is not answered.
+            // This has no reply and preserves the diagnostics.
             command::STMT_CLOSE => return Ok(self.server.send(&command.frames).await?),
             command::INIT_DB => {
                 self.settings.note_effect(scan::Effect::Reading, Some(&command.payload));
@@ -244,7 +244,8 @@ impl Session {
         }
     }
 
-    /// Outside a global transaction: only our own functions and our own schema are not simply relayed.
+    /// Outside a global transaction: handles control statements, the schema `atone` and local writes, and
+    /// relays the rest.
     async fn dispatch_local(&mut self, mut command: Command) -> Result<(), End> {
         let mut effect = scan::Effect::None;
         match command.code() {
@@ -282,7 +283,7 @@ impl Session {
                 }
                 let text = self.statements.text(&command.payload);
                 effect = text.as_ref().map_or(scan::Effect::None, |text| scan::effect(text));
-                // With its parameters, behind the statement's number.
+                // Include the parameters, which follow the statement id.
                 let sets = text.as_ref().filter(|_| effect != scan::Effect::None);
                 let statement_text =
                     sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
@@ -308,18 +309,18 @@ impl Session {
             self.statements.forget_long_data(&payload);
         }
         if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
-            // It may have been DDL: other sessions are not to wait for the catalogue to be asked again by itself.
+            // It may have been DDL. Other sessions must not wait for the catalog cache to expire.
             self.frontend.mysql.catalogue.forget();
         }
         Ok(())
     }
 
-    /// Where the text of a COM_QUERY begins.
+    /// The offset of the SQL text in a COM_QUERY.
     pub fn text_at(&self, command: &Command) -> Option<usize> {
         params::query_text(&command.payload, self.server.capabilities & capability::QUERY_ATTRIBUTES != 0)
     }
 
-    /// COM_STMT_PREPARE: the text is remembered under the id that the server gives.
+    /// COM_STMT_PREPARE. The text is stored under the id that the server assigns.
     async fn prepare(&mut self, command: Command) -> Result<(), End> {
         let text = command.payload.slice(1..);
         let mut sent = command;
@@ -350,7 +351,7 @@ impl Session {
         Ok(())
     }
 
-    /// Answers the client with an error of ours.
+    /// Sends one of the proxy's own errors.
     pub async fn fail(&mut self, failure: &ClientError) -> Result<(), End> {
         let xid = self.binding.xid().map(tracing::field::display);
         tracing::debug!(xid, resource = self.resource.backend.name(), %failure, "refused");
@@ -358,12 +359,12 @@ impl Session {
         self.send_reply(&failure.payload()).await
     }
 
-    /// Answers the client with one packet, an OK or an error.
+    /// Sends a reply of one OK or ERR packet.
     pub async fn send_reply(&mut self, payload: &[u8]) -> Result<(), End> {
         self.send_last_packet(payload, self.state.reply_sequence).await
     }
 
-    /// The last packet of an answer, which has this number.
+    /// Sends a reply's final packet with this sequence id.
     pub async fn send_last_packet(&mut self, payload: &[u8], number: u8) -> Result<(), End> {
         let payload = self.server.tracked.send_reply(payload);
         Ok(self.client.send(&payload, number).await?)

@@ -1,5 +1,4 @@
-//! What of the session's settings decides how its statements are read, asked from the server when it may have
-//! changed.
+//! The session variables that decide how statements are parsed and captured.
 
 use super::{
     isolation::read_kind::WAIT,
@@ -13,54 +12,50 @@ use atone_undo_log::{
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
 
-/// The settings, as of the last look.
+/// Their values at the last query.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// How text is read.
+    /// The lexer mode.
     pub mode: SqlMode,
-    /// The whole of sql_mode.
     pub sql_mode: String,
-    /// 0 in an auto-increment column is a 0.
     pub no_auto_value_on_zero: bool,
-    /// The character set of the client's text.
+    /// `character_set_client`.
     pub charset: String,
-    /// The distance of generated keys.
+    /// The step between generated keys.
     pub auto_increment_increment: u64,
-    /// The largest query.
     pub max_allowed_packet: usize,
-    /// Who the server says is signed in.
+    /// CURRENT_USER().
     pub account: String,
-    /// The default schema.
     pub schema: Option<String>,
-    /// How long it queues for global locks, if it says so.
+    /// `@atone_lock_wait_ms`, if it is set.
     pub lock_wait: Option<Duration>,
-    /// Why no statement of this session can be read surely, if so.
+    /// Why these settings rule out capture, if they do.
     pub unreadable: Option<Unsupported>,
-    /// A query returns no more rows.
+    /// `sql_select_limit`.
     select_limit: String,
-    /// The character set of literals.
+    /// `character_set_connection`.
     connection: String,
-    /// That of results; empty: each as it is stored.
+    /// `character_set_results`; empty for NULL.
     results: String,
 }
 
-/// The question that they answer, in bytes that are the same whatever character set the client wants its results in.
+/// Returns the settings as binary strings, which `character_set_results` does not affect.
 pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
     CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
     CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY)";
 
-/// So often they are asked again.
+/// How often a killed settings query is retried.
 const MAX_ATTEMPTS: usize = 50;
 
-/// A quote or backslash may be the second byte of a character in these.
+/// Character sets in which a quote or backslash may be the second byte of a character.
 const UNREADABLE: [&str; 5] = ["big5", "cp932", "gbk", "sjis", "gb18030"];
 
 impl Settings {
-    /// How many the answer to [`QUERY`] has.
+    /// The number of columns of [`QUERY`].
     pub const COLUMNS: usize = 10;
 
-    /// All that decides how statements are read and what they do, as the server tells it.
+    /// All values in one string, as the server computes it for comparison.
     pub fn fingerprint(&self) -> Vec<u8> {
         let numbers = (self.auto_increment_increment, self.max_allowed_packet);
         let schema = self.schema.as_deref().unwrap_or_default();
@@ -69,37 +64,39 @@ impl Settings {
         format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
     }
 
-    /// Is the client's text UTF-8?
+    /// Whether the client sends UTF-8.
     pub fn is_utf8(&self) -> bool {
         self.charset.starts_with("utf8") || self.charset == "ascii"
     }
 
-    /// Does the server convert what the client says before it is compared with anything, so that bytes are other bytes?
+    /// Whether the server converts the client's strings to another character set, which changes their bytes.
     pub fn converts(&self) -> bool {
         !self.is_utf8() && self.connection != self.charset
     }
 
-    /// Can this text be cut into tokens as the server does? Bytes beyond ASCII may hide a quote in some character sets.
+    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets non-ASCII
+    /// bytes may hide a quote.
     pub fn readable(&self, text: &[u8]) -> bool {
         text.is_ascii() || !UNREADABLE.contains(&self.charset.as_str())
     }
 
-    /// The text in UTF-8, if it can be written so; for reading it, and for questions of ours. The client's own goes to the server as it is.
+    /// The text in UTF-8 if possible, for analysis and for the proxy's queries. The server still gets the
+    /// client's original bytes.
     pub fn in_utf8(&self, text: &Bytes) -> Bytes {
-        // The server makes them strings of the connection's character set, and then of the column's.
+        // With conversion, literals pass through the connection's character set before the column's.
         if std::str::from_utf8(text).is_ok() || self.converts() {
             return text.clone();
         }
         in_utf8(text, self.mode, &self.charset).map_or_else(|| text.clone(), Bytes::from)
     }
 
-    /// Asks the server.
+    /// Queries the settings.
     pub async fn read(server: &mut ServerConnection) -> io::Result<Self> {
         Self::parse(query(server, &[QUERY]).await?.remove(0))
     }
 
-    /// Asks the server, and in the same message which one it is; that is empty when it is of another kind than `identity`
-    /// is for.
+    /// Queries the settings and the server's identity in one round trip. The identity is empty if that query
+    /// fails on this kind of server.
     pub async fn read_first(server: &mut ServerConnection, identity: &str) -> io::Result<(Self, Arc<str>)> {
         let mut results = query(server, &[QUERY, identity]).await?;
         let server_identity = match results.pop() {
@@ -110,10 +107,9 @@ impl Settings {
         Ok((settings, String::from_utf8_lossy(&server_identity).as_ref().into()))
     }
 
-    /// The answer to [`QUERY`].
+    /// Parses the result of [`QUERY`].
     pub fn parse(result: QueryResult) -> io::Result<Self> {
-        let malformed =
-            || io::Error::new(io::ErrorKind::InvalidData, "the server does not tell its settings");
+        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "cannot read the session's settings");
         let QueryResult::Rows(rows) = result else { return Err(malformed()) };
         let row = rows.into_iter().next().ok_or_else(malformed)?;
         let text = |at: usize| row.get(at)?.as_ref().map(|v| String::from_utf8_lossy(v).into_owned());
@@ -148,7 +144,7 @@ impl Settings {
     }
 }
 
-/// A client's KILL QUERY may hit these questions, which have nothing to do with what it means.
+/// Retries the queries if a client's KILL QUERY hits them by accident.
 async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Vec<QueryResult>> {
     let stopped =
         |result: &QueryResult| matches!(result, QueryResult::Error(error) if STOPPED.contains(&error.code));
@@ -162,7 +158,7 @@ async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Ve
     Ok(results)
 }
 
-/// Settings under which our own queries would not mean what they say.
+/// Settings under which the proxy's own queries would give wrong results.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
     let statement_text = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));

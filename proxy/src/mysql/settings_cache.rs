@@ -1,7 +1,7 @@
-//! What the settings presumably are before the server has said it: behind a SET or USE, and of a session that has just signed in.
+//! Predicts a session's settings after a SET, a USE or a new connection.
 //!
-//! A write outside global transactions is planned by them, and has them confirmed in the message that runs it: so asking costs no
-//! round trip. Pools say the same in each session, and what it led to the last time is remembered. Nothing else trusts it.
+//! Pools send the same statements on every connection, so the last result is usually right. A local write is
+//! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
 
 use super::{
     Command, End, QueryResult, Session, Settings,
@@ -13,16 +13,15 @@ use atone_undo_log::mysql::sql::hex;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
-/// More than this is not remembered.
+/// Longer statement histories are not cached.
 const MAX_LENGTH: usize = 1 << 10;
-/// So much is remembered; then all is forgotten, and what is busy is soon back.
 const CAPACITY: usize = 1_000;
 
-/// The settings as the server compares them with what was presumed.
+/// Computes [`Settings::fingerprint`] on the server.
 const FINGERPRINT_SQL: &str = "CAST(CONCAT_WS('|', @@sql_mode, @@character_set_client, @@character_set_connection, \
     IFNULL(@@character_set_results, ''), @@auto_increment_increment, @@max_allowed_packet, @@sql_select_limit, CURRENT_USER(), IFNULL(DATABASE(), '')) AS BINARY)";
 
-/// What sessions found, by what was so before and what was said since.
+/// Settings by the previous fingerprint and the statements run since.
 pub struct SettingsCache(Cache<(Vec<u8>, Vec<u8>), Arc<Settings>>);
 
 impl Default for SettingsCache {
@@ -31,27 +30,27 @@ impl Default for SettingsCache {
     }
 }
 
-/// What is known since the settings are not.
+/// What has happened since the settings were last known.
 #[derive(Default)]
 pub struct ChangeLog {
-    /// What they were.
+    /// The last known settings.
     before: Option<Arc<Settings>>,
-    /// What was said that may have changed them. None: that is not known.
+    /// The statements that may have changed them. `None`: unknown.
     statement_text: Option<Vec<u8>>,
 }
 
 impl ChangeLog {
-    /// A session that signed in like this.
+    /// The log of a new session, with the handshake fields that decide its defaults.
     pub fn for_account(result: Vec<u8>) -> Self {
         Self { before: None, statement_text: Some(result) }
     }
 
-    /// They were these.
+    /// An empty log after these settings.
     pub fn known(before: Arc<Settings>) -> Self {
         Self { before: Some(before), statement_text: Some(Vec::new()) }
     }
 
-    /// This was said. None: something that is not known.
+    /// Appends a statement. `None`: an unknown one.
     pub fn record(&mut self, text: Option<&[u8]>) {
         self.statement_text = joined(self.statement_text.take(), text);
     }
@@ -68,7 +67,7 @@ impl ChangeLog {
         found.or_else(|| self.before.clone())
     }
 
-    /// They are known again: whoever comes here next presumes them.
+    /// Caches the confirmed settings for the next session with the same log.
     pub fn end(&mut self, now: &Arc<Settings>, settings_cache: &SettingsCache) {
         let right = self
             .predicted(settings_cache)
@@ -80,7 +79,7 @@ impl ChangeLog {
     }
 }
 
-/// What was said, and more. None: it is not known, or too much.
+/// Appends to a statement history. `None` if it is unknown or too long.
 pub fn joined(statement_text: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
     let (mut statement_text, more) = (statement_text?, more?);
     statement_text.extend(more);
@@ -89,7 +88,7 @@ pub fn joined(statement_text: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Ve
 }
 
 impl Session {
-    /// The settings as they presumably are. None: they are known, or must be asked for first.
+    /// The predicted settings. `None` if they are known, or must be queried first.
     pub fn predicted(&self) -> Option<Arc<Settings>> {
         if self.state.tracked || self.state.tables_locked {
             return None;
@@ -97,7 +96,8 @@ impl Session {
         self.settings.predicted(&self.frontend.settings_cache)
     }
 
-    /// Asks for them, and on which server this is if that is not known. With `predicted` it fails unless they are so.
+    /// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
+    /// the prediction is right.
     pub fn settings_query(&self, predicted: Option<&Settings>) -> String {
         let mut question = QUERY.to_owned();
         if self.server.identity.is_none() {
@@ -109,7 +109,7 @@ impl Session {
         question
     }
 
-    /// The answer to [`Self::settings_query`]. Of an error nothing is learnt.
+    /// Stores the result of [`Self::settings_query`]. An error is ignored.
     pub fn store_settings(&mut self, result: QueryResult) {
         if let (None, QueryResult::Rows(rows)) = (&self.server.identity, &result) {
             let server_identity = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
@@ -121,8 +121,8 @@ impl Session {
         }
     }
 
-    /// Sends a command, and in the same message `before` it what is to be said or asked first, the settings too if it `asks`. The
-    /// answers to `before`.
+    /// Pipelines the queries in `before` and then a command. With `asks`, the settings query goes first.
+    /// Returns the results of `before`.
     pub async fn send_after(
         &mut self,
         before: &[&str],
@@ -132,7 +132,7 @@ impl Session {
         self.send_between(before, asks, command, &[]).await
     }
 
-    /// The same, with questions `behind` it whose answers are still to be read.
+    /// Like [`Self::send_after`], with queries in `behind` whose results stay unread.
     pub async fn send_between(
         &mut self,
         before: &[&str],
@@ -185,10 +185,10 @@ mod tests {
         assert_eq!(predicted.as_deref(), Some(""));
         since.end(&ansi, &settings_cache);
         assert_eq!(behind(ChangeLog::known(plain.clone()), set).1.as_deref(), Some("ANSI_QUOTES"));
-        // Other words, and what nobody has heard.
+        // Another statement, and an unknown one.
         assert_eq!(behind(ChangeLog::known(plain.clone()), Some("SET @a = 1")).1.as_deref(), Some(""));
         assert_eq!(behind(ChangeLog::known(plain), None).1.as_deref(), Some(""));
-        // Of a new session nothing is presumed before one like it was there.
+        // There is no prediction for a new session until a similar one has been seen.
         let new = || ChangeLog::for_account(b"app".to_vec());
         assert!(new().predicted(&settings_cache).is_none());
         new().end(&ansi, &settings_cache);

@@ -1,42 +1,43 @@
-//! How the local transaction fares, as a client hears it that asks for it (`session_track_transaction_info`). The server
-//! tells every change once, and tells us where it followed a question of ours; what only our questions did is not told.
+//! Hides the proxy's own queries from clients that use `session_track_transaction_info`.
+//!
+//! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
+//! must get the changes that it caused, and no others.
 
 use crate::wire::mysql::{
     changes::{self, TRANSACTION},
-    reply::OkPacket,
+    reported::OkPacket,
 };
 use std::borrow::Cow;
 
-/// Eight letters: is one open, was something read or written without transactions, and with, … (MySQL's manual,
-/// "Server Tracking of Client Session State").
+/// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual.
 pub type State = [u8; 8];
 
-/// None is open.
+/// No transaction is open.
 pub const NONE: State = *b"________";
-/// The letters for a statement that may do something else on a replica, as FOUND_ROWS() may, and for rows that were sent.
+/// The flags for a statement that is unsafe for replication, such as FOUND_ROWS(), and for a result set.
 const UNSAFE: u8 = 1 << 5;
 const SENT: u8 = 1 << 6;
 
-/// What was told to whom.
+/// The real state and the client's view of it.
 pub struct StateTracker {
-    /// By the server.
+    /// The state that the server last reported.
     real: State,
-    /// To the client.
-    reply: State,
-    /// Letters that only our own questions have set.
+    /// The state last reported to the client.
+    reported: State,
+    /// Flags that only the proxy's queries have set.
     ours: u8,
-    /// The client is to hear it even if it is nothing new: so the server would say it.
+    /// The server would report the state next, even if it is unchanged.
     pub must_report: bool,
 }
 
 impl Default for StateTracker {
     fn default() -> Self {
-        Self { real: NONE, reply: NONE, ours: 0, must_report: false }
+        Self { real: NONE, reported: NONE, ours: 0, must_report: false }
     }
 }
 
 impl StateTracker {
-    /// An OK packet that only we hear, with `ours`: the answer to a question of ours.
+    /// Follows an OK packet that is not relayed as is. `ours`: it answers one of the proxy's queries.
     pub fn observe_reply(&mut self, payload: &[u8], ok: &OkPacket, ours: bool) {
         let Some(state) = changes::transaction(payload, ok) else { return };
         for (at, (now, before)) in state.iter().zip(self.real).enumerate() {
@@ -50,27 +51,27 @@ impl StateTracker {
         }
     }
 
-    /// What the client heard as the server said it.
+    /// Follows a state that was relayed unchanged.
     pub fn relayed(&mut self, state: State) {
-        (self.real, self.reply, self.must_report) = (state, state, false);
+        (self.real, self.reported, self.must_report) = (state, state, false);
     }
 
-    /// The client has written what we asked about: it has done all that our questions did, but for sending rows.
+    /// The client's write has caused every flag that the proxy's queries set, except those for results.
     pub fn wrote(&mut self) {
         self.ours &= UNSAFE | SENT;
     }
 
-    /// The client has read rows.
+    /// The client has read a result set.
     pub fn read(&mut self) {
         self.ours &= UNSAFE;
     }
 
-    /// Is there nothing that the client is to hear otherwise than as the server says it?
+    /// Whether replies can be relayed unchanged.
     pub fn is_quiet(&self) -> bool {
-        self.ours == 0 && !self.must_report && self.real == self.reply
+        self.ours == 0 && !self.must_report && self.real == self.reported
     }
 
-    /// An OK packet for the client, with what it is to hear.
+    /// Rewrites an OK packet with the state that the client must see.
     pub fn send_reply<'a>(&mut self, payload: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(ok) = OkPacket::read(payload).filter(|_| payload[0] != 0xff) else {
             return Cow::Borrowed(payload);
@@ -82,14 +83,14 @@ impl StateTracker {
                 *letter = b'_';
             }
         }
-        let reply = (state != self.reply || self.must_report).then_some(state);
-        (self.reply, self.must_report) = (state, false);
-        if own == reply {
+        let reported = (state != self.reported || self.must_report).then_some(state);
+        (self.reported, self.must_report) = (state, false);
+        if own == reported {
             return Cow::Borrowed(payload);
         }
         let mut all = changes::of(payload, &ok);
         all.retain(|(kind, _)| *kind != TRANSACTION);
-        all.extend(reply.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
+        all.extend(reported.map(|state| (TRANSACTION, [&[8], &state[..]].concat())));
         Cow::Owned(changes::replaced(payload, &ok, &all))
     }
 }
@@ -99,7 +100,7 @@ mod tests {
     use super::{NONE, StateTracker};
     use crate::wire::mysql::{
         changes::{TRANSACTION, replaced, transaction},
-        reply::OkPacket,
+        reported::OkPacket,
     };
 
     const OK: &[u8] = b"\x00\x01\x00\x02\x00\x00\x00";
@@ -113,9 +114,9 @@ mod tests {
         tracked.observe_reply(&payload, &OkPacket::read(&payload).unwrap(), true);
     }
 
-    fn reply(tracked: &mut StateTracker, payload: &[u8]) -> Option<[u8; 8]> {
-        let reply = tracked.send_reply(payload).into_owned();
-        transaction(&reply, &OkPacket::read(&reply).unwrap())
+    fn reported(tracked: &mut StateTracker, payload: &[u8]) -> Option<[u8; 8]> {
+        let reported = tracked.send_reply(payload).into_owned();
+        transaction(&reported, &OkPacket::read(&reported).unwrap())
     }
 
     #[test]
@@ -123,14 +124,14 @@ mod tests {
         let mut tracked = StateTracker::default();
         observe_reply(&mut tracked, b"I___W_S_");
         tracked.wrote();
-        assert_eq!(reply(&mut tracked, OK), Some(*b"I___W___"));
-        assert_eq!(reply(&mut tracked, OK), None);
+        assert_eq!(reported(&mut tracked, OK), Some(*b"I___W___"));
+        assert_eq!(reported(&mut tracked, OK), None);
         assert!(!tracked.is_quiet());
         tracked.read();
-        assert_eq!(reply(&mut tracked, OK), Some(*b"I___W_S_"));
+        assert_eq!(reported(&mut tracked, OK), Some(*b"I___W_S_"));
         assert!(tracked.is_quiet());
         observe_reply(&mut tracked, &NONE);
-        assert_eq!(reply(&mut tracked, &saying(&NONE)), Some(NONE));
+        assert_eq!(reported(&mut tracked, &saying(&NONE)), Some(NONE));
     }
 
     #[test]
@@ -139,7 +140,7 @@ mod tests {
         observe_reply(&mut tracked, b"T_______");
         observe_reply(&mut tracked, b"T___W_S_");
         observe_reply(&mut tracked, &NONE);
-        assert_eq!(reply(&mut tracked, &saying(b"T___W_S_")), None);
+        assert_eq!(reported(&mut tracked, &saying(b"T___W_S_")), None);
         assert!(tracked.is_quiet());
     }
 
@@ -148,7 +149,7 @@ mod tests {
         let mut tracked = StateTracker::default();
         observe_reply(&mut tracked, &NONE);
         tracked.must_report = true;
-        assert_eq!(reply(&mut tracked, OK), Some(NONE));
-        assert_eq!(reply(&mut tracked, OK), None);
+        assert_eq!(reported(&mut tracked, OK), Some(NONE));
+        assert_eq!(reported(&mut tracked, OK), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Requests to cancel: passed on to the session they name, but never while a statement of our own runs in it. Statements that
-//! are to yield are interrupted by the same request.
+//! Cancel requests. They are forwarded to the server, except while the proxy runs its own statements in that
+//! session. Deadlock victims are interrupted the same way.
 
 use super::connector::Connector;
 use crate::wire::postgres::startup::cancel_request;
@@ -7,17 +7,16 @@ use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 
-/// A request is given up after this.
+/// Timeout of a cancel request.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Running sessions by the number and key that the server gave them.
+/// The running sessions, by their cancel key.
 pub struct Cancels {
     sessions: DashMap<Vec<u8>, Arc<Mutex<()>>>,
-    /// Where the server is.
     pub connector: Connector,
 }
 
-/// One session's entry; it ends with the session.
+/// One session's registration. Dropping it removes the entry.
 pub struct Cancellable {
     all: Arc<Cancels>,
     key: Vec<u8>,
@@ -25,23 +24,22 @@ pub struct Cancellable {
 }
 
 impl Cancels {
-    /// Of one server.
     pub fn new(connector: Connector) -> Self {
         Self { sessions: DashMap::new(), connector }
     }
 
-    /// A session has begun.
+    /// Registers a session.
     pub fn enter(self: &Arc<Self>, key: Vec<u8>) -> Cancellable {
         let busy = Arc::new(Mutex::new(()));
         self.sessions.insert(key.clone(), busy.clone());
         Cancellable { all: self.clone(), key, busy }
     }
 
-    /// Sends a request on, unless the session is at something of ours; one whose session another proxy has is sent on as
-    /// well.
+    /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to
+    /// another proxy, and is forwarded too.
     pub async fn forward(&self, key: &[u8]) {
         if let Err(error) = self.request(key).await {
-            tracing::debug!(%error, "a request to cancel was not passed on");
+            tracing::debug!(%error, "cancel request was not forwarded");
         }
     }
 
@@ -49,12 +47,15 @@ impl Cancels {
         let busy = self.sessions.get(key).map(|b| b.clone());
         let _held = match &busy {
             None => None,
-            Some(busy) => Some(busy.try_lock().map_err(|_| io::Error::other("the session is at our own"))?),
+            Some(busy) => Some(
+                busy.try_lock()
+                    .map_err(|_| io::Error::other("the session is running the proxy's own statements"))?,
+            ),
         };
         let send = async {
             let mut database = self.connector.connect(true).await?;
             database.write(&cancel_request(key)).await?;
-            // The server closes once it has sent the signal.
+            // The server closes the connection once it has signalled the backend.
             while database.fill().await? {}
             Ok(())
         };
@@ -63,12 +64,12 @@ impl Cancels {
 }
 
 impl Cancellable {
-    /// Keeps requests away until the guard is dropped; waits for one that is being passed on.
+    /// Blocks cancel requests until the guard is dropped. It waits for one that is being forwarded.
     pub async fn ours(&self) -> tokio::sync::OwnedMutexGuard<()> {
         self.busy.clone().lock_owned().await
     }
 
-    /// Interrupts what the session runs.
+    /// A handle that cancels the session's running statement.
     pub fn interrupt(&self) -> crate::isolation::interrupt::Interrupt {
         let (all, key) = (self.all.clone(), self.key.clone());
         Box::new(move || {

@@ -1,4 +1,4 @@
-//! New connections to a PostgreSQL server.
+//! Opens connections to a PostgreSQL server.
 
 use crate::{
     net::{Packets, Stream, tls},
@@ -9,18 +9,15 @@ use std::io;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// Where the database is.
+/// The server's address.
 pub struct Connector {
-    /// For TLS.
     pub tls: TlsConnector,
-    /// Its host name.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 
 impl Connector {
-    /// A new connection to the server, with TLS if it offers it.
+    /// Connects. With `encrypt`, it uses TLS if the server offers it.
     pub async fn connect(&self, encrypt: bool) -> io::Result<Packets> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
         socket::set(&stream);
@@ -39,7 +36,7 @@ impl Connector {
                 Ok(Packets::new(Stream::Database(Box::new(stream))))
             }
             b'N' => Ok(database),
-            // An error: too many connections. It comes again, in full, behind the startup packet.
+            // An error such as too many connections. The server repeats it in full after a startup packet.
             _ => Box::pin(self.connect(false)).await,
         }
     }

@@ -1,5 +1,5 @@
-//! `SELECT atone_begin()` and its sisters, `SET atone.xid = …`: the proxy acts, and answers with one column of type text,
-//! which is the same in the text and the binary format.
+//! Control statements on PostgreSQL. The result is one `text` column, which is the same in text and binary
+//! format.
 
 use super::{End, IDLE, Session, prepared::Prepared};
 use crate::{
@@ -15,14 +15,15 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// The type text.
+/// The OID of `text`.
 const TEXT: u32 = 25;
 
-/// The types bigint, smallint and integer: drivers give a timeout's with its value, and may then send it in binary.
+/// The OIDs of `bigint`, `smallint` and `integer`. Drivers may declare a timeout as one of these and send it
+/// in binary.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
-/// What is prepared in the database in place of one of ours: as many parameters, one column of type text. Parameters are
-/// text too, but for a number that the client gave a type.
+/// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
+/// Parameters are `text` unless the client declared an integer type.
 pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     let params = control.arguments.iter().filter_map(|a| match a {
         Argument::Param(at) => Some(at + 1),
@@ -41,7 +42,7 @@ fn is_integer(types: &[u32], at: usize) -> bool {
 }
 
 impl Session {
-    /// Execute of one of ours.
+    /// Executes a control statement.
     pub async fn execute_control(&mut self, prepared: &Arc<Prepared>, bind: &Bind) -> Result<(), End> {
         let Class::Control(control) = prepared.class() else { return Ok(()) };
         let arguments: Vec<Option<String>> = control
@@ -57,20 +58,20 @@ impl Session {
         if control.function == Function::Xid {
             self.send().await?;
         } else {
-            // A function that a read called may have written: nobody leaves or decides with that.
+            // A function called by a read may have written. That must be known before leaving or deciding.
             self.check_counters().await?;
         }
         if self.state.skipping {
             return Ok(());
         }
         if control.function == Function::SetXid && !self.state.block && self.has_written() {
-            // It is set in the database by a statement of its own, whose Sync would commit what was written.
+            // The SET runs on the server with its own Sync, which would commit the writes.
             return self.refuse(&ClientError::misuse(WRITTEN)).await;
         }
         match control::execute(self, control.function, &arguments).await {
             Err(ControlError::End(end)) => Err(end),
             Err(ControlError::Refused(failure)) => self.refuse(&failure).await,
-            // The setting is set in the database too, so that reading it back works.
+            // Set it on the server too, so that the client can read it back.
             Ok(_) if control.function == Function::SetXid => {
                 let ran = self.query_alone(&prepared.text).await?;
                 match ran.error {
@@ -94,7 +95,7 @@ impl Session {
         }
     }
 
-    /// One of ours as a simple Query.
+    /// Executes a control statement from a simple Query.
     pub async fn simple_control(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
         let Class::Control(control) = prepared.class() else { return Ok(()) };
         let none = Bind {
@@ -118,7 +119,7 @@ impl Session {
         Ok(())
     }
 
-    /// What must hold before a session may enter a global transaction.
+    /// Checks that the protocol state allows entering a global transaction.
     fn may_enter(&self) -> Result<(), ClientError> {
         if let Err(why) = &self.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")));

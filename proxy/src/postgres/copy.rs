@@ -1,4 +1,4 @@
-//! COPY … FROM STDIN inside a global transaction: the client's rows go to the server while that may speak at any moment.
+//! Forwards COPY … FROM STDIN data while watching for an error from the server.
 
 use crate::{
     net::Packets,
@@ -9,10 +9,10 @@ use crate::{
 };
 use std::io;
 
-/// Rows go on to the server when so many bytes of them wait.
+/// Data is forwarded when this much is buffered.
 const PASS_ON: usize = 64 << 10;
 
-/// Passes the client's rows on until the server speaks, or the client has no more (None).
+/// Forwards the client's data until the server sends a message, or the client finishes (`None`).
 pub async fn rows(database: &mut Packets, client: &mut Packets) -> io::Result<Option<Message>> {
     let mut waiting = Vec::new();
     loop {
@@ -29,12 +29,12 @@ pub async fn rows(database: &mut Packets, client: &mut Packets) -> io::Result<Op
                     b'd' => waiting.extend(&message.frame),
                     b'c' | b'f' => {
                         waiting.extend(&message.frame);
-                        // One that came before the rows was passed over.
+                        // The server ignored any Flush sent before the data.
                         build::flush(&mut waiting);
                         database.write_while_reading(&waiting).await?;
                         return Ok(None);
                     }
-                    // Drivers send these before they know that it is a COPY; the server passes over them too.
+                    // Drivers send these before they know that it is a COPY. The server ignores them too.
                     b'H' | b'S' => {}
                     tag => {
                         let what = format!("message '{}' in the middle of a COPY", tag.escape_ascii());

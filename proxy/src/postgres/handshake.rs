@@ -1,5 +1,5 @@
-//! Signing in. Every parameter and every packet of authentication passes, so that the server alone decides who gets
-//! in; only encryption is ours to settle.
+//! The connection handshake. Startup parameters and authentication pass through, so the database alone
+//! decides who may connect. The proxy negotiates only TLS.
 
 use super::{
     cancel::Cancels,
@@ -18,41 +18,38 @@ use std::{collections::BTreeMap, io};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
-/// No message of signing in is longer.
+/// The size limit for a handshake message.
 pub const MESSAGE_LIMIT: usize = 1 << 20;
-/// A TLS handshake begins with this byte; a startup packet with the high byte of its length.
+/// The first byte of a TLS handshake. A startup packet starts with the high byte of its length.
 const HANDSHAKE: u8 = 0x16;
 
-/// Both sides, signed in.
+/// Both connections after a successful handshake.
 pub struct Connected {
-    /// The client.
     pub client: Packets,
-    /// The database.
     pub database: Packets,
-    /// What the client began with.
+    /// The client's startup packet.
     pub startup: Startup,
-    /// What the server reported of its settings.
+    /// The server's ParameterStatus values.
     pub parameters: BTreeMap<String, String>,
-    /// What a request to cancel names the session by.
+    /// The session's cancel key.
     pub key: Vec<u8>,
-    /// The server's transaction status.
     pub status: u8,
-    /// What the server has made of our settings, by its own configuration, ALTER ROLE or ALTER DATABASE.
+    /// The `atone` settings from the server's configuration, ALTER ROLE or ALTER DATABASE.
     pub given: InitialSettings,
 }
 
-/// What signing in needs.
+/// The configuration for handshakes.
 pub struct Handshake<'a> {
-    /// Our certificate, if we have one.
+    /// Set if the proxy offers TLS to clients.
     pub acceptor: Option<&'a TlsAcceptor>,
-    /// Running sessions, for requests to cancel; and where the database is.
+    /// The cancel registry, which also connects to the server.
     pub cancels: &'a Cancels,
-    /// The database that is protected.
+    /// The protected database.
     pub database: &'a str,
 }
 
 impl Handshake<'_> {
-    /// Takes both through the handshake; None when no session came of it (the client was told).
+    /// Relays the handshake. `None`: there is no session, and the client has any error.
     pub async fn authenticate(&self, client: TcpStream) -> io::Result<Option<Connected>> {
         let near = client.peer_addr().is_ok_and(|from| from.ip().to_canonical().is_loopback());
         let Some((mut client, packet, startup)) = self.first(client).await? else { return Ok(None) };
@@ -72,7 +69,7 @@ impl Handshake<'_> {
                 more = client.fill() => {
                     if !more? { return Ok(None) }
                     if client.arrived().len() > MESSAGE_LIMIT {
-                        return Err(invalid("too much is said before signing in"));
+                        return Err(invalid("the client sent over 1 MiB before authenticating"));
                     }
                     continue;
                 }
@@ -80,7 +77,8 @@ impl Handshake<'_> {
             match message.tag {
                 b'R' => match Reader(message.body()).int() {
                     Some(0 | 12) => client.write(&message.frame).await?,
-                    // The password itself. Where one of the two ways is encrypted, the other is to be, too, if it leaves the machine.
+                    // A cleartext password. If one connection uses TLS the other must too, unless it is a
+                    // loopback client.
                     Some(3) if client.is_tls() != database.is_tls() && (client.is_tls() || !near) => {
                         client.write(&ClientError::cleartext_password().fatal_response()).await?;
                         return Ok(None);
@@ -98,7 +96,7 @@ impl Handshake<'_> {
                     }
                     Some(_) => {
                         client.write(&message.frame).await?;
-                        // All but the last word of SASL (12) ask for an answer.
+                        // Every request except SASLFinal (12) needs a response.
                         let answer = client.message(MESSAGE_LIMIT).await?;
                         database.write(&answer.frame).await?;
                     }
@@ -130,7 +128,7 @@ impl Handshake<'_> {
         }
     }
 
-    /// The client's first packets, up to the one that begins a session; its bytes as they came.
+    /// Negotiates TLS and handles cancel requests. Returns the startup packet, raw and parsed.
     async fn first(&self, client: TcpStream) -> io::Result<Option<(Packets, Vec<u8>, Startup)>> {
         let mut first = [0];
         client.peek(&mut first).await?;
@@ -144,7 +142,8 @@ impl Handshake<'_> {
             match startup::read(&packet) {
                 None => {
                     let told = ClientError::protocol(
-                        "a connection that begins with neither version 3 nor a request",
+                        "unsupported startup packet: expected protocol version 3, or an SSL, GSS or \
+                             cancel request",
                     );
                     client.write(&told.fatal_response()).await?;
                     return Ok(None);
@@ -169,8 +168,8 @@ impl Handshake<'_> {
                         .iter()
                         .any(|(name, value)| binds(name) || name == "options" && binds(value))
                     {
-                        let why =
-                            "atone.xid binds no session where it signs in: use SELECT atone_join('…') then";
+                        let why = "atone.xid cannot be a startup parameter; use SELECT atone_join('…') \
+                                 after connecting";
                         client.write(&ClientError::invalid_value(why).fatal_response()).await?;
                         return Ok(None);
                     }
@@ -181,12 +180,14 @@ impl Handshake<'_> {
     }
 
     async fn accept_tls(&self, stream: TcpStream) -> io::Result<Packets> {
-        let acceptor = self.acceptor.ok_or_else(|| invalid("TLS was asked for but is not offered"))?;
+        let acceptor =
+            self.acceptor.ok_or_else(|| invalid("the client requested TLS, which is not configured"))?;
         Ok(Packets::new(Stream::Client(Box::new(acceptor.accept(stream).await?))))
     }
 
-    /// The client would have bound SCRAM to the TLS channel, had it been offered; it says so, signed. A server on TLS
-    /// takes that for an attack, one without does not mind. SCRAM shows nobody the password.
+    /// Reconnects without TLS. The client signs that it supports channel binding, which the proxy did not
+    /// offer. A server on TLS treats that as a downgrade attack, but one without TLS accepts it. SCRAM does
+    /// not expose the password.
     async fn again_without_tls(&self, packet: &[u8]) -> io::Result<Packets> {
         let mut database = self.cancels.connector.connect(false).await?;
         database.write(packet).await?;
@@ -197,11 +198,11 @@ impl Handshake<'_> {
         let why = if message.tag == b'E' {
             Fault::read(message.body()).message
         } else {
-            "another way to sign in".into()
+            "it requests another authentication method".into()
         };
         Err(io::Error::other(format!(
-            "the client insists on telling that it could bind SCRAM to TLS (connect with channel_binding=disable), \
-             and the database does not let it in without TLS: {why}"
+            "the client announces SCRAM channel binding (connect with channel_binding=disable), and \
+                 the database rejects a connection without TLS: {why}"
         )))
     }
 }

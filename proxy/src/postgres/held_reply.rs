@@ -1,24 +1,23 @@
-//! An answer that is held back until it is known what becomes of it.
+//! A read's reply, buffered until its lock check.
 
 use crate::isolation::read_committed::BUFFER_LIMIT;
 
-/// An answer that the client gets later, or never.
+/// A reply that the client may get later.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// Its messages.
     pub frames: Vec<u8>,
-    /// Where the word stands that says how it ended.
+    /// The offset of its CommandComplete.
     pub complete: Option<usize>,
-    /// There was more than may be held; nothing of it is here.
+    /// It exceeded the buffer limit, and was discarded.
     pub overflow: bool,
-    /// What was asked about it, before and behind.
+    /// The results of the proxy's queries before and after the read.
     pub told: Vec<Vec<Vec<Option<Vec<u8>>>>>,
-    /// It was passed on, since the session does not want to know.
+    /// It was not buffered, because the session does not use `read_committed`.
     pub passed: bool,
 }
 
 impl Held {
-    /// More of it.
+    /// Appends messages.
     pub fn extend(&mut self, frames: &[u8]) {
         self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
         if self.overflow {

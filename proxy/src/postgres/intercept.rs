@@ -1,8 +1,9 @@
-//! One message of the client after the other: inside a global transaction, and wherever the client speaks to us.
+//! Handles the client's messages one by one: in a global transaction, and for control statements and local
+//! writes.
 //!
-//! Messages are gathered until the client waits for answers (Sync, Flush, Query), and then run in one go, together with our
-//! questions. The server's implicit local transaction ends at the Sync; a branch is settled exactly there, or where the
-//! client's COMMIT stands.
+//! Messages are queued until the client waits for replies (Sync, Flush or Query), and then run in one round
+//! trip with the proxy's own queries. A branch commits at the client's COMMIT, or at the Sync that ends an
+//! implicit transaction.
 
 use super::{
     End, Session,
@@ -27,16 +28,16 @@ use atone_undo_log::{
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// A read whose locks cannot be told.
-const UNCLEAR: &str = "a read that locks rows (FOR UPDATE, FOR SHARE) of other things than plain tables in its own FROM, or by several \
-    such clauses, a cursor, COPY or the text of a view, routine or write,";
-/// A message inside a global transaction may not be larger.
+/// A locking read whose rows cannot be identified.
+const UNCLEAR: &str = "FOR UPDATE or FOR SHARE on anything but plain tables in the top-level FROM, in several clauses, or \
+     within a cursor, COPY, view, routine or write,";
+/// The size limit for a message in a global transaction.
 const MESSAGE_LIMIT: usize = 64 << 20;
-/// Messages gathered are run when they are so many bytes, though the client goes on.
+/// The queue is run at this size even if the client has not asked for replies.
 const QUEUE_LIMIT: usize = 4 << 20;
 
 impl Session {
-    /// Serves the client message by message until it is in no global transaction and between local ones.
+    /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
     pub async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
         loop {
             let message = self.next_message(stop).await?;
@@ -50,7 +51,7 @@ impl Session {
                 self.lift_fences().await;
                 self.refresh_catalog().await;
             }
-            // What is relayed runs portals as the server knows them.
+            // The relay would execute the client's portals instead of the proxy's.
             let portals = self.state.block
                 && self.captures()
                 && (self.statements.has_open_portal() || self.statements.cursor_locks);
@@ -66,7 +67,7 @@ impl Session {
         }
     }
 
-    /// The client's next message; None when something else happened, which has been seen to.
+    /// The client's next message. `None`: another event was handled instead.
     async fn next_message(&mut self, stop: &CancellationToken) -> Result<Option<Message>, End> {
         if !self.reply.bytes.is_empty() && self.client.arrived().is_empty() {
             self.flush_reply().await?;
@@ -103,7 +104,7 @@ impl Session {
         }
     }
 
-    /// What the server says unasked: notices, notifications, settings; or that it is closing.
+    /// Forwards the server's asynchronous messages: notices, notifications, settings and closing errors.
     async fn forward_async_messages(&mut self) -> Result<(), End> {
         while let Some(head) = crate::wire::postgres::header(self.server.packets.arrived()) {
             let (tag, length) = head.map_err(super::invalid)?;
@@ -120,7 +121,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives the client what waits for it.
+    /// Sends the buffered reply to the client.
     pub async fn flush_reply(&mut self) -> Result<(), End> {
         let bytes = self.reply.take();
         if !bytes.is_empty() {
@@ -148,7 +149,7 @@ impl Session {
         }
         self.state.queried &= !matches!(message.tag, b'P' | b'B' | b'D' | b'E' | b'Q' | b'F');
         if message.tag == b'Q' {
-            // The server drops it.
+            // A simple Query destroys the unnamed portal.
             self.statements.close(b'P', b"");
         }
         for portal in self.statements.stale_portals() {
@@ -203,11 +204,11 @@ impl Session {
                 self.server.packets.write(&message.frame).await?;
                 Err(End::Done)
             }
-            // Rows of a COPY that failed: the server ignores them too.
+            // Data for a failed COPY. The server ignores it too.
             b'd' | b'c' | b'f' => Ok(()),
-            // In a pipeline behind a write it would end the local transaction.
+            // A FunctionCall after a write in a pipeline would commit it.
             b'F' if self.wants_committed().await? => {
-                self.refuse(&super::isolation::read_committed::uncheckable("a function called by itself"))
+                self.refuse(&super::isolation::read_committed::uncheckable("a fast-path function call"))
                     .await?;
                 self.on_sync().await
             }
@@ -217,7 +218,7 @@ impl Session {
                 self.relay(&message).await
             }
             tag => {
-                let what = Unsupported::new(format!("message '{}' of the protocol", tag.escape_ascii()));
+                let what = Unsupported::new(format!("protocol message '{}'", tag.escape_ascii()));
                 self.refuse(&ClientError::unsupported(&what)).await?;
                 if tag == b'F' { self.on_sync().await } else { Ok(()) }
             }
@@ -263,12 +264,13 @@ impl Session {
         let Some((prepared, bind, done)) = found else {
             self.state.unsynced = true;
             if bound && self.statements.incomplete {
-                // The server knows it or does not; what it does cannot be told here.
+                // The server may know this portal, but the proxy cannot tell what it does.
                 let what = Unsupported::new("a portal whose statement the proxy has not seen");
                 return self.refuse(&ClientError::unsupported(&what)).await;
             }
             if self.captures() {
-                // A cursor that was declared in SQL, a read or a plain write that was prepared there, or nothing.
+                // It is a cursor declared in SQL, a read or plain write prepared in SQL, or unknown to the
+                // server.
                 self.begin_counting();
                 self.writes.counters.rely();
             }
@@ -296,7 +298,7 @@ impl Session {
         if !self.captures() {
             self.pipeline.pass(&message.frame, Expected::Execute);
             if matches!(prepared.class(), Class::Counted(Counted::Copy)) {
-                // What comes next from the client are the rows.
+                // The client sends its rows next.
                 self.send().await?;
             }
             return Ok(());
@@ -311,7 +313,7 @@ impl Session {
         self.statement(&prepared, &message.frame).await
     }
 
-    /// A statement inside a global transaction that is neither a write nor ours. `frame` executes it.
+    /// Runs a statement that is not captured and is no control statement. `frame` is its Execute message.
     pub async fn statement(&mut self, prepared: &Arc<Prepared>, frame: &[u8]) -> Result<(), End> {
         if self.state.skipping {
             return Ok(());
@@ -325,7 +327,7 @@ impl Session {
         {
             self.targets.forget(prepared.text.as_bytes());
         }
-        // The server reports it at the next Sync.
+        // The server reports a new encoding only at the next Sync.
         let encoding = self.settings.parameters.get(ENCODING).map_or("", String::as_str);
         self.statements.recoded |=
             scan::recodes(&prepared.text) && !keeps(prepared.text.as_bytes(), ENCODING, encoding);
@@ -338,7 +340,7 @@ impl Session {
                 }
                 self.pipeline.pass(frame, Expected::Execute);
             }
-            // What functions write only the counts tell.
+            // Only the counters reveal what its functions write.
             Class::Locking(_) if self.checks_local_writes() => {
                 self.statements.cursor_locks |= scan::declares(&prepared.text);
                 if prepared.calls() {
@@ -350,7 +352,7 @@ impl Session {
                 return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
             }
             Class::Session => {
-                // SET CONSTRAINTS fires what waits for the commit.
+                // SET CONSTRAINTS fires deferred triggers.
                 self.count_what_is_deferred().await;
                 self.targets.forget(prepared.text.as_bytes());
                 self.pipeline.pass(frame, Expected::Execute);
@@ -362,7 +364,7 @@ impl Session {
             }
             Class::ResetAll => {
                 self.targets.forget(prepared.text.as_bytes());
-                // The server forgets the counts at the beginning with its other settings.
+                // RESET ALL also clears the baseline that is stored in a setting.
                 self.check_counters().await?;
                 if self.state.skipping {
                     return Ok(());
@@ -370,7 +372,7 @@ impl Session {
                 self.pipeline.pass(frame, Expected::Execute);
                 self.send().await?;
                 self.writes.counters.forget_within();
-                // What the session was given back for ends its binding; the global transaction goes on.
+                // A pool's reset ends the binding. The global transaction continues.
                 if !self.state.skipping && !self.state.block && self.writes.branch.is_none() {
                     self.binding.unbind();
                 }
@@ -380,7 +382,7 @@ impl Session {
                 self.pipeline.pass(frame, Expected::Execute);
                 self.send().await?;
                 if !self.state.skipping {
-                    // A reset of the session ends its binding; the global transaction goes on.
+                    // A pool's reset ends the binding. The global transaction continues.
                     self.writes.counters.forget_statement();
                     self.statements.clear();
                     self.binding.unbind();
@@ -388,7 +390,7 @@ impl Session {
             }
             Class::Begin => {
                 if self.skip_locked.is_first {
-                    // Nothing was run outside the block that it begins.
+                    // Nothing ran before this block.
                     self.state.executed = false;
                 }
                 if std::mem::take(&mut self.state.text_block) {
@@ -452,18 +454,18 @@ impl Session {
                 return self.run_unparsed(&prepared.text, frame).await;
             }
             Class::Unsupported(what) => return self.refuse(&ClientError::unsupported(what)).await,
-            // One that cannot be captured, outside a global transaction; others are seen to by the callers.
+            // A local write that cannot be captured. The callers handle all others.
             Class::Write(_) => return self.counted(&Counted::Plain, frame).await,
             Class::Control(_) => {}
         }
         Ok(())
     }
 
-    /// Tells the client no, and makes its local transaction fail as any error would.
+    /// Sends an error, and makes the local transaction fail as a server error would.
     pub async fn refuse(&mut self, failure: &ClientError) -> Result<(), End> {
         self.send().await?;
         if self.state.skipping {
-            // An error came first.
+            // An earlier error takes precedence.
             return Ok(());
         }
         let xid = self.binding.xid().map(tracing::field::display);
@@ -472,7 +474,7 @@ impl Session {
         self.fail_locally().await
     }
 
-    /// Makes the server's local transaction fail; the rest up to the Sync is skipped.
+    /// Makes the server's transaction fail, and skips the client's messages up to its Sync.
     pub async fn fail_locally(&mut self) -> Result<(), End> {
         self.pipeline.poison();
         let ran = self.run_internal().await?;
@@ -487,7 +489,7 @@ impl Session {
         self.pipeline.run(&mut self.server.packets, &mut self.client, &mut self.reply.bytes).await
     }
 
-    /// Sends what was gathered and sees to the answers. Errors end in `skipping`.
+    /// Runs the queue and processes the results. An error sets `skipping`.
     pub async fn send(&mut self) -> Result<(), End> {
         if self.pipeline.is_empty() {
             return Ok(());

@@ -1,5 +1,4 @@
-//! A statement inside a global transaction, which may have to yield: the server's word that it was cancelled becomes ours that
-//! there was a deadlock.
+//! Makes statements in a global transaction interruptible, and reports such an interrupt as a deadlock.
 
 use super::{End, Session, pipeline::Pipeline};
 use crate::{
@@ -14,7 +13,7 @@ use std::sync::Arc;
 const CANCELLED: &str = "57014";
 
 impl Session {
-    /// What the client sends inside a global transaction: as long as it runs it may be interrupted.
+    /// Handles a message in a global transaction, under the deadlock monitor.
     pub async fn on_global_message(&mut self, xid: Xid, message: Message) -> Result<(), End> {
         let gate = Arc::new(InterruptGate::new(self.server.cancellable.interrupt()));
         let resource = self.resource.clone();
@@ -26,8 +25,8 @@ impl Session {
         Ok(())
     }
 
-    /// From here on nothing interrupts it. A request that came too late for its statement is no request to the next: the
-    /// server has had it before it is sent anything more, and forgets it when it waits for that.
+    /// Ends the period in which the statement may be interrupted. A late cancel cannot hit the next
+    /// statement: the backend gets it first, and discards it while idle.
     pub async fn close_gate(&mut self) {
         if let Some(gate) = self.pipeline.gate.take() {
             gate.close().await;
@@ -36,7 +35,7 @@ impl Session {
 }
 
 impl Pipeline {
-    /// What the server says of an error; of an interruption for a circle we say what it is.
+    /// Replaces the error of a cancelled deadlock victim with a deadlock error.
     pub async fn translate_error(&self, error: Message) -> Message {
         match &self.gate {
             Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.cycle().await {

@@ -1,6 +1,8 @@
-//! Several statements of one text, outside of BEGIN … COMMIT: the server takes them for a block of their own, in which VACUUM
-//! is refused, LOCK TABLE and DECLARE CURSOR are not, and a procedure cannot commit. Run one by one by the extended protocol
-//! they are none, so that a block of ours stands around those of which the server might say something else.
+//! Multi-statement queries outside BEGIN … COMMIT.
+//!
+//! The server treats them as an implicit block: VACUUM is refused, LOCK TABLE and DECLARE CURSOR work, and a
+//! procedure cannot commit. Run one by one in the extended protocol they are no block, so the proxy opens one
+//! where the difference could show.
 
 use super::{
     End, Session,
@@ -15,17 +17,17 @@ use crate::wire::postgres::{
 use atone_undo_log::postgres::{Class, Counted};
 use std::{io, sync::Arc};
 
-/// A statement that does nothing.
+/// A statement with no effect.
 const NOTHING: &str = "SELECT WHERE false";
 
 impl Session {
-    /// Before a statement of a text of several, `rest` being it and all behind it. False: it was seen to.
+    /// Prepares for the first statement in `rest`. Returns false if it has been handled.
     pub async fn next_of_text(&mut self, rest: &[Arc<Prepared>]) -> Result<bool, End> {
         let Some(next) = rest.first().filter(|_| !self.state.block) else { return Ok(true) };
         match next.class() {
             Class::Begin => {
                 if self.state.text_block {
-                    // Our block becomes the client's, if it has not failed.
+                    // The proxy's block becomes the client's, unless it has failed.
                     self.send().await?;
                 }
                 Ok(!self.state.skipping)
@@ -58,7 +60,7 @@ impl Session {
                 self.send().await?;
                 if !self.state.skipping {
                     self.reply.bytes.append(&mut self.state.no_block);
-                    // As if our block were the client's.
+                    // Treat the proxy's block as the client's.
                     (self.state.text_block, self.state.block) = (false, true);
                     self.simple(next).await?;
                     self.send().await?;
@@ -68,7 +70,7 @@ impl Session {
                 }
                 Ok(false)
             }
-            // Inside a global transaction it is refused, and what stands before it is undone.
+            // In a global transaction it is refused, and the earlier statements are rolled back.
             Class::Unsupported(_) if ends_block(next) => Ok(true),
             _ if ends_block(next) => {
                 if self.state.text_block {
@@ -90,14 +92,14 @@ impl Session {
         }
     }
 
-    /// Statements that PREPARE TRANSACTION ends, without a BEGIN of the client's: the server prepares them, with a notice that
-    /// there is no block.
+    /// Opens a block for statements that end in PREPARE TRANSACTION without a BEGIN. The server prepares
+    /// those, with a notice that there is no block.
     async fn open_prepared(&mut self) -> Result<(), End> {
         if self.state.text_block {
             return Ok(());
         }
         self.send().await?;
-        // Behind others in a pipeline it would commit what these have done.
+        // After other statements of a pipeline, provoking the notice would commit them.
         let first = !self.state.executed && self.writes.branch.is_none();
         if !self.state.skipping && first {
             let at = self.reply.bytes.len();
@@ -109,20 +111,20 @@ impl Session {
         Ok(())
     }
 
-    /// A statement that begins or ends a block of ours is gathered.
+    /// Queues a statement that begins or ends the proxy's block.
     fn end_block(&mut self, sql: &str, action: ReplyAction) {
         let name = self.server.own_name();
         queue_internal(&mut self.pipeline, &name, sql, action);
     }
 
-    /// The COMMIT of a block of ours is gathered, before the Sync: an error is that of the text's end.
+    /// Queues the COMMIT of the proxy's block before the Sync. Its error counts as the query's.
     pub fn queue_block_commit(&mut self) {
         if self.state.text_block && !self.state.skipping {
             self.end_block("COMMIT", ReplyAction::Commits);
         }
     }
 
-    /// A block of ours is committed before the client's own word for it, of which the server says that there is no block.
+    /// Commits the proxy's block before the client's own transaction control statement.
     async fn commit_block(&mut self) -> Result<(), End> {
         let name = self.server.own_name();
         self.pipeline.parse(&name, "COMMIT", &[], ReplyAction::Drop);
@@ -137,10 +139,10 @@ impl Session {
         Ok(())
     }
 
-    /// COMMIT without a block of the client's: what came before is committed, and then it is said that there is no block, as
-    /// one of several statements, since the server names the place in its source.
+    /// A COMMIT without a block: commits the earlier statements, then provokes the server's notice. The
+    /// notice must come from a multi-statement query, because it names its source location.
     async fn commit_without_block(&mut self) -> Result<(), End> {
-        // As the COMMIT of a block of ours is, this one is not heard by the client.
+        // This hides the result of the real COMMIT from the client.
         self.state.text_block = true;
         self.commit_block().await?;
         self.send().await?;
@@ -150,7 +152,7 @@ impl Session {
         self.emit_no_block_notice(true).await
     }
 
-    /// COMMIT as the second of two statements, of which the first does nothing.
+    /// Sends COMMIT as the second of two statements.
     async fn emit_no_block_notice(&mut self, tagged: bool) -> Result<(), End> {
         self.send_query(&format!("{NOTHING};COMMIT\0")).await?;
         let mut first = true;
@@ -166,13 +168,17 @@ impl Session {
                     self.reply.bytes.extend(&frame);
                     self.state.skipping = true;
                 }
-                _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "no end of a block").into()),
+                _ => {
+                    return Err(
+                        io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to COMMIT").into()
+                    );
+                }
             }
         }
     }
 
-    /// A statement that the server surely refuses outside of blocks: in the simple protocol, since it names the place in its
-    /// source. What came before in the text is undone by it.
+    /// Runs a statement that the server refuses outside a block, in the simple protocol so that the error has
+    /// the same source location. The earlier statements of the query are rolled back.
     async fn out_of_block(&mut self, text: &str) -> Result<(), End> {
         self.send().await?;
         if self.state.skipping {
@@ -186,20 +192,26 @@ impl Session {
                 b'Z' => break,
                 b'S' => self.observe_text(&frame),
                 b'E' | b'N' | b'A' => self.reply.bytes.extend(&frame),
-                _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "no refusal").into()),
+                _ => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "the server accepted a statement that needs a block",
+                    )
+                    .into());
+                }
             }
         }
         self.state.skipping = true;
         Ok(())
     }
 
-    /// A setting that the server reports.
+    /// Records and forwards a ParameterStatus.
     fn observe_text(&mut self, frame: &[u8]) {
         self.reported(parameter(&frame[HEADER..]));
         self.reply.bytes.extend(frame);
     }
 
-    /// A simple Query.
+    /// Sends a simple Query.
     async fn send_query(&mut self, query: &str) -> Result<(), End> {
         let mut frame = vec![b'Q'];
         frame.extend((query.len() as u32 + 4).to_be_bytes());
@@ -208,7 +220,7 @@ impl Session {
     }
 }
 
-/// A crash must not take a branch away that the others count on, whatever the session thinks of its own writes.
+/// Turns `synchronous_commit` on for a branch. A crash must not lose a commit that other branches rely on.
 pub fn be_durable(pipeline: &mut Pipeline, name: &str) {
     let sql = "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
         WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
@@ -216,7 +228,7 @@ pub fn be_durable(pipeline: &mut Pipeline, name: &str) {
     pipeline.close(b'P', name);
 }
 
-/// A statement of ours, in one go.
+/// Queues Parse, Bind, Execute and Close for one of the proxy's own statements.
 pub fn queue_internal(pipeline: &mut Pipeline, name: &str, sql: &str, action: ReplyAction) {
     pipeline.parse(name, sql, &[], ReplyAction::Drop);
     pipeline.bind(&bind_of(name), ReplyAction::Drop);
@@ -234,7 +246,7 @@ fn bind_of(name: &str) -> Bind {
     }
 }
 
-/// Does a statement begin or end a block, or try to?
+/// Whether it begins or ends a block, or needs one.
 pub fn ends_block(prepared: &Arc<Prepared>) -> bool {
     match prepared.class() {
         Class::Begin
@@ -256,7 +268,7 @@ pub fn ends_block(prepared: &Arc<Prepared>) -> bool {
     }
 }
 
-/// May the server run it otherwise within a block than outside?
+/// Whether it may behave differently inside a block.
 fn needs_block(prepared: &Arc<Prepared>) -> bool {
     let word = first_word(prepared.text.as_bytes());
     let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));

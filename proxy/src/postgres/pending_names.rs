@@ -1,41 +1,40 @@
-//! What the client's prepared statements are when the server has answered: a Parse under a name that is in use fails and leaves
-//! what was there, and what stands behind an error does nothing.
+//! Keeps the prepared-statement table right when a Parse or Close fails. A Parse under a name in use keeps
+//! the old statement, and messages after an error have no effect.
 
 use super::{prepared::Prepared, statements::Statements};
 use std::{collections::VecDeque, sync::Arc};
 
-/// A name, and another statement that it meant before.
+/// A name and the statement that it referred to before.
 type Before = Option<(Vec<u8>, Arc<Prepared>)>;
 
-/// Parses and Closes that are not answered yet.
+/// Parse and Close messages that await their reply.
 #[derive(Default)]
 pub struct PendingNames {
-    /// What the Parse that comes next takes the place of, if the server takes it.
+    /// The statement that the next Parse replaces if it succeeds.
     pub replaces: Before,
     sent: VecDeque<Before>,
 }
 
 impl PendingNames {
-    /// None is.
     pub fn clear(&mut self) {
         self.sent.clear();
     }
 }
 
 impl Statements {
-    /// What a Parse of this text would take the place of. The unnamed statement is always given up.
+    /// The statement that this Parse would replace. The unnamed statement is always dropped.
     pub fn in_use(&self, name: &[u8], text: &[u8]) -> Before {
         let before = self.statement(name).filter(|before| !name.is_empty() && before.sent() != text);
         before.map(|before| (name.to_vec(), before))
     }
 
-    /// A Parse goes to the server.
+    /// Records a Parse sent to the server.
     pub fn parse_sent(&mut self) {
         let replaces = self.pending_names.replaces.take();
         self.pending_names.sent.push_back(replaces);
     }
 
-    /// So does a Close: of a statement, if it names one.
+    /// Records a Close, with the statement's name if it closes one.
     pub fn close_sent(&mut self, statement: Option<&[u8]>) {
         let before = statement.and_then(|name| Some((name.to_vec(), self.statement(name)?)));
         if let Some(name) = statement {
@@ -44,7 +43,7 @@ impl Statements {
         self.pending_names.sent.push_back(before);
     }
 
-    /// So many of them were done, and the others not if there was an `error`.
+    /// `done` of them succeeded. After an `error`, the rest did not.
     pub fn names_answered(&mut self, done: usize, error: bool) {
         self.pending_names.sent.drain(..done.min(self.pending_names.sent.len()));
         if error {
@@ -52,7 +51,7 @@ impl Statements {
         }
     }
 
-    /// The first of so many met an error, or was behind one, and so were the others.
+    /// Reverts the first `count` of them, which failed or were skipped.
     pub fn undo_skipped(&mut self, count: usize) {
         let count = count.min(self.pending_names.sent.len());
         let all: Vec<Before> = self.pending_names.sent.drain(..count).collect();

@@ -1,5 +1,5 @@
-//! Messages on their way to the server, each with what becomes of its answer: replies of ours and replies for the client
-//! come back through one queue, so that neither can overtake the other.
+//! The queue of messages to the server, each with what to do with its reply. The client's and the proxy's
+//! messages share the queue, so their replies stay in order.
 
 pub use super::reply_action::{Expected, ReplyAction};
 use super::{
@@ -20,110 +20,110 @@ use std::{
     sync::Arc,
 };
 
-/// Answers for the client are passed on when so many bytes wait.
+/// Replies are forwarded when this much is buffered.
 const PASS_ON: usize = 32 << 10;
 
-/// Answers that may have to be taken back are held up to so many bytes, where only the commit is at stake.
+/// The buffer limit for a local write's reply, which only a failed commit would retract.
 const HOLD: usize = 1 << 20;
 
-/// A row of a write.
+/// A row returned by a write or locking read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapturedRow {
-    /// Which write.
+    /// The index of the write.
     pub write: usize,
-    /// The table that the statement named.
+    /// The OID of the table that the statement named.
     pub meant: u32,
-    /// The table or partition of the row.
+    /// The OID of the row's table or partition.
     pub found: u32,
-    /// The row in binary form.
+    /// The row in binary format.
     pub row: Vec<u8>,
-    /// How it was before the statement, or that it was not there; None where the server does not tell.
+    /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
     pub old: Option<Option<Vec<u8>>>,
 }
 
 impl CapturedRow {
-    /// The row, and how it was.
+    /// The row, and its old version if there is one.
     pub fn records(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
     }
 }
 
-/// What of a write's answer waits for another Execute.
+/// The part of a write's reply that waits for another Execute.
 #[derive(Debug, Default, Clone)]
 pub struct Rest {
-    /// Rows given.
+    /// The number of rows already sent.
     given: usize,
-    /// Messages not given yet; the last one says that it is complete.
+    /// The remaining messages. The last is the CommandComplete.
     pub frames: VecDeque<Vec<u8>>,
 }
 
-/// What came of running.
+/// The result of running the queue.
 #[derive(Debug, Default)]
 pub struct RunResult {
-    /// Rows of questions of ours, one list per question.
+    /// The rows of each of the proxy's queries.
     pub kept: Vec<Vec<Vec<Option<Vec<u8>>>>>,
-    /// Rows of writes.
+    /// The captured rows.
     pub seen: Vec<CapturedRow>,
-    /// Per write: how many rows there were beyond the most that are kept, by table or partition.
+    /// Per write and table: the number of rows beyond the limit.
     pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
-    /// Per write: where its result begins in the client's answer, and the rows that its tag counts.
+    /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
     pub writes: Vec<(usize, usize, u64)>,
-    /// Per write: what of its answer the client has not asked for yet.
+    /// Per write: the rows that the client has not requested yet.
     pub rest: BTreeMap<usize, Rest>,
-    /// Reads that lock rows and have given only some.
+    /// Locking reads with more rows to fetch.
     pub suspended: BTreeSet<usize>,
-    /// An error, and whether the client's own message met it (then the client gets it). Everything behind it was skipped.
+    /// The first error, and whether the client got it. The server skipped everything after it.
     pub error: Option<(Message, bool)>,
-    /// ReadyForQuery's status, if it came.
+    /// The status of ReadyForQuery, if one arrived.
     pub ready: Option<u8>,
-    /// Where the last result of a statement of the client's ends in its answer, without the word that says so.
+    /// The offset of the client's last CommandComplete in the reply.
     pub last_complete: Option<usize>,
-    /// Command tags of the client's statements.
+    /// The command tags of the client's statements.
     pub tags: Vec<String>,
-    /// So many Parses and Closes of the client's were done.
+    /// How many of the client's Parse and Close messages succeeded.
     pub named: usize,
-    /// Settings that the server reported.
+    /// ParameterStatus values.
     pub parameters: Vec<(String, String)>,
-    /// A notice of a commit that may not be replicated.
+    /// The server warned that the commit may not be replicated.
     pub doubtful: bool,
-    /// The error is the answer to the client's COMMIT.
+    /// The error is the reply to the client's COMMIT.
     pub refused: bool,
-    /// Some of the answer has gone to the client.
+    /// Part of the reply was already sent to the client.
     pub flushed: bool,
-    /// What is held back.
+    /// The buffered reply of a checked read.
     pub held: Held,
 }
 
-/// Messages not sent yet, and the answers that are awaited.
+/// Unsent messages and expected replies.
 #[derive(Default)]
 pub struct Pipeline {
     out: Vec<u8>,
     awaited: VecDeque<(Expected, ReplyAction)>,
-    /// So many rows of writes are kept; None: all.
+    /// The most captured rows to keep. `None`: all.
     pub most: Option<usize>,
-    /// Notices are passed on as they come.
+    /// Forward notices immediately.
     prompt: bool,
-    /// What may interrupt the statement that runs.
+    /// Set while the running statement may be interrupted.
     pub gate: Option<Arc<InterruptGate>>,
 }
 
 impl Pipeline {
-    /// One whose answers are the client's: nothing of them waits elsewhere.
+    /// The session's main pipeline, whose reply goes straight to the client.
     pub fn of_client() -> Self {
         Self { prompt: true, ..Self::default() }
     }
 
-    /// Nothing waits to be sent.
+    /// Whether no message is queued.
     pub fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
 
-    /// Bytes that wait.
+    /// The size of the queued messages.
     pub fn size(&self) -> usize {
         self.out.len()
     }
 
-    /// Nothing that was gathered does or ends anything: it only prepares.
+    /// Whether the queue holds nothing that executes or ends anything.
     pub fn only_prepares(&self) -> bool {
         !self
             .awaited
@@ -131,24 +131,25 @@ impl Pipeline {
             .any(|(expected, _)| matches!(expected, Expected::Execute | Expected::Nothing | Expected::Sync))
     }
 
-    /// What was gathered, to be sent together with something else.
+    /// Takes the queued messages, to send them with others.
     pub fn split(&mut self) -> Self {
         let (out, awaited) = (std::mem::take(&mut self.out), std::mem::take(&mut self.awaited));
         Self { out, awaited, ..Self::default() }
     }
 
-    /// A message as the client made it.
+    /// Queues a client's message, whose reply is forwarded.
     pub fn pass(&mut self, frame: &[u8], expected: Expected) {
         self.give(frame, expected, ReplyAction::Pass);
     }
 
-    /// The same, with another fate.
+    /// Queues a client's message with another reply action.
     pub fn give(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
         self.out.extend(frame);
         self.awaited.push_back((expected, action));
     }
 
-    /// The answer to the Execute that was gathered last is held back. False: there is none, or nobody would get it.
+    /// Buffers the reply to the last queued Execute. Returns false if there is none that the client would
+    /// get.
     pub fn hold_last(&mut self) -> bool {
         match self.awaited.back_mut() {
             Some((Expected::Execute, action @ ReplyAction::Pass)) => {
@@ -159,7 +160,6 @@ impl Pipeline {
         }
     }
 
-    /// Parse.
     pub fn parse(
         &mut self,
         name: &str,
@@ -171,48 +171,47 @@ impl Pipeline {
         self.awaited.push_back((Expected::Parse, action));
     }
 
-    /// Bind.
     pub fn bind(&mut self, bind: &Bind, action: ReplyAction) {
         build::bind(&mut self.out, bind);
         self.awaited.push_back((Expected::Bind, action));
     }
 
-    /// Describe of a portal.
+    /// Describes a portal.
     pub fn describe(&mut self, portal: &str, action: ReplyAction) {
         build::describe(&mut self.out, b'P', portal);
         self.awaited.push_back((Expected::DescribePortal, action));
     }
 
-    /// Execute to the end.
+    /// Executes a portal to completion.
     pub fn execute(&mut self, portal: &str, action: ReplyAction) {
         self.execute_some(portal, 0, action);
     }
 
-    /// Execute, for so many rows at most; 0 is all.
+    /// Executes a portal for at most `most` rows; 0 means all.
     pub fn execute_some(&mut self, portal: &str, most: usize, action: ReplyAction) {
         build::execute(&mut self.out, portal, u32::try_from(most).unwrap_or_default());
         self.awaited.push_back((Expected::Execute, action));
     }
 
-    /// Close of a statement, S, or a portal, P.
+    /// Closes a statement (`S`) or portal (`P`).
     pub fn close(&mut self, kind: u8, name: &str) {
         build::close(&mut self.out, kind, name);
         self.awaited.push_back((Expected::Close, ReplyAction::Drop));
     }
 
-    /// Sync.
     pub fn sync(&mut self, action: ReplyAction) {
         build::sync(&mut self.out);
         self.awaited.push_back((Expected::Sync, action));
     }
 
-    /// A simple Query of nothing: a Sync right behind one is another to PostgreSQL 18 than one behind an Execute.
+    /// An empty simple Query. PostgreSQL 18 treats a Sync after a Query differently from one after an
+    /// Execute.
     pub fn query_nothing(&mut self) {
         self.out.extend([b'Q', 0, 0, 0, 5, 0]);
         self.awaited.push_back((Expected::Nothing, ReplyAction::Drop));
     }
 
-    /// Makes the server's local transaction fail, as any error would: what the client is told is up to us.
+    /// Makes the server's transaction fail, by binding a statement that does not exist.
     pub fn poison(&mut self) {
         let bind = Bind {
             portal: Vec::new(),
@@ -224,8 +223,8 @@ impl Pipeline {
         self.bind(&bind, ReplyAction::Drop);
     }
 
-    /// Sends everything and reads every answer, up to the first error. What the client gets is added to `reply`, and
-    /// passed on when it grows, as long as nothing in it may have to be taken back.
+    /// Sends the queue and reads the replies up to the first error. The client's part is appended to `reply`,
+    /// and is forwarded early only if it cannot need retracting.
     pub async fn run(
         &mut self,
         database: &mut Packets,
@@ -243,9 +242,9 @@ impl Pipeline {
         let mut ran = RunResult::default();
         let mut rows = Vec::new();
         let mut held = self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { .. }));
-        // A description that waits for the first row, or the end.
+        // A RowDescription that waits for the first row or the end.
         let mut withheld = Vec::new();
-        // Where the results of writes and locking reads begin.
+        // The offset at which each captured result starts.
         let mut begins: BTreeMap<usize, usize> = BTreeMap::new();
         let locks =
             self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { reads: 1.., .. }));
@@ -263,7 +262,7 @@ impl Pipeline {
                 false => database.message(LIMIT).await?,
             };
             if message.tag == b'Z' {
-                // What stands before the Sync was skipped.
+                // The server skipped the messages before the Sync.
                 while self.awaited.front().is_some_and(|(expected, _)| !expected.awaits_ready()) {
                     self.awaited.pop_front();
                 }
@@ -276,15 +275,15 @@ impl Pipeline {
                 action = ReplyAction::Pass;
             }
             match (message.tag, expected) {
-                // At any moment.
+                // These can arrive at any time.
                 (b'N', _) => {
-                    // A WARNING; its words are the server's language's.
+                    // The warning's text depends on the server's language, but its routine does not.
                     ran.doubtful |= Fault::read(message.body()).routine == "SyncRepWaitForLSN";
                     if action == ReplyAction::Hold {
                         ran.held.extend(&message.frame);
                     } else if action.forwards_notices() || expected == Expected::Sync {
                         reply.extend(&message.frame);
-                        // It may be long before the statement says more.
+                        // The statement may run for a long time before its next message.
                         told = self.prompt && !held && expected == Expected::Execute;
                     }
                 }
@@ -296,14 +295,14 @@ impl Pipeline {
                 }
                 (b'E', _) => {
                     let message = self.translate_error(message).await;
-                    // At the Sync a deferred constraint of the client speaks.
+                    // An error at the Sync comes from the client's deferred constraints.
                     let own = expected == Expected::Sync || !action.is_ours();
                     if own {
                         reply.extend(&message.frame);
                     }
                     ran.refused = action == ReplyAction::Commits;
                     ran.error = Some((message, own));
-                    // Everything up to a Sync is skipped by the server, but not behind a simple Query.
+                    // The server skips to the next Sync, except after a simple Query.
                     let simple = expected == Expected::Nothing;
                     self.awaited.retain(|(expected, _)| {
                         *expected == Expected::Sync || simple && expected.awaits_ready()
@@ -367,7 +366,7 @@ impl Pipeline {
                     (ran.last_complete, ran.flushed) = (None, true);
                     copying = true;
                 }
-                // COPY TO: a description, the rows, their end.
+                // COPY TO: the response, the data, and its end.
                 (b'H' | b'd' | b'c', Expected::Execute) if action == ReplyAction::Hold => {
                     ran.held.extend(&message.frame)
                 }
@@ -394,7 +393,7 @@ impl Pipeline {
                             ran.writes.push((*write, at, rows_of(&tag).unwrap_or(0)));
                             ran.last_complete = Some(reply.len());
                             match ran.rest.get_mut(write) {
-                                // The server would not know yet that there are no more.
+                                // The server would suspend here, not knowing yet that no rows remain.
                                 Some(rest) if *most > 0 && rest.given >= *most => {
                                     rest.frames.push_back(message.frame.to_vec());
                                     build::suspended(reply);
@@ -451,7 +450,7 @@ impl Pipeline {
                         ran.tags.push(tag);
                     }
                 }
-                _ => return Err(invalid("an answer to another question")),
+                _ => return Err(invalid("the server's reply does not match the request")),
             }
             let waits = std::mem::take(&mut told) && database.arrived().is_empty();
             if waits || reply.len() > if held { hold } else { PASS_ON } {

@@ -1,4 +1,4 @@
-//! One statement, and what it does.
+//! One statement and its classification.
 
 use super::scan::{counts, first_word};
 use crate::wire::text::mentions;
@@ -8,36 +8,36 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-/// How the server reads plain strings.
+/// The value of `standard_conforming_strings`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strings {
-    /// on: a backslash is just one.
+    /// `on`: a backslash is an ordinary character.
     Standard,
-    /// off: a backslash hides what is behind it.
+    /// `off`: a backslash escapes the next character.
     Escaped,
-    /// Either.
+    /// It may be either.
     Unknown,
 }
 
-/// A statement as it was prepared.
+/// A prepared statement, or one statement of a simple Query.
 #[derive(Debug)]
 pub struct Prepared {
-    /// Its text; where that is not UTF-8, only what it does can be told by this.
+    /// Its text. If the original is not UTF-8, this is good only for classification.
     pub text: String,
-    /// As it came, if that was not UTF-8.
+    /// The original bytes, if they are not UTF-8.
     raw: Option<Vec<u8>>,
-    /// Types of its parameters, as far as the client gave them.
+    /// The parameter types that the client declared.
     pub types: Vec<u32>,
     strings: Strings,
     class: OnceLock<Class>,
     locks_beside: OnceLock<bool>,
-    /// What was [`Hidden`] in it when it was last about to run.
+    /// Its [`Hidden`] side effects, as of its last execution.
     writes: AtomicBool,
     locks: AtomicBool,
 }
 
 impl Prepared {
-    /// A text with the types of its parameters.
+    /// A statement in UTF-8.
     pub fn new(text: String, types: Vec<u32>, strings: Strings) -> Self {
         Self {
             text,
@@ -51,23 +51,23 @@ impl Prepared {
         }
     }
 
-    /// A text in whatever encoding, as it is `legible` to us and as it came.
+    /// A statement in any encoding. `legible` is the form that the lexer can read.
     pub fn read(legible: &[u8], raw: Vec<u8>, strings: Strings) -> Self {
         let text = String::from_utf8_lossy(legible).into_owned();
         Self { raw: (text.as_bytes() != raw).then_some(raw), ..Self::new(text, Vec::new(), strings) }
     }
 
-    /// What the server is sent.
+    /// The bytes to send to the server.
     pub fn sent(&self) -> &[u8] {
         self.raw.as_deref().unwrap_or(self.text.as_bytes())
     }
 
-    /// Is it UTF-8, so that parts of it can be sent in other words?
+    /// Whether it is UTF-8, so that it can be rewritten.
     pub fn is_utf8(&self) -> bool {
         self.raw.is_none()
     }
 
-    /// From now on it does this beside what its words say.
+    /// Sets its hidden side effects.
     pub fn hides(&self, hidden: Hidden) {
         let word = first_word(self.text.as_bytes());
         let is = |words: &str| words.split(' ').any(|one| word.eq_ignore_ascii_case(one.as_bytes()));
@@ -76,7 +76,7 @@ impl Prepared {
         self.locks.store(hidden.locks && query && !is("EXPLAIN"), Relaxed);
     }
 
-    /// May a write, or a read that locks rows, call functions that write?
+    /// Whether a write or locking read may call functions that write.
     pub fn calls(&self) -> bool {
         self.writes.load(Relaxed)
             || match self.said() {
@@ -87,7 +87,7 @@ impl Prepared {
             }
     }
 
-    /// Is it a write, a call, a DO or what fills a new table, with a read in it that locks other rows?
+    /// Whether a write, CALL, DO or CREATE TABLE AS contains a read that locks other rows.
     pub fn locks_within(&self) -> bool {
         let writes = match self.said() {
             Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
@@ -97,7 +97,7 @@ impl Prepared {
         writes && (self.locks.load(Relaxed) || *self.locks_beside.get_or_init(|| says_lock(&self.text)))
     }
 
-    /// What it does.
+    /// Its class, including the hidden side effects.
     pub fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);

@@ -1,5 +1,5 @@
-//! A simple Query inside a global transaction: each of its statements is run by the extended protocol, in one implicit
-//! local transaction, and answered as the simple one answers.
+//! Intercepts a simple Query. Each statement runs through the extended protocol, in one implicit transaction,
+//! and the replies are those of the simple protocol.
 
 use super::{
     End, OPEN, Session,
@@ -25,14 +25,14 @@ use atone_undo_log::{
 };
 use std::{ops::Range, sync::Arc};
 
-/// The statement under way is prepared under this name. One that failed is closed before the next.
+/// The name under which the current statement is prepared. It is closed before each use.
 pub const QUERY: &str = "atone query";
 
-/// A text that the server reads as a whole, and would read otherwise one by one.
-const UNCLEAR: &str = "a text whose strings may be read in two ways, since it changes standard_conforming_strings or client_encoding, \
-    or stands behind what may have,";
+/// A query whose statements the server would lex differently if they ran one by one.
+const UNCLEAR: &str = "a query with ambiguous string literals, because it or an earlier statement may change \
+     standard_conforming_strings or client_encoding,";
 
-/// Bytes of blanks sent so that positions in errors of one of several statements are right.
+/// The most padding that is sent to keep error positions right in a multi-statement query.
 const PADDING_LIMIT: usize = 1 << 20;
 
 /// Why a query string cannot be split into statements.
@@ -46,7 +46,7 @@ enum SplitError {
 
 impl Session {
     pub async fn on_query(&mut self, message: &Message) -> Result<(), End> {
-        // One that stands behind an error in a pipeline is skipped.
+        // A Query after an error in a pipeline is skipped.
         self.send().await?;
         if self.state.skipping {
             return Ok(());
@@ -101,7 +101,7 @@ impl Session {
             Arc::new(Prepared::read(&of(text), of(raw), strings))
         };
         let statements: Vec<Arc<Prepared>> = match parts.as_slice() {
-            // Positions in errors count from the beginning of the text.
+            // Error positions count from the start of the query.
             [] | [_] => vec![Arc::new(Prepared::read(text, raw.to_vec(), strings))],
             many if many.len() * text.len() > PADDING_LIMIT => {
                 many.iter().map(|part| prepared(0, part)).collect()
@@ -118,7 +118,7 @@ impl Session {
         let checked = statements.iter().any(|p| self.is_checked(p));
         if checked && statements.len() > 1 && !self.captures() && self.wants_committed().await? {
             self.refuse(&super::isolation::read_committed::uncheckable(
-                "a text of several statements (local_writes = \"pass\")",
+                "a multi-statement query (local_writes = \"pass\")",
             ))
             .await?;
             return self.on_sync().await;
@@ -128,7 +128,7 @@ impl Session {
             return self.relay(message).await;
         }
         if statements.len() > 1 && statements.iter().any(ours) {
-            let what = "one of Atone's own statements together with others in one text";
+            let what = "an atone function or SET of the xid in a multi-statement query";
             self.refuse(&ClientError::misuse(what)).await?;
             return self.on_sync().await;
         }
@@ -138,11 +138,11 @@ impl Session {
             _ => false,
         };
         if self.state.failed() && self.state.ended.is_none() && !statements.iter().any(ends) {
-            // The server refuses it in its own words.
+            // Let the server return its own error.
             return self.relay(message).await;
         }
         self.state.querying = true;
-        // A simple Query ends the unnamed statement.
+        // A simple Query destroys the unnamed statement.
         self.statements.close(b'S', b"");
         if !statements.iter().all(ours) {
             self.pipeline.close(b'S', "");
@@ -170,7 +170,8 @@ impl Session {
         self.on_sync().await
     }
 
-    /// How the server reads the strings of the next text: by the setting that it has told when it was last ready.
+    /// How the server will lex the next text's strings, by the setting that it reported with its last
+    /// ReadyForQuery.
     pub fn reading_of_strings(&self) -> Strings {
         let ready = !(self.state.awaits_sync()) && self.pipeline.is_empty();
         match self.settings.parameters.get(STRINGS).filter(|_| ready).map(String::as_str) {
@@ -181,7 +182,8 @@ impl Session {
         }
     }
 
-    /// The server has read all statements of a text before it runs the first. Are they the same if each is read in its turn?
+    /// The server parses all statements before it runs the first. Checks that parsing them one by one gives
+    /// the same result.
     fn read_alike(&self, text: &[u8], parts: Vec<Range<usize>>) -> Result<Vec<Range<usize>>, SplitError> {
         let now = |setting: &str| self.settings.parameters.get(setting).map_or("", String::as_str);
         let same = parts.len() < 2
@@ -190,12 +192,13 @@ impl Session {
         if same { Ok(parts) } else { Err(SplitError::Ambiguous) }
     }
 
-    /// Does a simple Query not end the pipeline that it stands in? From PostgreSQL 18 on, behind an Execute.
+    /// Whether a simple Query continues the current pipeline. From PostgreSQL 18 on it does, after an
+    /// Execute.
     pub fn goes_on(&self) -> bool {
         self.state.executed && self.settings.major() >= 18
     }
 
-    /// A Query was run in such a pipeline, which is still open, as the client is told.
+    /// Finishes such a Query. The client is told that a transaction is still open.
     async fn stay_in_pipeline(&mut self) -> Result<(), End> {
         self.send().await?;
         if self.state.skipping {
@@ -206,7 +209,7 @@ impl Session {
         self.flush_reply().await
     }
 
-    /// One statement of a simple Query.
+    /// Runs one statement of a simple Query.
     pub async fn simple(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
         let none = Bind {
             portal: Vec::new(),
@@ -246,7 +249,7 @@ impl Session {
         }
         let refused = matches!(prepared.class(), Class::Unsupported(_) | Class::Locking(None))
             && !self.checks_local_writes();
-        // What the server does not understand either it says itself.
+        // Let the server report its own syntax errors.
         self.pipeline.close(b'S', QUERY);
         self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
         if !refused {
@@ -261,7 +264,7 @@ impl Session {
         self.statement(prepared, &frame).await
     }
 
-    /// Outside a global transaction, but looked at: as it came.
+    /// Relays one intercepted message unchanged, and waits for its reply.
     pub async fn relay(&mut self, message: &Message) -> Result<(), End> {
         self.send().await?;
         self.flush_reply().await?;
@@ -289,7 +292,8 @@ impl Session {
     }
 }
 
-/// Does the server run it to its end before it describes its rows? All but plain reads: errors come without a description.
+/// Whether the server runs it completely before describing its rows, so that an error has no RowDescription.
+/// That holds for all but plain reads.
 pub fn runs_first(prepared: &Prepared) -> bool {
     let text = prepared.text.as_bytes();
     let word = super::scan::first_word(text);
@@ -297,7 +301,7 @@ pub fn runs_first(prepared: &Prepared) -> bool {
     let says = |word: &&[u8]| mentions(text, word);
     match prepared.class() {
         Class::Read | Class::Locking(_) => !is(&[b"SELECT", b"VALUES", b"TABLE", b"WITH", b""]),
-        // Functions may write in these; behind WITH stands a write, too.
+        // This class covers reads that call functions, and writes inside WITH.
         Class::Counted(Counted::Plain) if is(&[b"WITH"]) => {
             [&b"INSERT"[..], b"UPDATE", b"DELETE", b"MERGE"].iter().any(says)
         }
@@ -306,7 +310,7 @@ pub fn runs_first(prepared: &Prepared) -> bool {
     }
 }
 
-/// The statements of a text.
+/// Splits a query into statements.
 fn parts(text: &[u8], strings: Strings) -> Result<Vec<Range<usize>>, SplitError> {
     let parts = split(text, strings != Strings::Escaped);
     if strings == Strings::Unknown {
@@ -318,7 +322,7 @@ fn parts(text: &[u8], strings: Strings) -> Result<Vec<Range<usize>>, SplitError>
     parts.map_err(SplitError::Syntax)
 }
 
-/// Characters of a text, by which errors count; of one that is not UTF-8 only the server knows them, and each byte counts as one.
+/// The length in characters, which error positions count. Text that is not UTF-8 counts in bytes.
 fn characters(text: &[u8]) -> usize {
     std::str::from_utf8(text).map_or(text.len(), |text| text.chars().count())
 }

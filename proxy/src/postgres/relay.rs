@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// Texts larger than this are not looked at while relaying.
+/// Larger messages are not inspected while relaying.
 const SCAN_LIMIT: usize = 1 << 20;
 
 /// Progress of the byte relay. Each pair is (client to server, server to client).
@@ -64,14 +64,14 @@ impl Session {
             }
             Event::FirstEnded => Err(End::Done),
             Event::SecondEnded => {
-                // What it said last is still the client's.
+                // Its last messages still go to the client.
                 self.reply.bytes.extend(self.server.packets.arrived());
                 Err(End::Done)
             }
         }
     }
 
-    /// Frees what the client sent to be passed on; true when the next message is to be looked at.
+    /// Releases the client's messages for forwarding. Returns true if the next one must be intercepted.
     pub fn scan_client(&mut self) -> Result<bool, End> {
         self.client.want(0);
         loop {
@@ -109,7 +109,7 @@ impl Session {
                 }
                 self.targets.defines |= tag != b'B' && statements::may_define(body);
             } else if self.settings.checks_writes && matches!(tag, b'Q' | b'P' | b'B') {
-                // What is so large is a write, or bound to one.
+                // A message this large is probably a write, or binds one.
                 return Ok(true);
             } else if matches!(tag, b'Q' | b'P') {
                 let Some(name) = arrived[HEADER..].split_inclusive(|b| *b == 0).next() else {
@@ -124,7 +124,7 @@ impl Session {
             }
             match tag {
                 b'P' => self.statements.parse_sent(),
-                // A longer name would not be remembered.
+                // No remembered statement has such a long name.
                 b'C' if length > SCAN_LIMIT => self.statements.close_sent(None),
                 b'C' => {
                     let Some(message) = arrived.get(..length) else {
@@ -157,7 +157,7 @@ impl Session {
         }
     }
 
-    /// Frees what the server sent to be passed on.
+    /// Releases the server's messages for forwarding.
     fn scan_server(&mut self) -> Result<(), End> {
         self.server.packets.want(0);
         loop {
@@ -197,9 +197,9 @@ impl Session {
         }
     }
 
-    /// Waits until all that was relayed is answered, so that what we say ourselves stands in its place.
+    /// Waits for the replies to everything relayed, so that the proxy's messages follow in order.
     pub async fn drain_relay(&mut self) -> Result<(), End> {
-        // Statements that no Sync followed are part of a local transaction that is not over.
+        // Statements without a Sync after them belong to a transaction that is still open.
         if !self.relay.pending.is_empty() {
             self.state.unsynced = !self.relay.pending.ends_with_sync();
             let mut flush = Vec::new();

@@ -1,6 +1,6 @@
-//! What a message to the server asks for, and what becomes of its answer.
+//! The reply that each message to the server expects, and what the proxy does with it.
 
-/// What a message asks for.
+/// The expected reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
     /// ParseComplete.
@@ -9,25 +9,25 @@ pub enum Expected {
     Bind,
     /// CloseComplete.
     Close,
-    /// ParameterDescription, then as a portal.
+    /// ParameterDescription, then as for a portal.
     DescribeStatement,
     /// RowDescription or NoData.
     DescribePortal,
-    /// Rows, and how it ended.
+    /// Rows, then CommandComplete, EmptyQueryResponse or PortalSuspended.
     Execute,
-    /// Of a simple Query of ours: EmptyQueryResponse and ReadyForQuery.
+    /// For the proxy's empty Query: EmptyQueryResponse and ReadyForQuery.
     Nothing,
     /// ReadyForQuery.
     Sync,
 }
 
 impl Expected {
-    /// Does ReadyForQuery end its answer?
+    /// Whether the reply ends with ReadyForQuery.
     pub fn awaits_ready(self) -> bool {
         matches!(self, Self::Nothing | Self::Sync)
     }
 
-    /// Does this message end its answer?
+    /// Whether a message with this tag ends the reply.
     pub fn ends(self, tag: u8) -> bool {
         match self {
             Self::Parse => tag == b'1',
@@ -41,51 +41,51 @@ impl Expected {
     }
 }
 
-/// What becomes of an answer.
+/// What to do with a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplyAction {
-    /// The client gets it.
+    /// Forward it.
     Pass,
-    /// The client gets it, without notices.
+    /// Forward it without notices.
     Silently,
-    /// Nobody needs it.
+    /// Drop it.
     Drop,
-    /// Nobody needs it, but an error is the client's.
+    /// Drop it, but forward an error.
     DropUnlessError,
-    /// The same, and so are notices: the client's own text is parsed.
+    /// Drop it, but forward errors and notices. The client's own text is being parsed.
     DropUnlessSaid,
-    /// The same, and an error is the answer to the client's COMMIT.
+    /// Drop it, but forward an error as the reply to the client's COMMIT.
     Commits,
-    /// The client gets a description of rows, but not that there are none.
+    /// Forward a RowDescription, but not NoData.
     DropNoData,
-    /// The same, once the statement has run.
+    /// Like `DropNoData`, but only once the statement has produced a result.
     Withhold,
-    /// Its rows are kept.
+    /// Keep its rows for the proxy.
     Keep,
-    /// The same; its first value says whether the next one is held back or passed.
+    /// Keep its rows. The first value decides whether the next reply is buffered or forwarded.
     Gate,
-    /// What the client gets if it turns out to be committed.
+    /// Buffer it until the read is checked.
     Hold,
-    /// Its rows are kept beside what is held back.
+    /// Keep its rows with the buffered reply.
     Behind,
-    /// The rows of a write with our columns: ours are kept, the client gets its own.
+    /// Keep the extra columns, and forward the client's own.
     Capture {
-        /// Which write.
+        /// The index of the write.
         write: usize,
-        /// So many rows the client wants now; 0 is all.
+        /// The row limit of this Execute, or 0 for all rows.
         most: usize,
-        /// It is a read that locks rows of so many tables; 0: a write.
+        /// The number of tables of a locking read, or 0 for a write.
         reads: usize,
     },
 }
 
 impl ReplyAction {
-    /// Does the client hear the notices that come with it?
+    /// Whether the client gets the notices that come with it.
     pub fn forwards_notices(&self) -> bool {
         matches!(self, Self::Pass | Self::DropUnlessSaid | Self::Capture { .. })
     }
 
-    /// Is it the answer to a question of ours, whatever it says?
+    /// Whether the client sees nothing of it, not even an error.
     pub fn is_ours(&self) -> bool {
         matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::Behind)
     }

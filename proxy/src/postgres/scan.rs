@@ -1,5 +1,5 @@
-//! What a text outside global transactions may do, from its first words and a cheap look at the rest: those that surely only
-//! read are relayed without another look.
+//! Quick tests on SQL text, without parsing. Statements that definitely only read are relayed after these
+//! alone.
 
 use crate::wire::text::{fields, mentions, places};
 use atone_undo_log::{
@@ -7,7 +7,7 @@ use atone_undo_log::{
     token::{Kind, Token},
 };
 
-/// First words of texts that write no rows, alone.
+/// First words of statements that write no rows by themselves.
 const READS: [&[u8]; 24] = [
     b"SELECT",
     b"SHOW",
@@ -35,16 +35,16 @@ const READS: [&[u8]; 24] = [
     b"CHECKPOINT",
 ];
 
-/// First words of texts of which the counts tell what they wrote, where our reading does not.
+/// First words of unparsed statements whose writes the counters reveal.
 const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECLARE CALL DO EXECUTE REFRESH";
 
-/// The first word behind blanks and comments; empty when something else comes first.
+/// The first word after whitespace and comments; empty if something else comes first.
 pub fn first_word(text: &[u8]) -> &[u8] {
     let text = behind_comments(text);
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
-/// Without the blanks, semicolons and comments, which nest, at its beginning; empty when one is not closed.
+/// Skips leading whitespace, semicolons and nested comments. Empty if a comment is not closed.
 fn behind_comments(text: &[u8]) -> &[u8] {
     let mut rest = text.trim_ascii_start();
     loop {
@@ -70,7 +70,7 @@ fn behind_comments(text: &[u8]) -> &[u8] {
     }
 }
 
-/// May a text that is only relayed write rows? Yes, where its first word does not say no.
+/// Whether it may write or lock rows. True unless its first word rules that out.
 pub fn may_write(text: &[u8]) -> bool {
     let word = first_word(text);
     if !READS.iter().any(|read| word.eq_ignore_ascii_case(read)) {
@@ -80,19 +80,19 @@ pub fn may_write(text: &[u8]) -> bool {
     text[..end].contains(&b';') || may_lock(text) || may_call(text)
 }
 
-/// Calls of functions that are not surely the server's own: the counts tell whether they write.
+/// Whether it calls a function that may not be built in.
 fn may_call(text: &[u8]) -> bool {
     let calls = |class| matches!(class, Class::Counted(Counted::Plain) | Class::Unsupported(_));
     text.contains(&b'(') && calls(classify_either_way(text))
 }
 
-/// Does a text begin or end a block? Within a pipeline nothing else says so before its Sync.
+/// Whether it begins or ends a block. In a pipeline the server reports that only at the Sync.
 pub fn moves_block(text: &[u8]) -> bool {
     let words = [&b"BEGIN"[..], b"START", b"COMMIT", b"END", b"ROLLBACK", b"ABORT"];
     words.iter().any(|word| first_word(text).eq_ignore_ascii_case(word))
 }
 
-/// FOR, and what may follow it where rows are locked.
+/// A quick test for a locking clause, with false positives.
 pub fn may_lock(text: &[u8]) -> bool {
     let follows = |rest: &[u8]| {
         let rest = rest.trim_ascii_start();
@@ -102,7 +102,7 @@ pub fn may_lock(text: &[u8]) -> bool {
     places(text, b"FOR").any(|at| follows(&text[at + 3..]))
 }
 
-/// A text that our reading does not understand: do the counts tell what it wrote?
+/// Whether an unparsed statement must be counted.
 pub fn counts(text: &str) -> bool {
     let mut rest = behind_comments(text.as_bytes());
     while let Some(inside) = rest.strip_prefix(b"(") {
@@ -112,7 +112,8 @@ pub fn counts(text: &str) -> bool {
     WRITES.split(' ').any(|verb| verb == word) || word == "CREATE" && fills_table(rest)
 }
 
-/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write; or a partition whose bounds call a function.
+/// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or a partition whose bounds call a
+/// function.
 fn fills_table(sql: &[u8]) -> bool {
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).unwrap_or_default();
     let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
@@ -126,29 +127,30 @@ fn fills_table(sql: &[u8]) -> bool {
     made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
 }
 
-/// SAVEPOINT, where its name is not understood.
+/// A SAVEPOINT whose name the proxy cannot parse.
 pub fn sets_savepoint(text: &str) -> bool {
     first_word(text.as_bytes()).eq_ignore_ascii_case(b"SAVEPOINT")
 }
 
-/// May it change how text is encoded?
+/// Whether it may change the client encoding.
 pub fn recodes(text: &str) -> bool {
     let sets = first_word(text.as_bytes()).eq_ignore_ascii_case(b"SET");
     let text = text.to_ascii_uppercase();
     text.contains("CLIENT_ENCODING") || sets && text.contains("NAMES")
 }
 
-/// Does it declare a cursor?
+/// Whether it declares a cursor.
 pub fn declares(text: &str) -> bool {
     first_word(text.as_bytes()).eq_ignore_ascii_case(b"DECLARE")
 }
 
-/// PREPARE TRANSACTION, the only PREPARE that is not understood. A transaction that is prepared keeps its row locks.
+/// PREPARE TRANSACTION, the only PREPARE that is classified as unsupported. A prepared transaction keeps its
+/// row locks.
 pub fn prepares_transaction(text: &str) -> bool {
     first_word(text.as_bytes()).eq_ignore_ascii_case(b"PREPARE")
 }
 
-/// Is it a SET or RESET of something that surely changes no name?
+/// Whether it is a SET or RESET that cannot affect name resolution.
 fn keeps_names(text: &[u8]) -> bool {
     let says = |word: &str| mentions(text, word.as_bytes());
     let is = |word: &str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
@@ -162,13 +164,13 @@ fn keeps_names(text: &[u8]) -> bool {
     one && (is("SET") || is("RESET")) && (own || !names.iter().any(|name| says(name)))
 }
 
-/// Is a setting one that applications make up, as `app.user`? PostgreSQL itself does nothing by it.
+/// Whether it is an application's custom setting, such as `app.user`, which has no effect on the server.
 fn is_own(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
     name.contains(&b'.') && name.iter().all(plain) && !crate::wire::text::mentions_atone(name)
 }
 
-/// Does a call of `set_config` set anything but such?
+/// Whether `set_config` is called for anything but a custom setting.
 fn configures(body: &[u8]) -> bool {
     const CALL: &[u8] = b"set_config";
     places(body, CALL).any(|at| {
@@ -179,7 +181,7 @@ fn configures(body: &[u8]) -> bool {
     })
 }
 
-/// May a text (behind the name of a Parse, or alone) that is only relayed change what names mean?
+/// Whether a Query or Parse body may change name resolution.
 pub fn changes_names(body: &[u8]) -> bool {
     let words = [
         &b"SET"[..],

@@ -21,14 +21,14 @@ use crate::{
 use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
-/// Why a conversation ended.
+/// Why a session ended.
 #[derive(Debug)]
 pub enum End {
-    /// The client said goodbye or went away.
+    /// A side closed the connection.
     Done,
-    /// We are stopping, and it is between local transactions.
+    /// The proxy is shutting down, and the session is between local transactions.
     Stopping,
-    /// A connection broke.
+    /// An I/O error.
     Broken(io::Error),
 }
 
@@ -85,7 +85,7 @@ impl Session {
         session
     }
 
-    /// Serves the client until one side ends, or until we stop and it is between local transactions.
+    /// Serves the client until a side disconnects, or until `stop` between local transactions.
     pub async fn run(mut self, stop: CancellationToken) {
         let end = loop {
             match self.step(&stop).await {
@@ -97,10 +97,10 @@ impl Session {
             End::Done => {}
             End::Stopping => self.reply.bytes.extend(ClientError::stopping().fatal_response()),
             End::Broken(error) => {
-                tracing::debug!(resource = %self.resource.backend.name(), %error, "a session broke");
+                tracing::debug!(resource = %self.resource.backend.name(), %error, "session ended with an I/O error");
             }
         }
-        // A branch that was not settled is rolled back by the server when its connection ends.
+        // The server rolls back an uncommitted branch when its connection closes.
         let _ = self.client.write(&self.reply.bytes).await;
         self.client.close().await;
         self.leave_database().await;
@@ -110,7 +110,7 @@ impl Session {
         if self.scan_client()? && self.relay.free == (0, 0) {
             self.drain_relay().await?;
             Box::pin(self.intercept(stop)).await?;
-            // What is relayed from here on is not counted.
+            // Relayed statements are not counted.
             self.writes.counters.forget();
             return Ok(());
         }
@@ -121,7 +121,7 @@ impl Session {
         }
     }
 
-    /// The server reports settings.
+    /// Records ParameterStatus values.
     pub fn reported(&mut self, settings: impl IntoIterator<Item = (String, String)>) {
         for (name, value) in settings {
             self.statements.reported(&name, &value);

@@ -36,7 +36,7 @@ impl SessionSettings {
     }
 }
 
-/// Which sessions may enter a global transaction.
+/// Checks that a session with this startup packet may enter global transactions on the database `ours`.
 pub fn fit(ours: &str, startup: &Startup) -> Result<(), String> {
     if startup.get("replication").is_some_and(|r| !matches!(r, "false" | "off" | "no" | "0")) {
         return Err("a replication connection".into());

@@ -1,4 +1,4 @@
-//! Prepared statements and portals, as the client named them.
+//! The session's prepared statements and portals, by the client's names.
 
 use super::{
     pending_names::PendingNames,
@@ -19,37 +19,35 @@ use std::{
     sync::Arc,
 };
 
-/// Statements remembered at once; one that was forgotten is refused inside a global transaction.
+/// The most statements that are remembered. An evicted one is refused in a global transaction.
 const CAPACITY: usize = 20_000;
 
-/// The setting that says how plain strings are read.
+/// The setting that decides how string literals are lexed.
 pub const STRINGS: &str = "standard_conforming_strings";
 
-/// The setting that says how all text is encoded.
+/// The setting for the client's encoding.
 pub const ENCODING: &str = "client_encoding";
 
-/// A statement with its values.
+/// A bound statement.
 #[derive(Debug)]
 pub struct Portal {
-    /// The statement.
     pub prepared: Arc<Prepared>,
-    /// The values.
     pub bind: Bind,
-    /// It has been run to its end; what of the answer the client has not asked for yet.
+    /// Set once it has run: the messages that the client has not fetched yet.
     pub done: Option<VecDeque<Vec<u8>>>,
-    /// Known before it was bound, which is when the server looks.
+    /// The undo mark from before the Bind, which takes the snapshot.
     pub since: Option<UndoMark>,
-    /// Some of its rows were asked for.
+    /// It has been executed at least once.
     pub begun: bool,
-    /// Ours that gives them, where it locks rows and has more.
+    /// The proxy's portal for a locking read that has more rows.
     pub own: Option<Own>,
 }
 
-/// A portal of ours.
+/// One of the proxy's own portals.
 #[derive(Debug)]
 pub struct Own {
     pub name: String,
-    /// The tables of which it tells only keys.
+    /// The tables for which it returns only keys.
     pub entries: Vec<Option<Arc<Entry>>>,
 }
 
@@ -59,46 +57,46 @@ pub struct Statements {
     prepared: BTreeMap<Vec<u8>, Arc<Prepared>>,
     portals: BTreeMap<Vec<u8>, Portal>,
     order: VecDeque<Vec<u8>>,
-    /// Names that were prepared in SQL: were they reads, each time?
+    /// Names prepared with SQL's PREPARE, and whether each was always a read.
     by_sql: BTreeMap<String, bool>,
-    /// The texts of the reads among them.
+    /// The texts of those reads.
     texts: BTreeMap<String, Vec<u8>>,
-    /// Those of them that may have been reads that lock rows.
+    /// Those names that may be locking reads.
     lockers: BTreeSet<String>,
-    /// The local transaction has declared a cursor that locks its rows.
+    /// The transaction has declared a cursor that locks rows.
     pub cursor_locks: bool,
-    /// Cursors that give binary values, as the local transaction has declared them.
+    /// The binary cursors declared in this transaction.
     pub binary_cursors: BTreeSet<String>,
     /// `client_encoding` may have changed since the last Sync.
     pub recoded: bool,
-    /// The client's statements that were prepared behind an Execute, since the last Sync, one after the other.
+    /// The client's statements parsed after an Execute and since the last Sync, in order.
     pub behind: Vec<String>,
-    /// Names of statements that are ours to answer.
+    /// The names of control statements.
     controls: BTreeSet<Vec<u8>>,
-    /// Names of statements that may change what names mean.
+    /// The names of statements that may change name resolution.
     name_changers: BTreeSet<Vec<u8>>,
-    /// Writes as we re-spell them are prepared under names of ours, by the client's name; and how we spelled them.
+    /// For each of the client's named writes: the name and text of its rewritten form.
     own: BTreeMap<Vec<u8>, (String, String)>,
-    /// Those prepared since the last answer: if that was an error, they may not be.
+    /// Those prepared since the last reply. After an error they may not exist.
     fresh: Vec<Vec<u8>>,
-    /// Names of ours given up, to be closed.
+    /// The proxy's statements to close.
     stale: Vec<String>,
-    /// The same of portals.
+    /// The proxy's portals to close.
     stale_portals: Vec<String>,
-    /// Statements of ours are, or were, prepared in this session.
+    /// The proxy has prepared statements in this session.
     pub names_in_use: bool,
-    /// The client may have had the server forget them.
+    /// The client may have deallocated them.
     pub lost: bool,
-    /// Some statements of the client's are not remembered.
+    /// Some of the client's statements are not remembered.
     pub incomplete: bool,
-    /// Parses and Closes that are not answered yet.
+    /// Parse and Close messages that await their reply.
     pub pending_names: PendingNames,
-    /// `standard_conforming_strings` is off, or was, or may be: how plain strings are read is not sure.
+    /// `standard_conforming_strings` may have been off at some time.
     pub unsure: bool,
 }
 
 impl Statements {
-    /// Does a message that is only relayed concern us?
+    /// Whether a message mentions `atone` or binds a control statement.
     pub fn is_ours(&self, tag: u8, body: &[u8]) -> bool {
         match tag {
             b'Q' | b'P' => mentions_atone(body),
@@ -106,14 +104,14 @@ impl Statements {
                 let statement = || fields(body).nth(1);
                 let control = !self.controls.is_empty()
                     && statement().is_some_and(|statement| self.controls.contains(statement));
-                // The name of a setting may be a parameter.
+                // A setting's name may be a parameter.
                 control || mentions_atone(body)
             }
             _ => false,
         }
     }
 
-    /// May a message that would only be relayed write rows, or change what a write behind it in the pipeline stands in?
+    /// Whether a message may write rows, or begin or end a block.
     pub fn may_write(&self, tag: u8, body: &[u8]) -> bool {
         let concerns = |text: &[u8]| may_write(text) || moves_block(text);
         match tag {
@@ -121,7 +119,7 @@ impl Statements {
             b'P' => fields(body).nth(1).is_some_and(concerns),
             _ => fields(body).nth(1).is_some_and(|name| match self.prepared.get(name) {
                 Some(prepared) => concerns(prepared.text.as_bytes()),
-                // Prepared in SQL it is the same statement to the protocol.
+                // A statement prepared in SQL can be bound by the protocol too.
                 None => {
                     self.incomplete
                         || std::str::from_utf8(name).is_ok_and(|name| self.by_sql.get(name) == Some(&false))
@@ -130,7 +128,7 @@ impl Statements {
         }
     }
 
-    /// May a message that is only relayed change what names mean?
+    /// Whether a message may change name resolution.
     pub fn changes_names(&self, tag: u8, body: &[u8]) -> bool {
         match tag {
             b'B' => {
@@ -141,9 +139,9 @@ impl Statements {
         }
     }
 
-    /// A message that is only relayed.
+    /// Follows a relayed message.
     pub fn note(&mut self, tag: u8, body: &[u8]) {
-        // Only a session that was in a global transaction has anything of ours to lose.
+        // Only a session with some of the proxy's statements can lose any.
         if self.names_in_use && matches!(tag, b'Q' | b'P') {
             let says = |word: &[u8]| mentions(body, word);
             self.lost |= says(b"DISCARD") || says(b"DEALLOCATE");
@@ -159,18 +157,18 @@ impl Statements {
         }
     }
 
-    /// A message that is too large to be looked at; for a Parse the name of its statement.
+    /// Records a message that is too large to inspect. `name` is the statement of a Parse.
     pub fn note_oversized(&mut self, tag: u8, name: &[u8]) {
         (self.incomplete, self.lost) = (true, self.lost || self.names_in_use);
         if tag == b'P' {
             self.close(b'S', name);
         } else {
-            // It may have prepared any name in SQL.
+            // It may have prepared any name with SQL's PREPARE.
             self.prepared.clear();
         }
     }
 
-    /// A text that may change how strings are read makes it unsure for good; a name that it prepares is not what we think.
+    /// Follows SQL's PREPARE, and any mention of `standard_conforming_strings`.
     pub fn observe_text(&mut self, text: &[u8]) {
         let text = text.strip_suffix(&[0]).unwrap_or(text);
         self.unsure |= mentions(text, STRINGS.as_bytes());
@@ -179,7 +177,7 @@ impl Statements {
             let reads = prepares_read(text) && self.texts.len() < CAPACITY;
             for name in names {
                 self.texts.extend(reads.then(|| (name.clone(), text.to_vec())));
-                // If it was prepared already, it stays what it was.
+                // If the name was already in use, the server keeps the old statement.
                 let known = self.by_sql.entry(name.clone()).or_insert(reads);
                 *known &= reads;
                 if may_lock(text) {
@@ -191,7 +189,7 @@ impl Statements {
         }
     }
 
-    /// Any name may mean anything now.
+    /// Any name may refer to any statement now.
     fn forget_all(&mut self) {
         self.incomplete = true;
         self.prepared.clear();
@@ -200,18 +198,18 @@ impl Statements {
         self.forget_own();
     }
 
-    /// What the server reports of its settings.
+    /// Follows a ParameterStatus.
     pub fn reported(&mut self, name: &str, value: &str) {
         self.unsure |= name == STRINGS && value != "on";
     }
 
-    /// A statement is prepared.
+    /// Records a Parse.
     pub fn prepare(&mut self, parse: Parse, strings: Strings) -> Option<Arc<Prepared>> {
         let Parse { name, text, types } = parse;
         self.observe_text(&text);
         self.pending_names.replaces = self.in_use(&name, &text);
         self.close(b'S', &name);
-        // Text that is not UTF-8 cannot be protected; without a record it is refused inside.
+        // Text that is not UTF-8 cannot be protected. Without an entry it is refused in a global transaction.
         let Ok(text) = String::from_utf8(text) else {
             self.incomplete = true;
             return None;
@@ -240,7 +238,7 @@ impl Statements {
         self.prepared.insert(name, prepared);
     }
 
-    /// Does EXECUTE of this name surely read only?
+    /// Whether EXECUTE of this name definitely only reads.
     pub fn reads(&self, name: &str) -> bool {
         match (self.prepared.get(name.as_bytes()), self.by_sql.get(name)) {
             (Some(prepared), None) => *prepared.class() == Class::Read,
@@ -249,7 +247,7 @@ impl Statements {
         }
     }
 
-    /// May EXECUTE of this name lock the rows that it gives?
+    /// Whether EXECUTE of this name may lock the rows that it returns.
     pub fn locks(&self, name: &str) -> bool {
         let locking = |prepared: &Arc<Prepared>| {
             matches!(prepared.class(), Class::Locking(_)) || prepared.locks_within()
@@ -257,13 +255,13 @@ impl Statements {
         self.lockers.contains(name) || self.prepared.get(name.as_bytes()).is_some_and(locking)
     }
 
-    /// The text of a statement, in whichever way it was prepared.
+    /// A statement's text, whether it was prepared by the protocol or in SQL.
     pub fn text(&self, name: &[u8]) -> Option<&[u8]> {
         let by_sql = || self.texts.get(std::str::from_utf8(name).ok()?).map(Vec::as_slice);
         self.prepared.get(name).map(|prepared| prepared.text.as_bytes()).or_else(by_sql)
     }
 
-    /// It does this beside what its words say.
+    /// Sets a statement's hidden side effects.
     pub fn hides(&mut self, name: &[u8], hidden: Hidden) {
         if let Some(prepared) = self.prepared.get(name) {
             prepared.hides(hidden);
@@ -273,12 +271,11 @@ impl Statements {
         }
     }
 
-    /// The statement of this name.
     pub fn statement(&self, name: &[u8]) -> Option<Arc<Prepared>> {
         self.prepared.get(name).cloned()
     }
 
-    /// A portal is made.
+    /// Records a Bind.
     pub fn bind(&mut self, bind: Bind, since: Option<UndoMark>) {
         self.close(b'P', &bind.portal);
         if let Some(prepared) = self.statement(&bind.statement) {
@@ -287,7 +284,7 @@ impl Statements {
         }
     }
 
-    /// May a portal still write or lock rows, or has it rows to give that we hold? Its next Execute is ours.
+    /// Whether a portal may still write or lock, or has buffered rows. Its next Execute must be intercepted.
     pub fn has_open_portal(&self) -> bool {
         self.portals.values().any(|portal| match (&portal.done, &portal.own, portal.prepared.class()) {
             (_, Some(_), _) => true,
@@ -297,12 +294,11 @@ impl Statements {
         })
     }
 
-    /// The portal of this name.
     pub fn portal(&mut self, name: &[u8]) -> Option<&mut Portal> {
         self.portals.get_mut(name)
     }
 
-    /// All portals, to be bound again; None: of one the statement is not there any more.
+    /// The Binds that recreate all portals. `None` if a portal's statement is gone.
     pub fn all_bound(&self) -> Option<Vec<Bind>> {
         let bound = |portal: &Portal| {
             let now = self.prepared.get(&portal.bind.statement)?;
@@ -311,7 +307,7 @@ impl Statements {
         self.portals.values().map(bound).collect()
     }
 
-    /// A statement (S) or portal (P) is closed.
+    /// Closes a statement (`S`) or portal (`P`).
     pub fn close(&mut self, kind: u8, name: &[u8]) {
         if kind == b'P' {
             self.stale_portals
@@ -326,7 +322,8 @@ impl Statements {
         }
     }
 
-    /// Our name for the client's statement, if it is prepared in this spelling; otherwise `name` from now on.
+    /// The proxy's name for the rewritten statement, and whether it must be prepared. `name` is used if it is
+    /// new.
     pub fn own(&mut self, statement: &[u8], name: &str, sql: &str) -> (String, bool) {
         match self.own.get(statement) {
             Some((known, spelling)) if spelling == sql => return (known.clone(), false),
@@ -338,7 +335,7 @@ impl Statements {
         (name.to_owned(), true)
     }
 
-    /// The answers came: what was prepared stays so, unless there was an error.
+    /// The replies have arrived. After an error, newly prepared statements must be prepared again.
     pub fn answered(&mut self, error: bool) {
         for statement in std::mem::take(&mut self.fresh) {
             if error {
@@ -347,23 +344,23 @@ impl Statements {
         }
     }
 
-    /// Names of statements of ours to close.
+    /// Takes the names of the proxy's statements to close.
     pub fn stale(&mut self) -> Vec<String> {
         std::mem::take(&mut self.stale)
     }
 
-    /// Portals of ours to close.
+    /// Takes the names of the proxy's portals to close.
     pub fn stale_portals(&mut self) -> Vec<String> {
         std::mem::take(&mut self.stale_portals)
     }
 
-    /// This one has given all its rows.
+    /// The portal has returned all its rows.
     pub fn emptied(&mut self, portal: &[u8]) {
         let own = self.portals.get_mut(portal).and_then(|portal| portal.own.take());
         self.stale_portals.extend(own.map(|own| own.name));
     }
 
-    /// The server may have forgotten all prepared statements.
+    /// The server may have dropped all prepared statements.
     pub fn forget_own(&mut self) {
         self.stale.extend(std::mem::take(&mut self.own).into_values().map(|own| own.0));
     }
@@ -382,7 +379,8 @@ impl Statements {
     }
 }
 
-/// Does a text leave a setting at this value, where it sets it? Dumps say at their beginning what mostly is so already.
+/// Whether every change of `setting` in the text keeps `value`. Dumps start by setting values that usually
+/// hold already.
 pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
     let all = tokens(text, true).or_else(|_| tokens(text, false)).unwrap_or_default();
     let says = |at: Option<usize>, word: &str| {
@@ -403,7 +401,7 @@ pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
         } else if says(Some(at), "set_config") && sign(at + 1, b'(') && is(at + 2, setting) {
             is(at + 4, value)
         } else if setting == ENCODING && says(Some(at), "NAMES") && says(before, "SET") {
-            // Not so the column of that name in an UPDATE.
+            // `SET names = …` assigns a column in an UPDATE.
             sign(at + 1, b'=') || is(at + 1, value)
         } else {
             true
@@ -411,7 +409,8 @@ pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
     })
 }
 
-/// May a text (behind the name of a Parse, or alone) define tables? By its first words only: a second is soon over.
+/// Whether a Query or Parse body starts with DDL. A miss is harmless, since the catalog cache expires within
+/// a second.
 pub fn may_define(body: &[u8]) -> bool {
     fields(body).take(3).any(|text| {
         let word = first_word(text);

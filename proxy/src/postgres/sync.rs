@@ -1,4 +1,4 @@
-//! Sync, which ends an implicit local transaction; and ending one without the client having said so.
+//! Sync, which ends an implicit transaction, and rollbacks that the client did not request.
 
 use super::{
     End, FAILED, IDLE, Session,
@@ -8,15 +8,15 @@ use super::{
 use crate::wire::postgres::{Bind, build, header, message::Message};
 use std::io;
 
-/// An error that the client is to meet with its next statement, since none is under way that could tell it.
+/// An error for the client's next statement, because none is running that could report it.
 pub struct Due {
-    /// As the server says it.
+    /// The ErrorResponse.
     pub frame: Vec<u8>,
-    /// A Sync must not look like a success either.
+    /// A lone Sync gets the error too.
     pub at_sync: bool,
 }
 
-/// Where the first result of a statement begins among these messages.
+/// The offset of the first statement result in these messages.
 fn before_results(messages: &[u8]) -> usize {
     let mut at = 0;
     while let Some(Ok((tag, length))) = header(&messages[at..]) {
@@ -28,7 +28,7 @@ fn before_results(messages: &[u8]) -> usize {
     at
 }
 
-/// So many statements are said to be prepared.
+/// The number of ParseComplete messages.
 fn parsed(mut messages: &[u8]) -> usize {
     let mut parsed = 0;
     while let Some(Ok((tag, length))) = header(messages) {
@@ -39,14 +39,15 @@ fn parsed(mut messages: &[u8]) -> usize {
 }
 
 impl Session {
-    /// Is there an error that this message meets?
+    /// Whether this message must get the pending error.
     pub fn is_due(&mut self, message: &Message) -> bool {
         let Some(due) = &self.state.due else { return false };
         match message.tag {
             b'P' | b'D' | b'E' | b'Q' | b'F' => true,
             b'S' => due.at_sync,
             b'B' if !due.at_sync => {
-                // What is missing is told first, and ends the local transaction as well.
+                // A Bind of an unknown statement gets the server's own error, which also ends the
+                // transaction.
                 let known = |bind: Bind| self.statements.statement(&bind.statement).is_some();
                 let met = self.statements.incomplete || Bind::read(message.body()).is_some_and(known);
                 self.state.due = self.state.due.take().filter(|_| met);
@@ -57,7 +58,7 @@ impl Session {
         }
     }
 
-    /// The client meets it.
+    /// Sends the pending error.
     pub async fn on_due(&mut self, tag: u8) -> Result<(), End> {
         self.send().await?;
         if let Some(due) = self.state.due.take().filter(|_| !self.state.skipping) {
@@ -70,17 +71,17 @@ impl Session {
         }
     }
 
-    /// Sync, from the client or at the end of its Query: the implicit local transaction ends.
+    /// Handles a Sync, or the end of a simple Query. An implicit transaction commits here.
     pub async fn on_sync(&mut self) -> Result<(), End> {
         if let Some(ready) = self.state.synced.take().filter(|_| !self.state.poisoned) {
-            // It went with what ended the local transaction.
+            // The Sync was already sent with the statement that ended the transaction.
             self.after_sync(Some(ready));
             build::ready(&mut self.reply.bytes, self.state.status);
             self.state.querying = false;
             return self.flush_reply().await;
         }
         if self.state.block && !self.state.text_block && !self.state.skipping && !self.state.pipelined() {
-            // It ends nothing, and goes with what was gathered.
+            // In a block it commits nothing, so it goes with the queued messages.
             self.queue_release();
             return self.sync().await;
         }
@@ -92,11 +93,11 @@ impl Session {
         }
         if !self.state.skipping && !self.state.block && self.expects_counts() {
             if !self.writes.may_have_written() && !self.checks_local_writes() {
-                // Proven and ended in one go.
+                // Prove that nothing was written, and commit, in one round trip.
                 self.queue_counters(InternalQuery::Proof);
                 return self.sync().await;
             }
-            // Outside a block some versions write a warning into their log.
+            // Outside a block, some server versions log a warning for SET CONSTRAINTS.
             if !self.checks_local_writes() || self.may_defer().await {
                 self.fire_deferred();
             }
@@ -112,11 +113,11 @@ impl Session {
         self.sync().await
     }
 
-    /// The Sync of an implicit local transaction that has written.
+    /// Commits an implicit transaction that has written.
     pub async fn commit_at_sync(&mut self) -> Result<(), End> {
         self.binding.finish_write(self.writes.branch.is_some());
         let Some(branch) = self.writes.branch.take() else { return self.sync().await };
-        // The result of the last statement is the client's only when the commit is done.
+        // The client gets the last statement's result only after the commit.
         let mut held = std::mem::take(&mut self.reply.bytes);
         let complete = self.reply.complete.take();
         match self.commit_branch(branch, None).await? {
@@ -133,10 +134,11 @@ impl Session {
             Err(FailedCommit { response, lost, by_database }) => {
                 let mut internal = 0;
                 if by_database && !self.binding.is_bound() {
-                    // What the database says itself stands where it always does.
+                    // The server's own error takes its usual place.
                     held.truncate(complete.filter(|_| self.state.querying).unwrap_or(held.len()));
                 } else {
-                    // That a statement is prepared stays true, and clients remember it; what it did is void.
+                    // Keep the ParseComplete messages, which stay true and which clients remember. Drop the
+                    // results.
                     let kept = if self.state.querying { 0 } else { before_results(&held) };
                     internal = parsed(&held[kept..]);
                     held.truncate(kept);
@@ -152,7 +154,7 @@ impl Session {
                 for name in
                     behind.iter().rev().skip(heard_last).take(internal).filter(|name| !name.is_empty())
                 {
-                    // The client does not hear of these, and will prepare them again.
+                    // The client does not learn that these were prepared, and will prepare them again.
                     self.pipeline.close(b'S', name);
                     self.statements.close(b'S', name.as_bytes());
                 }
@@ -166,7 +168,7 @@ impl Session {
         Ok(self.client.write(&reply).await?)
     }
 
-    /// Sends the Sync, and tells the client that we are ready.
+    /// Sends the Sync, and then ReadyForQuery to the client.
     pub async fn sync(&mut self) -> Result<(), End> {
         self.queue_block_commit();
         if self.state.queried && !self.state.skipping {
@@ -189,7 +191,7 @@ impl Session {
             ready = ran.ready;
         }
         if self.state.text_block && ready.is_some_and(|status| status != IDLE) {
-            // A text that failed leaves nothing open.
+            // A failed multi-statement query leaves no transaction open.
             ready = self.query_alone("ROLLBACK").await?.ready;
         }
         self.after_sync(ready);
@@ -198,7 +200,7 @@ impl Session {
         self.flush_reply().await
     }
 
-    /// Sends what was gathered, with the Sync that follows, if nothing else does.
+    /// Runs the queue, together with the client's Sync if that comes next.
     pub async fn send_last(&mut self) -> Result<(), End> {
         if !self.state.last || self.state.text_block || self.state.pipelined() {
             return self.send().await;
@@ -230,20 +232,20 @@ impl Session {
         }
     }
 
-    /// The global transaction is being rolled back: an open local one is in its way.
+    /// Rolls the local transaction back, because its global transaction is rolling back.
     pub async fn abort_for_global_rollback(&mut self) -> Result<(), End> {
         let Some(error) = self.binding.acknowledge_rollback() else { return Ok(()) };
-        // The client has been told that it is ready, and may say anything.
+        // After a Query the client has had ReadyForQuery, and may send anything.
         let queried = self.state.queried;
         self.abandon().await?;
         if !self.state.block && queried {
             self.state.due = Some(Due { frame: error.response(), at_sync: true });
         } else if !self.state.block {
-            // The Sync that the client will send must not look like a success.
+            // The client's coming Sync must not look like a success.
             self.reply.error(&error);
             self.state.skipping = true;
         } else {
-            // The client ends it itself: what it says until then fails, as after any error.
+            // Leave a failed block, as after any error. The client ends it.
             self.query_alone("BEGIN").await?;
             self.pipeline.poison();
             self.pipeline.sync(ReplyAction::Drop);
@@ -254,7 +256,7 @@ impl Session {
         Ok(())
     }
 
-    /// Rolls the local transaction back; an implicit one too, which a Sync alone would commit.
+    /// Rolls the local transaction back. An implicit one must be made to fail, since a Sync would commit it.
     pub async fn abandon(&mut self) -> Result<(), End> {
         self.send().await?;
         (self.writes.branch, self.state.text_block, self.state.executed, self.state.queried) =
@@ -272,13 +274,13 @@ impl Session {
         Ok(())
     }
 
-    /// What the server says of the session, whatever was run: its settings, and which names of the client's were dealt with.
+    /// Records the session state in a result: settings, and which Parse and Close messages succeeded.
     pub fn observe(&mut self, ran: &mut RunResult) {
         self.reported(std::mem::take(&mut ran.parameters));
         self.statements.names_answered(std::mem::take(&mut ran.named), ran.error.is_some());
     }
 
-    /// Sends what was gathered, which is ours: the client hears only what the server says unasked.
+    /// Runs the queue as the proxy's own. The client gets only asynchronous messages.
     pub async fn run_internal(&mut self) -> io::Result<RunResult> {
         let mut pipeline = std::mem::take(&mut self.pipeline);
         let ran = self.internal(&mut pipeline).await;
@@ -286,7 +288,7 @@ impl Session {
         ran
     }
 
-    /// The same of what was gathered elsewhere.
+    /// Like [`Self::run_internal`], for another pipeline.
     pub async fn internal(&mut self, pipeline: &mut Pipeline) -> io::Result<RunResult> {
         let mut messages = Vec::new();
         let mut ran = pipeline.run(&mut self.server.packets, &mut self.client, &mut messages).await?;
@@ -295,7 +297,7 @@ impl Session {
         Ok(ran)
     }
 
-    /// Settings and notifications among these messages are the client's, whatever becomes of the others.
+    /// Forwards the ParameterStatus and NotificationResponse messages among these.
     pub fn forward_async(&mut self, mut messages: &[u8]) {
         while let Some(Ok((tag, length))) = header(messages) {
             let Some((frame, rest)) = messages.split_at_checked(length) else { break };
@@ -306,7 +308,7 @@ impl Session {
         }
     }
 
-    /// A statement of ours, alone.
+    /// Runs one of the proxy's own statements, with a Sync.
     pub async fn query_alone(&mut self, sql: &str) -> Result<RunResult, End> {
         use ReplyAction::{Drop, Keep};
         let name = self.server.own_name();

@@ -1,4 +1,4 @@
-//! What a local transaction has changed so far, in order, with its savepoints.
+//! The write set of a local transaction: its changes in order, and its savepoints.
 
 use crate::backend::Entry;
 use atone_protocol::BranchId;
@@ -8,90 +8,86 @@ use std::{
     sync::Arc,
 };
 
-/// Bytes of rows that one local transaction may change, before and after each; its undo record holds both.
+/// The size limit for a branch's before images, and separately for its after images.
 pub const BRANCH_BYTES: usize = 256 << 20;
 
-/// Bytes of a row as it was left, and of what it was, if that was told.
+/// The size of an after image plus its before image, if there is one.
 pub fn size((row, old): &(Captured, Option<Option<Captured>>)) -> usize {
     row.row.size() + old.iter().flatten().map(|old| old.row.size()).sum::<usize>()
 }
 
-/// An open local transaction that has written.
+/// The write set of an open local transaction.
 #[derive(Debug)]
 pub struct Branch {
-    /// This attempt.
+    /// Identifies this attempt. A retry gets a new id.
     pub id: BranchId,
-    /// The tables written.
+    /// The tables written. A [`Change`] refers to its table by index.
     pub tables: Vec<Arc<Entry>>,
     /// Every change, in order.
     pub changes: Vec<Change>,
-    /// Bytes of the rows captured.
+    /// The size of the captured rows.
     pub bytes: usize,
-    /// PostgreSQL: tables and partitions written, by their numbers, each with the name that its rows are locked under.
+    /// PostgreSQL: the OIDs of the tables and partitions written, each with the table name used in its lock
+    /// keys.
     pub written: BTreeMap<u32, String>,
-    /// PostgreSQL: names among these under which rows were changed that no statement told of.
+    /// PostgreSQL: those names with changes that no statement returned.
     pub uncaptured: BTreeSet<String>,
-    /// PostgreSQL: tables that rows of those may refer to, as far as the branch is only looked at for others' locks.
+    /// PostgreSQL, local writes only: the tables that the uncaptured rows may reference.
     pub referred: BTreeSet<String>,
-    /// PostgreSQL: how many these were, as far as they were counted.
+    /// PostgreSQL: the number of uncaptured changes, by the row counters.
     pub counted: usize,
-    /// PostgreSQL: names under which keys were assigned; each row's old key is told.
+    /// PostgreSQL: tables whose keys were updated. The old key of each row is known.
     pub moved: BTreeSet<String>,
-    /// Rows that stayed may refer to others than before, or be referred to by another value: only their images tell.
+    /// Foreign-key or referenced columns may have been updated. Only the images show whether they changed.
     pub relinked: bool,
-    /// PostgreSQL: a statement may have emptied, dropped or reshaped tables, or others may refer to rows by foreign keys that are new.
+    /// PostgreSQL: DDL may have truncated, dropped or altered tables, or added foreign keys.
     pub takes_tables: bool,
-    /// Outside global transactions, PostgreSQL: names of tables that got triggers, unique indexes or another shape.
+    /// PostgreSQL, local writes only: tables that were altered or got triggers or unique indexes.
     pub named: Vec<String>,
-    /// PostgreSQL: tables were made that refer to others, and nothing is known to be in them yet.
+    /// PostgreSQL: tables with foreign keys were created, and have no known rows yet.
     pub links: bool,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
 
-/// One change.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// A row was updated; this is how it was.
+    /// An updated row, with its before image.
     Updated(usize, Captured),
-    /// A row was deleted; this is how it was.
+    /// A deleted row, with its before image.
     Deleted(usize, Captured),
-    /// A row went to another key: how it was, and how it came there.
+    /// A row whose key changed, with its images under the old and the new key.
     Moved(usize, Captured, Captured),
-    /// Rows were inserted, found by these key literals.
+    /// Inserted rows that have not been read yet, as key literals.
     Inserted(usize, Vec<Vec<String>>),
-    /// Rows were inserted, and have been read since.
+    /// Inserted rows that have been read.
     Resolved(usize, Vec<Captured>),
-    /// A row was read and locked, and not changed.
+    /// A row locked by a locking read.
     Locked {
-        /// The table.
         table: usize,
-        /// Its key.
         key: Canonical,
-        /// Others may do the same.
+        /// A shared lock (FOR SHARE).
         shared: bool,
     },
-    /// A row as it was left, or how it was when it was deleted; what it was before is read when the branch is settled.
+    /// PostgreSQL: a row as RETURNING gave it. Its before image is read at commit.
     Left {
-        /// The table.
         table: usize,
-        /// The row.
         row: Captured,
-        /// It was deleted.
+        /// The row was deleted.
         gone: bool,
-        /// The statement may have made it.
+        /// The statement may have inserted the row.
         new: bool,
-        /// How it was before the statement, or that it was not there; None: not told, or it was deleted.
+        /// The row before the statement; `Some(None)` if it did not exist. `None` if it is unknown or the row
+        /// was deleted.
         old: Option<Option<Captured>>,
-        /// It may have come to refer to others, or to be referred to, or have ceased to.
+        /// Its foreign-key or referenced values may have changed.
         linked: bool,
-        /// Rows of one statement have one number.
+        /// Groups the rows of one statement.
         statement: usize,
     },
 }
 
 impl Branch {
-    /// Nothing is changed yet.
     pub fn new(id: BranchId) -> Self {
         Self {
             id,
@@ -112,12 +108,12 @@ impl Branch {
         }
     }
 
-    /// Nothing was changed, as far as is known.
+    /// Whether no change is known.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.uncaptured.is_empty() && !self.takes_tables
     }
 
-    /// The index of a table, added when it is new.
+    /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
         let known = self.tables.iter().position(|t| t.name == entry.name && t.table == entry.table);
         known.unwrap_or_else(|| {
@@ -126,12 +122,12 @@ impl Branch {
         })
     }
 
-    /// The description of a table.
+    /// The definition of the table at this index.
     pub fn description(&self, table: usize) -> Option<&Table> {
         self.tables.get(table)?.table.as_ref().ok()
     }
 
-    /// Rows changed so far, each as often as it was changed.
+    /// The number of row changes. A row counts each time it is changed.
     pub fn rows(&self) -> usize {
         let count = |c: &Change| match c {
             Change::Updated(..) | Change::Deleted(..) | Change::Left { .. } | Change::Locked { .. } => 1,
@@ -142,14 +138,14 @@ impl Branch {
         self.changes.iter().map(count).sum()
     }
 
-    /// Rows were updated or deleted.
+    /// Adds the before images of updated or deleted rows.
     pub fn captured(&mut self, table: usize, rows: Vec<Captured>, deleted: bool) {
         self.bytes += rows.iter().map(|r| r.row.size()).sum::<usize>();
         let change = if deleted { Change::Deleted } else { Change::Updated };
         self.changes.extend(rows.into_iter().map(|row| change(table, row)));
     }
 
-    /// Rows were inserted, updated or deleted, and the server told how it left them.
+    /// Adds the rows that a PostgreSQL write returned.
     pub fn left(
         &mut self,
         table: usize,
@@ -159,7 +155,7 @@ impl Branch {
         assigned: &[String],
     ) {
         let description = self.description(table).filter(|table| table.refers_or_is_referred_to());
-        // A new row that may be an old one was not surely made.
+        // An upsert may have updated the row instead of inserting it.
         let surely = gone || new && assigned.is_empty();
         let fires = self.tables.get(table).is_some_and(|entry| entry.fires);
         let touched = description.is_some_and(|table| new || fires || table.assigns_references(assigned));
@@ -179,7 +175,7 @@ impl Branch {
         self.changes.extend(rows.into_iter().zip(linked).map(change));
     }
 
-    /// Rows were inserted, found by these key literals; perhaps they have been read.
+    /// Adds inserted rows by their key literals, with their images if these were read.
     pub fn inserted(&mut self, table: usize, keys: Vec<Vec<String>>, read: Option<Vec<Captured>>) {
         self.changes.push(Change::Inserted(table, keys));
         if let Some(rows) = read {
@@ -187,7 +183,7 @@ impl Branch {
         }
     }
 
-    /// The key of rows was assigned: from where each went to where, in an order in which each place was free.
+    /// Adds rows whose keys were updated, in an order in which each new key was free.
     pub fn moved(&mut self, table: usize, pairs: Vec<(Captured, Captured)>) {
         for (from, to) in pairs {
             self.bytes += from.row.size() + to.row.size();
@@ -198,7 +194,7 @@ impl Branch {
         }
     }
 
-    /// Inserts into a table that have not been read yet, by their place.
+    /// The inserts that have not been read yet: change index, table index and keys.
     pub fn unread(&self, table: Option<usize>) -> Vec<(usize, usize, Vec<Vec<String>>)> {
         let unread = |(at, change): (usize, &Change)| match change {
             Change::Inserted(t, keys) if table.is_none_or(|wanted| wanted == *t) => {
@@ -215,7 +211,7 @@ impl Branch {
         self.changes.iter().enumerate().filter_map(unread).collect()
     }
 
-    /// Inserted rows have been read, in the order of the statement as far as their keys tell.
+    /// Stores the images of inserted rows, in statement order as far as their keys show it.
     pub fn resolve(&mut self, at: usize, mut rows: Vec<Captured>) {
         let Some(Change::Inserted(table, keys)) = self.changes.get(at).cloned() else { return };
         if let Some(description) = self.description(table) {
@@ -231,12 +227,12 @@ impl Branch {
         self.changes[at] = Change::Resolved(table, rows);
     }
 
-    /// SAVEPOINT where a later one of the same name hides it until it is released.
+    /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.
     pub fn savepoint_nested(&mut self, name: String) {
         self.savepoints.push((name, self.changes.len()));
     }
 
-    /// ROLLBACK TO the latest of this name.
+    /// ROLLBACK TO the latest savepoint with this name.
     pub fn rollback_to_nested(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().rposition(|s| s.0 == name) else {
             self.changes.clear();
@@ -247,24 +243,24 @@ impl Branch {
         self.savepoints.truncate(at + 1);
     }
 
-    /// RELEASE of the latest of this name, and of those within it.
+    /// RELEASE of the latest savepoint with this name, and of all later ones.
     pub fn release_nested(&mut self, name: &str) {
         match self.savepoints.iter().rposition(|s| s.0 == name) {
             Some(at) => self.savepoints.truncate(at),
-            // It is from before the first write: so are none of those that are known.
+            // The savepoint predates the first write, so all known ones are later.
             None => self.savepoints.clear(),
         }
     }
 
-    /// SAVEPOINT: a later one of the same name replaces it.
+    /// MySQL's SAVEPOINT: it replaces an earlier one with the same name.
     pub fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
         self.savepoints.push((name, self.changes.len()));
     }
 
-    /// ROLLBACK TO: what was changed since is undone by the server, and forgotten here.
+    /// ROLLBACK TO: drops the changes that the server has undone.
     pub fn rollback_to(&mut self, name: &str) {
-        // A savepoint from before the first write: everything since is undone.
+        // An unknown savepoint predates the first write, so everything is undone.
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else {
             self.changes.clear();
             self.savepoints.clear();
@@ -282,5 +278,5 @@ impl Branch {
     }
 }
 
-/// The rows as they are now, by table and canonical key; those that are gone are missing.
+/// After images by table index and canonical key. Deleted rows are absent.
 pub type AfterImages = BTreeMap<(usize, Vec<u8>), Captured>;

@@ -1,9 +1,11 @@
-//! The global locks that a local transaction needs.
+//! Which global locks a branch needs.
 //!
-//! Keys of rows and values of unique keys, before and after, exclusive. Where a row begins or ceases to refer to another, that other's
-//! existence, shared; and exclusive the existence of what others may refer to where it comes or goes. A row that stays and
-//! goes on referring to the same is not among those: the database keeps what it refers to for as long as the row is there, and
-//! the row is locked itself.
+//! Row keys and unique values are locked exclusively, both before and after the change. A row that starts or
+//! stops referencing a parent takes a shared lock on the parent's existence. A referenced value that appears
+//! or disappears is locked exclusively.
+//!
+//! An unchanged reference needs no lock: the row itself is locked, and the database keeps its parent while it
+//! exists.
 
 use super::{
     AfterImages,
@@ -14,13 +16,12 @@ use atone_undo_log::table::Captured;
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 impl Locks {
-    /// Those of a branch. A row refers to others than before when its own images say so. Without images of how its rows are now, each row that was updated and is said to refer to the same
-    /// as before does so.
+    /// The locks of a branch. Without `after` images, updated rows are assumed to keep their references.
     pub fn of(branch: &Branch, after: Option<&AfterImages>) -> Self {
         let mut locks = Self::default();
-        // How each row was before the whole of it, if it was there.
+        // Each row before the branch, if it existed.
         let mut before: BTreeMap<(usize, &[u8]), Option<&Captured>> = BTreeMap::new();
-        // How it was in between, where the undo goes back step by step, and the server checks each.
+        // Intermediate states. The undo passes through them, and the server checks foreign keys at each step.
         let mut between = Vec::new();
         let name = |table: usize| branch.tables[table].name.as_str();
         for change in &branch.changes {
@@ -108,7 +109,7 @@ mod tests {
         Canonical { index: index.into(), bytes: value.into(), shown: value.into() }
     }
 
-    /// Row `id`, which refers to `parent` and is referred to as `code`.
+    /// Row `id`, which references `parent` and is referenced as `code`.
     fn row(id: &str, parent: &str, code: &str) -> Captured {
         let references = References {
             referenced: vec![key("code", code)],
@@ -158,7 +159,6 @@ mod tests {
         assert_eq!(locks(updated(), Some(vec![row("1", "b", "y")])), moved);
     }
 
-    /// By which the coordinator knows them.
     #[test]
     fn the_existence_key_has_the_name_that_the_coordinator_expects() {
         let name = atone_undo_log::table::referenced_key(vec![("id".into(), 0)], true).name;
@@ -172,12 +172,12 @@ mod tests {
         assert_eq!(locks(vec![Change::Deleted(0, one())], Some(Vec::new())), held);
         assert_eq!(locks(vec![Change::Deleted(0, one())], None), held);
         assert_eq!(locks(vec![Change::Resolved(0, vec![one()])], Some(vec![one()])), held);
-        // How it was before its last change is not how it was before all of them.
+        // The state before the last change is not the state before the branch.
         let changed = vec![Change::Resolved(0, vec![one()]), Change::Updated(0, one())];
         assert_eq!(locks(changed, Some(vec![one()])), held);
     }
 
-    /// The undo makes them once more, on its way.
+    /// The undo recreates them on its way back.
     #[test]
     fn intermediate_values_are_locked() {
         let two = || row("1", "b", "y");
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(locks(passing, Some(Vec::new())), expected(&["c.code.y", "c.id.1"], &["p.exists.b"]));
     }
 
-    /// The undo takes it from the one and gives it back to the other, and in between nobody has it.
+    /// The undo moves the value back, and no row has it in between.
     #[test]
     fn a_value_that_moves_to_another_row_is_locked() {
         let (was, is) = (row("1", "a", "x"), row("2", "a", "x"));

@@ -1,4 +1,4 @@
-//! How a local commit ended, in the few words by which it is counted.
+//! Maps a commit error to its `outcome` metric label.
 
 use super::phase_one::CommitError;
 use crate::metrics::database::BranchOutcome;

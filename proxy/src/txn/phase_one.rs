@@ -1,5 +1,7 @@
-//! The local commit of a branch, in the order that must hold: after images, Register applied, undo record in the
-//! same local transaction, COMMIT, hint. The first two run side by side where every lock key is known before.
+//! Phase one: the local commit of a branch.
+//!
+//! The order must hold: after images, Register applied, undo record in the same local transaction, COMMIT,
+//! branch report. The first two steps run concurrently if all lock keys are known in advance.
 
 use super::{AfterImages, branch::Branch, undo_record::record};
 use crate::{
@@ -17,50 +19,50 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a lost COMMIT is looked for before the client is told that it is in doubt.
+/// How long to resolve a lost COMMIT before telling the client that it is in doubt.
 const IN_DOUBT_LIMIT: Duration = Duration::from_secs(10);
-/// A part of an undo record is never larger.
+/// The maximum size of one part of an undo record.
 const PART_LIMIT: usize = 4 << 20;
-/// The parts of one undo record.
+/// The maximum number of parts.
 const PARTS_LIMIT: usize = u16::MAX as usize;
 
-/// How it went well.
+/// A successful local commit.
 #[derive(Debug)]
 pub enum CommitOutcome {
-    /// Committed; the server's answer to the commit.
+    /// Holds the server's reply to COMMIT.
     Committed(Bytes),
-    /// Committed, but the connection was lost before the answer came.
+    /// The connection was lost before the reply arrived.
     CommittedWithoutReply,
 }
 
-/// How it did not.
+/// Why a local commit failed.
 #[derive(Debug)]
 pub enum CommitError {
-    /// The coordinator refused, or could not be asked.
+    /// The coordinator refused, or was unreachable.
     Call(Box<CallError>),
-    /// The database refused something; it was rolled back.
+    /// The database returned an error.
     Database(ServerError),
-    /// Inserted rows were not found again.
+    /// Inserted rows were not found by their keys: table, rows inserted, rows found.
     NotFound(String, usize, usize),
-    /// More than one branch may hold, or than one reverse statement may carry.
+    /// The branch, or one reverse statement, would be too large.
     TooLarge,
-    /// A table got a trigger or a foreign key after it was planned for.
+    /// The table's definition, triggers or foreign keys changed after the write was planned.
     Changed(String),
-    /// Rows of this table were changed in a way that cannot be captured, and why.
+    /// Changes to a table cannot be captured: table and reason.
     Unsupported(String, String),
-    /// The same, and nothing was asked of the local transaction yet that could have failed.
+    /// Like `Unsupported`, but no query has failed, so the local transaction is still usable.
     Unsearchable(String, String),
-    /// The catalogue could not be asked.
+    /// The catalog query failed.
     Backend(BackendError),
-    /// The connection, or the client, was lost before COMMIT was sent.
+    /// The database or the client disconnected before COMMIT was sent.
     Lost,
-    /// The connection was lost and the branch surely did not commit.
+    /// The connection was lost, and the branch is known not to have committed.
     LostUncommitted,
-    /// The connection was lost while committing; it is not known yet what happened.
+    /// The connection was lost during COMMIT, and the outcome is unknown.
     InDoubt,
-    /// The application's connection is to a server that is not the primary any more; it was rolled back.
+    /// The session's server is no longer the primary.
     NotPrimary,
-    /// The proxy misunderstood something; it was rolled back.
+    /// The captured changes are inconsistent.
     Malformed(&'static str),
 }
 
@@ -86,80 +88,74 @@ impl From<io::Error> for CommitError {
     }
 }
 
-/// The application's local transaction, as its settlement needs it: what differs from database to database.
+/// The dialect-specific steps of phase one.
 pub trait Local {
-    /// Do the changes alone tell which locks to take, before any image is read?
+    /// Whether the lock keys are known without reading any image.
     fn keys_are_known(&self, branch: &Branch) -> bool;
 
-    /// Reads what the undo record needs: afterwards the changes tell how each row was before, and the images how it is.
+    /// Reads the missing images. Afterwards the branch holds every before image, and the result every after
+    /// image.
     fn images(
         &mut self,
         branch: &mut Branch,
     ) -> impl Future<Output = Result<AfterImages, CommitError>> + Send;
 
-    /// Bytes of a row that the undo could still write back in one statement.
+    /// The largest row that one reverse statement can write back.
     fn row_limit(&self) -> usize;
 
-    /// Bytes of an undo record that fit into one row of the undo table.
+    /// The largest part of an undo record that fits into one row of the undo table.
     fn part_limit(&self) -> usize;
 
-    /// Inserts the undo record and commits; if an insert fails the commit is not run. An error means that the
-    /// connection was lost on the way.
+    /// Inserts the undo record and commits. If an insert fails, COMMIT is not run. `Err`: the connection was
+    /// lost.
     fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
 
-    /// Waits until the application is gone.
+    /// Waits until the client disconnects.
     fn client_gone(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Rolls back, if the connection still stands.
+    /// Rolls back, if the connection is still open.
     fn roll_back_local_transaction(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// An undo record on its way into the undo table. The first part is the one a guard competes for: it goes last, together
-/// with the commit.
+/// An undo record to insert. A guard insert competes for part 0, so that part is inserted last, together with
+/// COMMIT.
 pub struct UndoRows<'a> {
-    /// The global transaction.
     pub xid: Xid,
-    /// The branch.
     pub branch: BranchId,
-    /// The record, cut.
     pub parts: Vec<&'a [u8]>,
 }
 
-/// What came of inserting and committing.
+/// The result of inserting the undo record and committing.
 #[derive(Debug)]
 pub enum CommitAttempt {
-    /// Committed; the server's answer.
+    /// Committed, with the server's reply.
     Done(Bytes),
-    /// Committed, but perhaps not for good: a synchronous replica was not waited for.
+    /// Committed, but the wait for a synchronous replica was cancelled, so a failover may lose it.
     Unconfirmed(Bytes),
-    /// Surely not committed.
+    /// Definitely not committed.
     Refused(ServerError),
-    /// The connection was lost before the commit was sent.
+    /// The connection was lost before COMMIT was sent.
     LostBefore,
     /// Only the undo table can tell.
     InDoubt,
 }
 
-/// Everything a local commit needs.
+/// Runs phase one for one branch.
 pub struct PhaseOne<'a, L> {
-    /// The application's local transaction.
     pub local: &'a mut L,
-    /// The proxy's own side of the database.
     pub backend: &'a Backend,
-    /// The coordinator.
     pub coordinator: &'a Client,
-    /// The server that the application is connected to.
+    /// The identity of the server that the session is connected to.
     pub primary: &'a str,
-    /// The global transaction.
     pub xid: Xid,
-    /// How long to queue for locks.
     pub lock_wait: Duration,
-    /// The database's number of the application's connection.
+    /// The database's id of the session's connection.
     pub session: u64,
 }
 
 impl<L: Local> PhaseOne<'_, L> {
-    /// Settles the branch. After an error the local transaction is rolled back, unless the connection was lost.
+    /// Commits the branch. After an error the local transaction is rolled back, unless the connection was
+    /// lost.
     pub async fn commit_branch(&mut self, branch: Branch) -> Result<CommitOutcome, CommitError> {
         let begun = Instant::now();
         let settled = self.attempt(branch).await;
@@ -188,17 +184,17 @@ impl<L: Local> PhaseOne<'_, L> {
         }
     }
 
-    /// In the background: if it is not heard, the guard insert decides the branch.
+    /// Reports in the background. If the report is lost, the guard insert resolves the branch.
     fn report_failed(&self, id: BranchId) {
         let (coordinator, xid) = (self.coordinator.clone(), self.xid);
         crate::tasks::spawn("report a failed branch", async move {
             if let Err(error) = coordinator.failed(xid, id).await {
-                tracing::debug!(%xid, branch = %id, %error, "a failed branch could not be reported");
+                tracing::debug!(%xid, branch = %id, %error, "cannot report a failed branch");
             }
         });
     }
 
-    /// Images and Register; at the same time where the keys are known before.
+    /// Reads the images and registers the branch, concurrently if the keys are known.
     async fn prepare(
         &mut self,
         branch: &mut Branch,
@@ -237,7 +233,7 @@ impl<L: Local> PhaseOne<'_, L> {
         };
         let answer = match answered {
             Some(answer) => answer,
-            // It waits for locks. A client that goes leaves the queue.
+            // Register is waiting for locks. A client that disconnects leaves the queue.
             None => tokio::select! {
                 answer = &mut register => answer,
                 () = self.local.client_gone() => return Err(CommitError::Lost),
@@ -296,17 +292,17 @@ impl<L: Local> PhaseOne<'_, L> {
         }
     }
 
-    /// True of the server that acknowledged the COMMIT, and of no other.
+    /// The report is valid only for the server that acknowledged the COMMIT.
     fn report_committed(&self, id: BranchId, primary: &str) {
         self.coordinator.settled(self.xid, id, self.backend.name(), primary);
     }
 
-    /// COMMIT was sent and its answer lost: only the guard insert can tell, and it decides if nothing else has.
+    /// The reply to COMMIT was lost. The guard insert reveals the outcome, or decides it.
     async fn resolve_in_doubt(&mut self, id: BranchId) -> Result<CommitOutcome, CommitError> {
         let (xid, asked) = (self.xid, Instant::now());
-        tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the answer to a local COMMIT was lost; finding out");
+        tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the reply to a local COMMIT was lost; resolving the in-doubt branch");
         while asked.elapsed() < IN_DOUBT_LIMIT {
-            // It may have been a failover, after which the old server must not be asked, even if it answers.
+            // After a failover the old server must not be asked, even if it still replies.
             let resolved = async {
                 let sight = self.backend.look().await?;
                 self.coordinator.sees(self.backend.name(), &sight.primary);
@@ -318,7 +314,7 @@ impl<L: Local> PhaseOne<'_, L> {
                     return Ok(CommitOutcome::CommittedWithoutReply);
                 }
                 Ok(Ok((Probe::Guarded | Probe::Undone, primary))) => {
-                    // Somebody may have committed all of it since, after which the undo record is deleted.
+                    // The global transaction may have committed meanwhile, which deletes the undo record.
                     match self.coordinator.status(xid).await {
                         Ok(Some((TxStatus::Committed, _))) => {
                             return Ok(CommitOutcome::CommittedWithoutReply);
@@ -329,14 +325,14 @@ impl<L: Local> PhaseOne<'_, L> {
                             continue;
                         }
                     }
-                    // On another server than it ran on it is only lost: the coordinator asks there once more.
+                    // If the primary has changed, the coordinator resolves the branch there itself.
                     if *primary == *self.primary {
                         self.report_failed(id);
                     }
                     return Err(CommitError::LostUncommitted);
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(%xid, branch = %id, %error, "still finding out");
+                    tracing::debug!(%xid, branch = %id, %error, "the branch is still in doubt");
                     tokio::time::sleep(crate::backend::RETRY_PAUSE).await;
                 }
                 Err(_) => break,
@@ -354,23 +350,22 @@ fn unchanged(found: Result<Option<String>, BackendError>) -> Result<(), CommitEr
     }
 }
 
-/// A refusal is an answer: nothing was registered. Otherwise it may have been.
+/// After a refusal nothing is registered. Without a reply the branch may be.
 fn refused(error: CallError, registered: &mut bool) -> CommitError {
     *registered = matches!(error, CallError::Unavailable(_));
     CommitError::Call(Box::new(error))
 }
 
-/// An error of the server, as it sent it.
+/// An error as the server sent it.
 #[derive(Debug, Clone)]
 pub struct ServerError {
-    /// Its number.
     pub code: u16,
-    /// The whole ERR payload.
+    /// MySQL: the ERR payload. PostgreSQL: the ErrorResponse, with `code` 0.
     pub payload: Bytes,
 }
 
 impl ServerError {
-    /// The sentence.
+    /// The message text of a MySQL error.
     pub fn message(&self) -> String {
         let text = self.payload.get(3..).unwrap_or_default();
         let text = if text.first() == Some(&b'#') { text.get(6..).unwrap_or_default() } else { text };

@@ -1,4 +1,4 @@
-//! From what was captured to the undo record.
+//! Builds the undo record from a branch's changes and after images.
 
 use super::{
     AfterImages,
@@ -11,8 +11,8 @@ use atone_undo_log::{
 };
 use std::collections::BTreeMap;
 
-/// The undo record. A row that should be there after its last change and is not, or the other way round, means that
-/// something changed it unseen.
+/// Fails if a row exists although its last change deleted it, or the reverse. That indicates an uncaptured
+/// change.
 pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, CommitError> {
     let mut builder = Builder {
         branch,
@@ -47,7 +47,7 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Commit
     if fits {
         Ok(builder.record)
     } else {
-        Err(CommitError::Malformed("a row is not there, or is there, against all that was done to it"))
+        Err(CommitError::Malformed("a row's after image contradicts its captured changes"))
     }
 }
 
@@ -55,7 +55,7 @@ struct Builder<'a> {
     branch: &'a Branch,
     after: &'a AfterImages,
     record: UndoRecord,
-    /// Where each row is in the record, and whether it is there after its last change.
+    /// Each row's index in the record, and whether it exists after its last change.
     rows: BTreeMap<(usize, Vec<u8>), (u32, bool)>,
     tables: BTreeMap<usize, u32>,
 }
@@ -73,7 +73,7 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// The row's place in the record, and whether it is there after this change.
+    /// Returns the row's index in the record. `stays`: the row exists after this change.
     fn place(&mut self, table: usize, row: &Captured, stays: bool) -> Result<u32, CommitError> {
         let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;

@@ -211,9 +211,9 @@ async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
         fixture.seen(&before).await;
         let refused = sql::error_of(&mut app, "COMMIT").await;
         assert_eq!(refused.0, 1213, "{kind:?}: {refused:?}");
-        assert!(refused.1.contains("not the primary any more"), "{refused:?}");
+        assert!(refused.1.contains("no longer the primary"), "{refused:?}");
         let refused = sql::error_of(&mut late, "SELECT atone_begin()").await;
-        assert!(refused.1.contains("not the primary any more"), "{refused:?}");
+        assert!(refused.1.contains("no longer the primary"), "{refused:?}");
         assert_eq!(numbers(&fixture.old).await, [10, 20]);
         // The local transaction can be tried again on the new one.
         let mut app = fixture.app().await;

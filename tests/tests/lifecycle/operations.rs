@@ -230,12 +230,11 @@ async fn a_doctor_says_what_to_mend() {
     let listen = |kind| format!("listen = \"127.0.0.1:{}\"", proxy.port(kind));
     let elsewhere = text.replace(&listen(Kind::Maria), &format!("listen = \"{taken}\""));
     let (code, out) = doctor(&elsewhere);
-    let reported = format!("MEND  database 'accounts': listen {taken}");
+    let reported = format!("FAIL  database 'accounts': listen {taken}");
     assert!(code == 1 && out.contains(&reported), "another program has the port: {out}");
     let (code, out) = doctor(&text);
-    assert!(code == 0 && !out.contains("MEND"), "of a proxy that runs: {out}");
-    for fine in ["is used by the proxy that runs", "'accounts': reached as 'service'", "'ledger': reached as"]
-    {
+    assert!(code == 0 && !out.contains("FAIL"), "of a proxy that runs: {out}");
+    for fine in ["is used by the running proxy", "'accounts': reached as 'service'", "'ledger': reached as"] {
         assert!(out.contains(fine), "{fine}: {out}");
     }
     assert!(proxy.stop().unwrap().success());
@@ -253,7 +252,7 @@ async fn a_doctor_says_what_to_mend() {
         (text.replace("service:secret@127.0.0.1", "mean:secret@127.0.0.1"), "WITH GRANT OPTION"),
         (text.replace("\"accounts\"", "\"books\""), "Set database.name = \"accounts\""),
         (text.replace(http, &format!("http = \"{taken}\"")), "choose another address"),
-        (format!("coordinators = [\"{taken}\"]\n{text}"), "none of them leads"),
+        (format!("coordinators = [\"{taken}\"]\n{text}"), "no leader found"),
         (
             text.replace("coordinator_http = \"127.0.0.1", "coordinator_http = \"0.0.0.0"),
             "add coordinator_tokens_file",
@@ -262,12 +261,12 @@ async fn a_doctor_says_what_to_mend() {
     ] {
         let (code, out) = doctor(&wrong);
         assert!(
-            code == 1 && out.lines().any(|l| l.starts_with("MEND") && l.contains(reported)),
+            code == 1 && out.lines().any(|l| l.starts_with("FAIL") && l.contains(reported)),
             "{reported}: {out}"
         );
     }
     let (code, out) = doctor(&text);
-    assert!(code == 0 && out.contains("is free") && !out.contains("MEND"), "of one that does not: {out}");
+    assert!(code == 0 && out.contains("is free") && !out.contains("FAIL"), "of one that does not: {out}");
     let coordinator =
         format!("data_dir = \"{}\"\nlisten = \"0.0.0.0:0\"\n", databases[0].dir().join("new").display());
     let (code, out) = doctor(&coordinator);
@@ -281,7 +280,7 @@ async fn a_coordinator_is_asked_before_a_proxy_is() {
     let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
     let file = proxy.config();
     let (code, out, _) = atone("", &["doctor", "--config", file.to_str().unwrap()]).unwrap();
-    assert!(code == 0 && out.contains("it leads, and would take this proxy"), "{out}");
+    assert!(code == 0 && out.contains("leader, accepts this proxy"), "{out}");
 }
 
 #[tokio::test]
@@ -312,7 +311,7 @@ async fn databases_come_and_go_while_others_go_on() {
     assert_eq!(postgres::sql::one(&idle, "SELECT 1").await.unwrap().as_deref(), Some("1"));
 
     reload(&format!("max_rows = 7\n{}", &text[..ledger]));
-    reported(&mut proxy, "only a restart").await;
+    reported(&mut proxy, "only after a restart").await;
     assert!(proxy.log().contains("max_rows"));
     wait::until("its database is served no more", async || match there().await {
         Ok(_) => Err("somebody is let in"),
@@ -401,7 +400,7 @@ async fn a_database_that_is_refused_does_not_cut_off_the_others() {
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.clone() + &taken).unwrap();
     signal("HUP", proxy.pid().unwrap());
-    reported(&mut proxy, "nothing is changed").await;
+    reported(&mut proxy, "reload failed").await;
     assert!(proxy.log().contains("duplicate resource name"), "{}", proxy.log());
     let client = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
     for _ in 0..3 {
@@ -413,7 +412,7 @@ async fn a_database_that_is_refused_does_not_cut_off_the_others() {
     service.batch_execute("UPDATE atone.resource SET name = 'invoices'").await.unwrap();
     std::fs::write(&file, text + &taken.replace("accounts", "invoices")).unwrap();
     signal("HUP", proxy.pid().unwrap());
-    reported(&mut proxy, "the databases are served").await;
+    reported(&mut proxy, "reloaded the databases").await;
 }
 
 async fn reported(proxy: &mut Proxy, words: &str) {
@@ -453,7 +452,7 @@ async fn a_database_has_one_coordinator() {
             signal("HUP", first.pid().unwrap());
             tokio::time::sleep(Duration::from_secs(1)).await;
             let log = first.log();
-            if log.contains("the databases are served") { Ok(()) } else { Err(log) }
+            if log.contains("reloaded the databases") { Ok(()) } else { Err(log) }
         })
         .await;
         first.kill9();

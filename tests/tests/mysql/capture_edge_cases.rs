@@ -406,7 +406,7 @@ async fn a_change_of_user_that_the_proxy_refuses_changes_nothing() {
     assert_eq!(say(&text("DELETE FROM t")).await.kind(), 0);
     // A password would be asked for whose form the database's leg, which has TLS, does not have in common with this one.
     let refused = say(b"\x11app\0\0\0\x2d\0sha256_password\0").await.to_string();
-    assert!(refused.contains("bare wire"), "{refused}");
+    assert!(refused.contains("clear text"), "{refused}");
     assert_eq!(say(&text("COMMIT")).await.kind(), 0);
     assert_ne!(schema.dump(Kind::MySql).await, before);
     schema.fixture.api().rollback(&xid).unwrap();

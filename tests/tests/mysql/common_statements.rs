@@ -134,7 +134,7 @@ async fn text_in_another_character_set_than_the_connections_is_refused() {
         let schema = schema("ordinary_converted", TABLES).await;
         let mut app = inside(&schema, kind, set).await;
         let text = app.query_drop(b"UPDATE u SET v = 1 WHERE name = '\xe9'".to_vec()).await;
-        assert!(text.unwrap_err().to_string().contains("inside a global transaction"), "{kind:?}");
+        assert!(text.unwrap_err().to_string().contains("in a global transaction"), "{kind:?}");
         let write = "UPDATE u SET v = 1 WHERE name = ?";
         let prepared = app.exec_drop(write, (b"\xe9".to_vec(),)).await;
         assert!(prepared.unwrap_err().to_string().contains("character set"), "{kind:?}");

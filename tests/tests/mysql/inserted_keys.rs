@@ -231,11 +231,11 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
             ("INSERT INTO t VALUES (RAND() * 1000, 1)", "key column id from RAND"),
             ("INSERT INTO t VALUES ((SELECT MAX(a.id) + 1 FROM t a), 1)", "key column id from SELECT"),
             ("INSERT INTO t VALUES (UNIX_TIMESTAMP(), 1)", "key column id from UNIX_TIMESTAMP"),
-            ("INSERT INTO t (v, id) VALUES (5, v + 1)", "cannot be asked for before"),
+            ("INSERT INTO t (v, id) VALUES (5, v + 1)", "cannot be evaluated in advance"),
             ("INSERT INTO t VALUES (@a := 5, 1)", "key column id from @a"),
             ("INSERT INTO t VALUES (LAST_INSERT_ID(7), 1)", "key column id from LAST_INSERT_ID"),
             ("INSERT INTO t VALUES (NULLIF(1, 1), 1)", "gives no value for its key column id"),
-            ("INSERT INTO t VALUES (CONCAT('x', 'y'), 1)", "key column id that is not of its type"),
+            ("INSERT INTO t VALUES (CONCAT('x', 'y'), 1)", "key column id that does not match"),
             ("INSERT INTO t VALUES (2.5 + 1, 1)", "found by the keys"),
             // 49 to the server, '1' to a cast.
             ("INSERT INTO n VALUES ((0x31), 1)", "found by the keys"),

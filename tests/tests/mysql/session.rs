@@ -193,7 +193,7 @@ async fn a_client_that_will_compress_is_told_not_to() {
         let mut reported = Vec::new();
         stream.read_to_end(&mut reported).await.unwrap();
         assert!(
-            String::from_utf8_lossy(&reported).contains("compression is not relayed"),
+            String::from_utf8_lossy(&reported).contains("compression is not supported"),
             "{kind:?}: {reported:?}"
         );
     }

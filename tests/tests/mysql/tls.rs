@@ -110,7 +110,7 @@ async fn a_client_on_tls_before_a_database_without() {
     // A client that sends the password in clear text unasked: it must not travel on.
     let clear = ["--ssl-mode=REQUIRED", "--enable-cleartext-plugin", "--default-auth=mysql_clear_password"];
     let reported = cipher(&bare, port, APP, &clear).unwrap_err();
-    assert!(reported.contains("bare wire"), "{reported}");
+    assert!(reported.contains("clear text"), "{reported}");
 }
 
 #[tokio::test]

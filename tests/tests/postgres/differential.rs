@@ -216,8 +216,8 @@ async fn local_writes_inside() {
             ("columns and tables of odd kinds", "no binary form"),
             ("definitions among writes", "CREATE"),
             ("procedures that end transactions", "CALL or DO"),
-            ("locking reads that do not tell their rows", "other things than plain tables"),
-            ("cursors that lock", "a cursor, COPY or the text of a view"),
+            ("locking reads that do not tell their rows", "anything but plain tables"),
+            ("cursors that lock", "within a cursor, COPY, view"),
             // DISCARD ALL ends the binding; what is written behind it is not undone.
             ("names that are used again", "something is left"),
             ("two phases of a writer", "PREPARE TRANSACTION"),

@@ -175,7 +175,10 @@ async fn behind_other_statements_it_fails_and_says_why() {
                 // It has the row itself, and is told so at its end.
                 let own = format!("BEGIN; UPDATE jobs SET done = 7 WHERE id = 1; {NEXT}");
                 let (state, why) = error_of(&mut raw, &own).await;
-                assert!(state == "55P03" && why.contains("this one itself"), "{kind:?}: {state} {why}");
+                assert!(
+                    state == "55P03" && why.contains("this transaction or a shared lock"),
+                    "{kind:?}: {state} {why}"
+                );
                 raw.query("ROLLBACK").await.unwrap();
             }
             assert_eq!(raw.one("SELECT count(*) FROM log").await.unwrap(), "0", "{kind:?}");
@@ -244,7 +247,7 @@ async fn a_portal_that_was_only_passed_on_is_not_lost() {
         raw.send(&[read.concat(), execute("other", 0), message(b'S', b"")].concat()).await.unwrap();
         let (state, reported) = error_in(&raw.until(b'Z').await.unwrap());
         assert!(
-            state == "55P03" && reported.contains("behind other statements"),
+            state == "55P03" && reported.contains("after other statements"),
             "{kind:?}: {state} {reported}"
         );
         assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");

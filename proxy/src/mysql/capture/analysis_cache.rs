@@ -1,4 +1,4 @@
-//! Statements analysed before, by text and by how text is read.
+//! Cache of write analyses, keyed by SQL text and lexer mode.
 
 use atone_undo_log::{
     Unsupported,
@@ -8,14 +8,12 @@ use bytes::Bytes;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 
-/// Statements remembered; when there are more, all are forgotten and the busy ones are soon back.
 const CAPACITY: usize = 10_000;
-/// A longer text is analysed each time.
+/// Longer statements are not cached.
 const MAX_LENGTH: usize = 16 << 10;
 
 type Analysis = Result<Arc<Write>, Unsupported>;
 
-/// The cache.
 pub struct AnalysisCache(Cache<(Bytes, SqlMode), Analysis>);
 
 impl Default for AnalysisCache {
@@ -25,7 +23,7 @@ impl Default for AnalysisCache {
 }
 
 impl AnalysisCache {
-    /// The analysis of a text, made by `analyze` if it is new.
+    /// Returns the cached analysis, or calls `analyze`.
     pub fn get(&self, text: &Bytes, mode: SqlMode, analyze: impl FnOnce() -> Analysis) -> Analysis {
         if text.len() > MAX_LENGTH {
             return analyze();
@@ -35,7 +33,7 @@ impl AnalysisCache {
         }
         let analysis = analyze();
 
-        // A slice would keep a whole read buffer alive.
+        // Copy the text: a slice would keep the whole read buffer alive.
         self.0.insert((Bytes::copy_from_slice(text), mode), analysis.clone());
         analysis
     }

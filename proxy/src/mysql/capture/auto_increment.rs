@@ -1,5 +1,4 @@
-//! The keys of inserted rows, once the server has answered what it was asked: literals, and gaps for the numbers it
-//! generates.
+//! Completes the keys of inserted rows with computed values and AUTO_INCREMENT numbers.
 
 use super::{
     keys::is_zero,
@@ -8,16 +7,18 @@ use super::{
 use crate::mysql::TextRow;
 use atone_undo_log::table::Table;
 
-/// The key of a row to be inserted; None for the part the server numbers.
+/// The key of a row to insert. `None` stands for the part that the server generates.
 pub type Key = Vec<Option<String>>;
 
-/// Puts the answers into the rows' keys. Err: what is wrong with one, for the client.
+/// Fills in the values that the server computed. `Err` is a reason for the client.
 pub fn resolve(plan: &Plan, table: &Table, results: &TextRow) -> Result<Vec<Key>, String> {
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
         KeyGiven::Generated => Ok(None),
         KeyGiven::Asked(at) => {
-            let Some(asked) = plan.asked.get(*at) else { return Err("a question was lost".to_owned()) };
+            let Some(asked) = plan.asked.get(*at) else {
+                return Err("the result of a key query is missing".to_owned());
+            };
             let column = &table.columns[asked.column];
             match results.get(*at).and_then(Option::as_deref) {
                 None if asked.auto => Ok(None),
@@ -29,7 +30,8 @@ pub fn resolve(plan: &Plan, table: &Table, results: &TextRow) -> Result<Vec<Key>
                 }
                 Some(value) => column.kind.literal(value).map(Some).ok_or_else(|| {
                     format!(
-                        "the INSERT computes a value for its key column {} that is not of its type",
+                        "the INSERT computes a value for its key column {} that does not match the \
+                             column's type",
                         column.name
                     )
                 }),
@@ -46,18 +48,18 @@ pub fn resolve(plan: &Plan, table: &Table, results: &TextRow) -> Result<Vec<Key>
     Ok(rows)
 }
 
-/// Some rows are numbered by the server and some are not.
+/// Whether only some of the rows have generated keys.
 pub fn mixes(rows: &[Key]) -> bool {
     let numbered = generated(rows);
     numbered != 0 && numbered != rows.len()
 }
 
-/// How many rows the server numbers.
+/// The number of rows with generated keys.
 pub fn generated(rows: &[Key]) -> usize {
     rows.iter().filter(|r| r.iter().any(Option::is_none)).count()
 }
 
-/// The keys with the numbers put in, in the order in which the server gives them.
+/// Fills in the generated numbers, in the order in which the server assigns them.
 pub fn numbered(rows: Vec<Key>, mut numbers: impl Iterator<Item = String>) -> Option<Vec<Vec<String>>> {
     rows.into_iter()
         .map(|row| row.into_iter().map(|part| part.or_else(|| numbers.next())).collect())

@@ -1,4 +1,4 @@
-//! The local transaction of a MySQL session, as its settlement needs it.
+//! The MySQL steps of phase one.
 
 use super::images::{after_images, read_inserts};
 use crate::{
@@ -10,18 +10,15 @@ use crate::{
 use atone_undo_log::mysql::sql::hex;
 use std::io;
 
-/// What a reverse statement needs besides the values: names, at most.
+/// An upper bound for the size of a reverse statement without its values.
 const UNDO_OVERHEAD: usize = 256 << 10;
 
 /// An open local transaction and the statement that commits it.
 pub struct LocalTransaction<'a> {
-    /// The application's connection.
     pub server: &'a mut ServerConnection,
-    /// The application's end.
     pub client: &'a mut Packets,
-    /// The statement.
+    /// The statement that commits.
     pub commit: &'a str,
-    /// The largest query the server takes.
     pub max_allowed_packet: usize,
 }
 
@@ -38,7 +35,7 @@ impl Local for LocalTransaction<'_> {
         after_images(self.server, branch, fresh).await
     }
 
-    /// The undo writes a row back in one statement, its bytes in hexadecimal.
+    /// A reverse statement carries a whole row in hexadecimal.
     fn row_limit(&self) -> usize {
         self.max_allowed_packet.saturating_sub(UNDO_OVERHEAD) / 2
     }
@@ -70,10 +67,10 @@ impl Local for LocalTransaction<'_> {
         }
         let results = self.server.run_together(&format!("{first}; {}", self.commit)).await?;
         Ok(match results.as_slice() {
-            // The insert failed, so that the commit was not run.
+            // The insert failed, so COMMIT did not run.
             [QueryResult::Error(error)] => CommitAttempt::Refused(error.clone()),
             [QueryResult::Ok(..), QueryResult::Ok(_, payload)] => CommitAttempt::Done(payload.clone()),
-            // An error as the answer to COMMIT is rare and says little: the database itself is asked.
+            // An error from COMMIT does not prove the outcome, so the guard insert resolves it.
             [QueryResult::Ok(..), QueryResult::Error(_)] => {
                 self.roll_back_local_transaction().await;
                 CommitAttempt::InDoubt
@@ -87,7 +84,7 @@ impl Local for LocalTransaction<'_> {
     }
 
     async fn roll_back_local_transaction(&mut self) {
-        // If the connection is lost the server rolls back by itself.
+        // If the connection is lost, the server rolls back by itself.
         let _ = self.server.roll_back().await;
     }
 }

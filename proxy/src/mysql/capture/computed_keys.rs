@@ -1,6 +1,6 @@
-//! Writes whose keys are not in their text: an UPDATE that assigns key columns, an INSERT that computes its keys or
-//! mixes given and generated ones. The rows are looked for right after the statement; what does not add up is rolled
-//! back.
+//! Writes whose keys are not literals: an UPDATE of key columns, or an INSERT that computes its keys or mixes
+//! given and generated ones. The rows are read right after the statement. Any mismatch rolls the local
+//! transaction back.
 
 use super::{
     auto_increment::{self, Key},
@@ -19,17 +19,17 @@ use atone_undo_log::{
 };
 use std::{collections::BTreeSet, io};
 
-/// An UPDATE of keys, ready to run.
+/// A planned UPDATE of key columns.
 pub struct Moving<'p> {
     change: &'p KeyChange,
-    /// Where the rows will be.
+    /// The new keys.
     wanted: Vec<Vec<String>>,
-    /// Other rows are there; the statement should fail.
+    /// Other rows already have some of these keys, so the statement should fail.
     occupied: bool,
 }
 
 impl Session {
-    /// What an UPDATE of keys will do; None when every row surely keeps its key.
+    /// Computes the new keys. `None` if every row keeps its key.
     pub async fn moving<'p>(
         &mut self,
         table: &Table,
@@ -59,7 +59,7 @@ impl Session {
         Ok(Some(Moving { change, wanted, occupied }))
     }
 
-    /// Are there rows already where an INSERT is to put the rows whose keys it computes? Then it should fail.
+    /// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
     pub async fn occupied(&mut self, table: &Table, plan: &Plan, keys: &[Key]) -> Result<bool, WriteError> {
         if plan.asked.is_empty() {
             return Ok(false);
@@ -69,7 +69,8 @@ impl Session {
         Ok(!there.map_err(write_error)?.is_empty())
     }
 
-    /// The rows of an UPDATE of keys, found again. Any doubt ends the local transaction.
+    /// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
+    /// local transaction.
     pub async fn moved(
         &mut self,
         table: &Table,
@@ -89,15 +90,15 @@ impl Session {
         pairs.ok_or_else(|| StatementError::Aborted(unverified_error).into())
     }
 
-    /// The rows at these keys, each once, after the statement that should have put them there.
+    /// Reads the distinct rows at these keys, after the statement that wrote them.
     async fn found(&mut self, table: &Table, keys: &[Vec<String>]) -> Result<Vec<Captured>, WriteError> {
         let found = images::read_keys(&mut self.server, table, keys).await.map_err(abort_after_write)?;
         let mut seen = BTreeSet::new();
         Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
     }
 
-    /// The rows of an INSERT whose keys it computed: if one was computed wrongly, a later statement must not make it
-    /// look right.
+    /// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
+    /// computation.
     pub async fn inserted_there(
         &mut self,
         table: &Table,
@@ -113,7 +114,7 @@ impl Session {
         Ok(found)
     }
 
-    /// The keys of inserted rows with the numbers that the server generated. `step` is their distance.
+    /// Completes the keys with the generated numbers. `step` is `auto_increment_increment`.
     pub async fn numbered(
         &mut self,
         table: &Table,
@@ -129,7 +130,8 @@ impl Session {
             return auto_increment::numbered(keys, (0..).map(number))
                 .ok_or_else(|| unverified_error().into());
         }
-        // Numbers ascend from the first. If there are as many others from there on as were generated, it is these.
+        // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
+        // it.
         let column = table.auto_increment.ok_or_else(unverified_error)?;
         let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
         let query = capture::generated_keys(table, column, first, &given, count);
@@ -144,7 +146,7 @@ impl Session {
         keys.ok_or_else(|| unverified_error().into())
     }
 
-    /// What a statement leaves behind, kept before anything else is asked.
+    /// Saves a statement's diagnostics before the proxy's next query clears them.
     pub async fn save_diagnostics(&mut self, ran: &Ran) -> io::Result<Diagnostics> {
         let rows = if ran.given.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
         Diagnostics::keep(&mut self.server, rows, ran.ok.warnings > 0).await
@@ -155,7 +157,7 @@ fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {
     keys.into_iter().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The keys of an INSERT's rows, with what the server was asked for.
+/// The keys of an INSERT's rows, given the results of its key queries.
 pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Result<Vec<Key>, WriteError> {
     let refused = |why: &str| StatementError::Refused(ClientError::table(&plan.entry.name, why));
     let mut values = Vec::new();
@@ -164,7 +166,8 @@ pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Res
             QueryResult::Rows(rows) => values.extend(rows.into_iter().next().unwrap_or_default()),
             QueryResult::Error(error) => {
                 let why = format!(
-                    "the INSERT computes its key in a way that cannot be asked for before ({}); give a plain value",
+                    "the INSERT computes its key with an expression that cannot be evaluated in \
+                         advance ({}); give a plain value",
                     error.message()
                 );
                 return Err(refused(&why).into());
@@ -177,7 +180,7 @@ pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Res
     Ok(auto_increment::resolve(plan, table, &values).map_err(|why| refused(&why))?)
 }
 
-/// The statement has run: an error after it must not leave its rows behind uncaptured.
+/// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
 fn abort_after_write(error: txn::CommitError) -> WriteError {
     match write_error(error) {
         WriteError::StatementError(StatementError::Server(error)) => {

@@ -1,4 +1,4 @@
-//! Reading rows on the application's own connection: those it inserted, and all it touched, as they are now.
+//! Reads row images on the session's own connection.
 
 use crate::{
     mysql::{QueryResult, ServerConnection},
@@ -10,7 +10,8 @@ use atone_undo_log::{
 };
 use std::collections::BTreeMap;
 
-/// Reads the rows of inserts that have not been read yet; they are as they were read until touched again.
+/// Reads the inserted rows that have no image yet. These images stay current until the rows are written
+/// again.
 pub async fn read_inserts(
     server: &mut ServerConnection,
     branch: &mut Branch,
@@ -32,7 +33,7 @@ pub async fn read_inserts(
     Ok(fresh)
 }
 
-/// Locks and reads the rows at these keys, as far as there are any.
+/// Locks and reads the rows that exist at these keys.
 pub async fn read_keys(
     server: &mut ServerConnection,
     table: &Table,
@@ -41,7 +42,7 @@ pub async fn read_keys(
     read(server, table, &capture::image_of_inserts(table, keys)).await
 }
 
-/// Reads every row touched, except those read a moment ago.
+/// Reads the after image of every written row that is not in `fresh`.
 pub async fn after_images(
     server: &mut ServerConnection,
     branch: &Branch,
@@ -67,7 +68,7 @@ pub async fn after_images(
         let description = branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         rows.retain(|key, _| !after.contains_key(&(table, key.to_vec())));
         let keys = capture::keys_of(description, rows.into_values());
-        let damaged = CommitError::Malformed("a key that is not of its type");
+        let damaged = CommitError::Malformed("a key that does not match the column's type");
         let queries = capture::image_of_rows(description, &keys).ok_or(damaged)?;
         let rows = read_own(server, description, &queries).await?;
         bytes += size(&rows);
@@ -81,7 +82,7 @@ fn size(rows: &[Captured]) -> usize {
     rows.iter().map(|row| row.row.size()).sum()
 }
 
-/// A record of more could be written, and not read again.
+/// A larger undo record could be written but not decoded.
 fn fits(bytes: usize) -> Result<(), CommitError> {
     if bytes > BRANCH_BYTES { Err(CommitError::TooLarge) } else { Ok(()) }
 }
@@ -90,10 +91,10 @@ fn key_of(row: &Captured) -> &[u8] {
     &row.key.bytes
 }
 
-/// SELECT … FOR UPDATE denied: MySQL lets an account that may only insert read its rows, but not so.
+/// Access denied for SELECT … FOR UPDATE. MySQL returns it to an account that has only INSERT and SELECT.
 const DENIED: u16 = 1142;
 
-/// Reads rows that this local transaction has written, and so has locked already.
+/// Reads rows that this transaction has written, and therefore already locks.
 async fn read_own(
     server: &mut ServerConnection,
     table: &Table,
@@ -121,14 +122,14 @@ async fn read(
                 for row in rows {
                     found.push(
                         capture::decode(table, row)
-                            .ok_or(CommitError::Malformed("an image that does not fit its table"))?,
+                            .ok_or(CommitError::Malformed("a row image does not match its table"))?,
                     );
                 }
             }
             QueryResult::Error(error) => return Err(CommitError::Database(error)),
             QueryResult::TooMany => return Err(CommitError::TooLarge),
             QueryResult::Ok(..) => {
-                return Err(CommitError::Malformed("the server answered a SELECT without rows"));
+                return Err(CommitError::Malformed("the server returned no result set for an image query"));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The keys a statement writes: literals where it gives them, questions to the server where it computes them, numbers
-//! where the server generates them.
+//! Plans how to find the keys that a statement writes: from its literals, by a query for its expressions, or
+//! from generated numbers.
 
 use super::plan::{Asked, Inserted, KeyGiven, NoPlan, Planner};
 use crate::wire::mysql::params::Param;
@@ -12,10 +12,10 @@ use atone_undo_log::{
     table::{KeyPart, Storage, Table},
 };
 
-/// An INSERT's rows, and what must be asked for before it.
+/// The key parts of an INSERT's rows, and the expressions to evaluate first.
 pub type Given = (Vec<Inserted>, Vec<Asked>);
 
-/// A statement with its parameters in both forms.
+/// A statement with its parameters, both as values and as literals.
 pub struct Text<'a> {
     pub sql: &'a str,
     pub write: &'a Write,
@@ -24,7 +24,7 @@ pub struct Text<'a> {
 }
 
 impl Planner<'_> {
-    /// How the rows of an INSERT will be found.
+    /// Plans how to find the rows of an INSERT.
     pub fn inserted(&self, table: &Table, text: &Text<'_>) -> Result<Given, NoPlan> {
         let names = text.write.rows.columns.as_ref().unwrap_or(&table.insert_order);
         let places: Vec<(usize, Option<usize>)> = table
@@ -114,7 +114,7 @@ impl Planner<'_> {
         }
     }
 
-    /// The key that the WHERE of an UPDATE or DELETE gives.
+    /// The key, if the WHERE clause gives all of its columns.
     pub fn named(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
         let part = |part: &KeyPart| {
             let column = &table.columns[part.column];
@@ -126,7 +126,7 @@ impl Planner<'_> {
         table.key.parts.iter().map(part).collect()
     }
 
-    /// A literal or parameter; None for NULL and everything else.
+    /// The value of a literal or parameter. `None` for NULL, DEFAULT and expressions.
     fn plain(&self, text: &Text<'_>, value: &Value) -> Option<KeyValue> {
         match value.kind {
             ValueKind::Param(at) => text.params.get(at).and_then(|p| p.key_value(&self.settings.charset)),
@@ -143,7 +143,7 @@ impl Planner<'_> {
         }
     }
 
-    /// What an UPDATE does to the row's key; None when it leaves it alone.
+    /// Plans an UPDATE's effect on the key. `None` if it does not assign the key.
     pub fn key_change(&self, table: &Table, text: &Text<'_>) -> Result<Option<KeyChange>, NoPlan> {
         let Text { sql, write, .. } = *text;
         let mut change = KeyChange {
@@ -160,8 +160,7 @@ impl Planner<'_> {
             }
             let refused = |why: String| NoPlan::Table(table.full_name(), why);
             if table.key.parts[part].prefix.is_some() {
-                let why =
-                    format!("the statement assigns {column}, of which only the first characters are its key");
+                let why = format!("the statement assigns {column}, whose key is a prefix index");
                 return Err(refused(why));
             }
             refuse_uncomputable(sql, self.settings.mode, write, at)?;
@@ -171,7 +170,7 @@ impl Planner<'_> {
             if matches!(value.kind, ValueKind::Null | ValueKind::Default) {
                 return Err(no_value());
             }
-            // What an INSERT would be trusted with.
+            // A plain value is one that would be accepted as the key of an INSERT.
             change.plain &= table.storage(index) != Storage::Year
                 && self.plain(text, value).is_some_and(|given| key_literal(column, kind, &given).is_ok());
             let expression = capture::computed(kind, sql, value.span.clone(), write, text.literals);
@@ -195,7 +194,7 @@ impl Planner<'_> {
     }
 }
 
-/// Does an auto-increment column take it for "the next number"?
+/// Whether an AUTO_INCREMENT column reads this as 0, which requests the next number.
 pub fn is_zero(text: &str) -> bool {
     text.trim().parse::<f64>().is_ok_and(|n| n == 0.0)
 }

@@ -1,4 +1,4 @@
-//! From a statement to a plan: which table, which image query, which keys; or why it cannot be protected.
+//! Plans a write: its table, image query and keys, or the reason why it cannot be protected.
 
 use super::keys::Text;
 use crate::{
@@ -18,36 +18,34 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// A write, ready to run.
+/// How to capture one write.
 #[derive(Debug)]
 pub struct Plan {
-    /// The table's description.
     pub entry: Arc<Entry>,
-    /// What the statement says.
     pub write: Arc<Write>,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub image: Option<String>,
-    /// UPDATE: where its rows will be found, when it assigns key columns.
+    /// UPDATE of key columns: how to find the new keys.
     pub key_change: Option<KeyChange>,
-    /// UPDATE: behind each image the query tells the one that is expected afterwards.
+    /// UPDATE: the image query also returns each row's predicted after image.
     pub foreseen: bool,
-    /// UPDATE, DELETE: the key literals of the only row that it can meet, if its WHERE gives the key.
+    /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
     pub named: Option<Vec<String>>,
-    /// INSERT: how its rows will be found.
+    /// INSERT: the key parts of each row.
     pub inserted: Vec<Inserted>,
-    /// INSERT: what is asked for before it.
+    /// INSERT: key expressions that are evaluated before it.
     pub asked: Vec<Asked>,
-    /// INSERT: 0 in an auto-increment column is a 0.
+    /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
     pub zero_is_zero: bool,
-    /// The literals of its parameters.
+    /// The parameters as literals.
     pub params: Vec<String>,
 }
 
-/// Values asked for in one query.
+/// The number of key expressions per query.
 const VALUES_PER_QUERY: usize = 500;
 
 impl Plan {
-    /// The queries that ask for what an INSERT computes, one row each.
+    /// The queries that evaluate an INSERT's key expressions. Each returns one row.
     pub fn key_queries(&self) -> Vec<String> {
         let query = |asked: &[Asked]| {
             let list: Vec<&str> = asked.iter().map(|a| a.expression.as_str()).collect();
@@ -57,53 +55,48 @@ impl Plan {
     }
 }
 
-/// A row to be inserted: what is given for each key column.
+/// The key parts of one row to insert.
 pub type Inserted = Vec<KeyGiven>;
 
-/// A key column's value in an INSERT.
+/// The source of one key part in an INSERT.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyGiven {
-    /// A literal that finds it.
+    /// A literal that matches the stored value.
     Literal(String),
-    /// The server numbers it.
+    /// An AUTO_INCREMENT number.
     Generated,
-    /// The n-th of [`Plan::asked`].
+    /// An index into [`Plan::asked`].
     Asked(usize),
 }
 
-/// A key's value that the server is asked for.
+/// A key expression that the server evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
-    /// What to select.
     pub expression: String,
-    /// Which column it is for.
+    /// The column's index.
     pub column: usize,
-    /// The server numbers that column when this is NULL or 0.
+    /// The column is AUTO_INCREMENT, so NULL or 0 requests a number.
     pub auto: bool,
 }
 
-/// A statement with its values.
+/// An analysed statement with its parameters.
 pub struct Statement<'a> {
-    /// Its text.
     pub sql: &'a str,
-    /// What it says.
     pub write: Arc<Write>,
-    /// Its parameters, when it was prepared.
+    /// Empty unless the statement is prepared.
     pub params: &'a [Param],
 }
 
-/// Why there is no plan.
 #[derive(Debug)]
 pub enum NoPlan {
-    /// The statement cannot be protected.
     Unsupported(Unsupported),
-    /// The table cannot be protected.
+    /// The table cannot be protected: its name and the reason.
     Table(String, String),
     /// The table's storage engine has no transactions: its name and the reason.
     NonTransactional(String, String),
-    /// The catalogue knows no such table.
+    /// The catalog has no such table.
     NoTable(TableName),
-    /// The catalogue could not be asked.
+    /// The catalog query failed.
     Backend(BackendError),
 }
 
@@ -119,34 +112,31 @@ impl From<Unsupported> for NoPlan {
     }
 }
 
-/// Makes plans for one session.
+/// Plans writes under one session's settings.
 pub struct Planner<'a> {
-    /// The database.
     pub mysql: &'a MySql,
-    /// The session's settings.
     pub settings: &'a Settings,
-    /// Only keys are asked for.
+    /// Set for local writes, which need keys but no full images.
     pub keys_only_mode: Option<OnlyKeys>,
 }
 
-/// What a writer outside global transactions needs.
+/// Options for planning a local write.
 #[derive(Debug, Clone, Copy)]
 pub struct OnlyKeys {
-    /// Of no more rows than that.
+    /// The most rows to read.
     pub most: usize,
-    /// What an UPDATE gives to them as well, where it is worth a guess.
+    /// Also predict the values that an UPDATE assigns to unique and foreign keys.
     pub foreseen: bool,
 }
 
 impl Planner<'_> {
-    /// Plans a write.
     pub async fn plan(&self, statement: Statement<'_>) -> Result<Plan, NoPlan> {
         let Statement { sql, write, params } = statement;
         if params.len() != write.params.len() {
-            return Err(Unsupported::new("a statement whose parameters are not given").into());
+            return Err(Unsupported::new("a statement with unbound parameters").into());
         }
         if self.settings.converts() && params.iter().any(Param::is_foreign_text) {
-            let what = "text of a client whose character set is not the connection's";
+            let what = "a text parameter when character_set_client differs from character_set_connection";
             return Err(Unsupported::new(what).into());
         }
         let entry = self.entry(&write.table).await?;
@@ -187,7 +177,7 @@ impl Planner<'_> {
         })
     }
 
-    /// What an UPDATE is expected to give to unique columns and foreign keys.
+    /// Expressions for the values that an UPDATE will assign to unique columns and foreign keys.
     fn foreseen(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
         let Text { sql, write, literals, .. } = *text;
         let gives = write.verb == Verb::Update
@@ -196,11 +186,12 @@ impl Planner<'_> {
         wanted.then(|| capture::foreseen(table, sql, self.settings.mode, write, literals))?
     }
 
-    /// A table as it is, and as a table of keys only. Err of either: it has none.
+    /// A table's catalog entry, and its definition reduced to key columns. The inner `Err`: it has no usable
+    /// key.
     pub async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Result<Table, String>), NoPlan> {
         let entry =
             Planner { mysql: self.mysql, settings: self.settings, keys_only_mode: None }.entry(name).await?;
-        // Of what is only read and locked other keys than its own do not matter.
+        // A locking read needs only the row's own key.
         let keys_only = |table: &Table| Table { derived: Vec::new(), ..table.keys_only() };
         let keys = entry.table.as_ref().map(keys_only).map_err(String::clone);
         Ok((entry, keys))
@@ -211,7 +202,7 @@ impl Planner<'_> {
         let schema = schema
             .ok_or_else(|| Unsupported::new(format!("table {name} without a schema (none is selected)")))?;
         if schema.eq_ignore_ascii_case("atone") {
-            return Err(NoPlan::Table(name.to_string(), "it is kept by the proxy".into()));
+            return Err(NoPlan::Table(name.to_string(), "it is reserved for the proxy".into()));
         }
         let entry = self.mysql.table(schema, &name.name).await?.ok_or_else(|| {
             NoPlan::NoTable(TableName { schema: Some(schema.clone()), name: name.name.clone() })
@@ -235,19 +226,19 @@ impl Planner<'_> {
         })
     }
 
-    /// Stored functions, and views that call them, may write rows that nobody captures.
+    /// Refuses stored functions and views that call them, because their writes are not captured.
     pub async fn refuse_writers(&self, sql: &[u8]) -> Result<(), NoPlan> {
         let names = names_in(sql, self.settings.mode);
         let names = names.ok_or_else(|| Unsupported::new("a statement with names that are not UTF-8"))?;
         if !self.settings.is_utf8() && names.all.iter().any(|n| !n.is_ascii()) {
-            return Err(Unsupported::new("a name beyond ASCII in a session that does not use UTF-8").into());
+            return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
-        // A call of what may be stored is looked up now; the views a moment ago are good enough.
+        // A possible call of a stored function needs a fresh lookup. For views the cache is enough.
         let now = self.keys_only_mode.is_none() && !names.called.is_empty();
         let schema = self.settings.schema.as_ref().map(|s| s.to_lowercase());
         let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
         if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.keys_only_mode) {
-            return Err(Unsupported::new(format!("view {view}, whose own text locks rows,")).into());
+            return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
         match writers.mentioned(&names, schema.as_deref()) {
             None => Ok(()),
@@ -259,7 +250,7 @@ impl Planner<'_> {
     }
 }
 
-/// The table, if rows of it can be captured and put back.
+/// The table's definition, if its rows can be captured and restored.
 fn protectable(entry: &Entry) -> Result<&Table, NoPlan> {
     let table = match &entry.table {
         Ok(table) => table,
@@ -282,7 +273,7 @@ fn refuse_cascades(
     write: &Write,
     table: &Table,
 ) -> Result<(), NoPlan> {
-    // A generated column may change with any other.
+    // A generated column may change with any other column.
     let touches = |columns: &[(String, String)]| {
         columns.iter().any(|(_, mine)| {
             let mut assigned = write.assigned.iter().enumerate();
@@ -300,8 +291,7 @@ fn refuse_cascades(
     match fires {
         None => Ok(()),
         Some(r) => {
-            let why =
-                format!("a foreign key of {}.{} would change rows there on its own", r.child.0, r.child.1);
+            let why = format!("a foreign key of {}.{} would cascade to that table", r.child.0, r.child.1);
             Err(NoPlan::Table(table.full_name(), why))
         }
     }

@@ -1,5 +1,7 @@
-//! INSERT … RETURNING, as Django and Rails send it to MariaDB. Its answer is rows: it tells neither the generated keys nor, but
-//! by their number, how many were written. The rows wait here until the statement is surely captured, and committed if it stands alone.
+//! INSERT … RETURNING in a global transaction, as Django and Rails send it to MariaDB.
+//!
+//! Its reply has no insert id and no affected-row count. The rows are buffered until the write is captured
+//! and, in autocommit, committed.
 
 use super::write::{Ran, StatementError, WriteError};
 use crate::{
@@ -18,25 +20,24 @@ use crate::{
 use bytes::Bytes;
 use std::io;
 
-/// Bytes of rows that may wait.
+/// The most bytes of returned rows that are buffered.
 const MAX_BUFFERED: usize = 64 << 20;
 
-/// So often the question may be hit by what was to stop the INSERT.
+/// How often the query is retried after a KILL QUERY that was meant for the INSERT.
 const MAX_RETRIES: usize = 10;
 
-/// Rows as the server gave them, without the end of its answer.
+/// Buffered result frames, without the final packet.
 pub struct Given {
     frames: Vec<u8>,
-    /// The number of the last packet.
+    /// The sequence id of the final packet.
     end: u8,
 }
 
-/// Asks for the first key that the server generated for the last INSERT that had it generate one. On MariaDB this leaves that
-/// INSERT's warnings as they are.
+/// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
 pub const LAST_ID: &str = "SELECT LAST_INSERT_ID()";
 
 impl Session {
-    /// Runs the command as it came and holds its rows. Are keys `generated`?
+    /// Runs the command unchanged and buffers its rows. `generated`: the server generates keys.
     pub async fn run_returning(
         &mut self,
         command: &Command,
@@ -66,10 +67,10 @@ impl Session {
         Ok((ok, end.payload, Some(Given { frames, end: end.sequence })))
     }
 
-    /// The answer to [`LAST_ID`].
+    /// Reads the result of [`LAST_ID`].
     pub async fn read_last_id(&mut self) -> io::Result<Option<u64>> {
         let mut result = self.server.single_result().await?;
-        // What was to stop the INSERT came too late for it.
+        // A KILL QUERY for the INSERT arrived late and hit this query.
         for _ in 0..MAX_RETRIES {
             match &result {
                 QueryResult::Error(error) if STOPPED.contains(&error.code) => {
@@ -85,7 +86,7 @@ impl Session {
         Ok(reply.and_then(|reply| std::str::from_utf8(reply).ok()?.parse().ok()))
     }
 
-    /// What the end of an answer with rows says.
+    /// Reads the packet that ends a result set.
     pub fn end_of_rows(&self, end: &[u8]) -> OkPacket {
         let number = |at: usize| end.get(at..at + 2).map_or(0, |n| u16::from_le_bytes([n[0], n[1]]));
         let ok = OkPacket::read(end).filter(|_| self.server.capabilities & DEPRECATE_EOF != 0);
@@ -99,7 +100,7 @@ impl Session {
         })
     }
 
-    /// Gives the client the rows that wait for it.
+    /// Sends the buffered rows to the client.
     pub async fn send_rows(&mut self, given: Option<&Given>) -> Result<(), End> {
         match given {
             Some(given) => Ok(self.client.write(&given.frames).await?),
@@ -107,12 +108,12 @@ impl Session {
         }
     }
 
-    /// The number of the last packet of an answer.
+    /// The sequence id of the reply's final packet.
     pub fn end_of(&self, ran: &Ran) -> u8 {
         ran.given.as_ref().map_or(self.state.reply_sequence, |given| given.end)
     }
 
-    /// Answers a statement that stood alone, as if it had committed by itself.
+    /// Replies to an autocommit statement as if it had committed by itself.
     pub async fn send_autocommit_reply(&mut self, ran: &Ran, commit: Option<&[u8]>) -> Result<(), End> {
         let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let reply = match (&ran.given, OkPacket::read(&ran.payload)) {

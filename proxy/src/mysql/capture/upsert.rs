@@ -1,7 +1,8 @@
-//! Which rows an upsert outside global transactions may have written: those that have, behind it, a value that it gives to a unique key.
+//! Finds the rows that a local upsert may have written: those that now have one of the unique values that it
+//! gave.
 //!
-//! A row in its way had such a value, and keeps it unless that is assigned. The server may have stored another value than was given; so
-//! each must find a row, which whoever asks sees to.
+//! A conflicting row had such a value and keeps it, unless the upsert assigns that column. The server may
+//! store another value than was given, so the caller checks that every value finds a row.
 
 use super::{
     keys::Text,
@@ -14,14 +15,15 @@ use atone_undo_log::{
 };
 
 impl Planner<'_> {
-    /// The queries for its rows, and how many they must find together; `plan` is that of its INSERT. None: they cannot be told.
+    /// The queries for those rows, and how many rows they must return in total. `plan` is for the equivalent
+    /// INSERT. `None`: the rows cannot be identified.
     pub fn upserted(&self, upsert: &Upsert, plan: &Plan, params: &[Param]) -> Option<(Vec<String>, usize)> {
         let table = plan.entry.table.as_ref().ok().filter(|table| table.derived.is_empty())?;
         let assigned = |key: &Key, given: bool| {
             let mut names = key.parts.iter().map(|part| table.columns[part.column].name.to_lowercase());
             names.any(|name| upsert.assigned.contains(&(name, given)))
         };
-        // A row may lose what it is locked or referred to by, unless that is just what it is met by.
+        // A row may lose a locked or referenced value, unless that is the value it conflicts on.
         let loses =
             upsert.replaces || table.referenced.iter().chain([&table.key]).any(|key| assigned(key, true));
         let met_by_it =
@@ -38,7 +40,7 @@ impl Planner<'_> {
         let (mut queries, mut expected) = (Vec::new(), 0);
         for key in uniques() {
             let (rows, _) = self.inserted(&Table { key: key.clone(), ..table.clone() }, &text).ok()?;
-            // A new number meets nobody.
+            // A generated number never conflicts.
             if rows.iter().all(|row| row.contains(&KeyGiven::Generated)) {
                 continue;
             }
@@ -46,7 +48,8 @@ impl Planner<'_> {
             let rows = rows.into_iter().map(|row| row.into_iter().map(literal).collect());
             let rows: Vec<Vec<String>> = rows.collect::<Option<_>>()?;
             expected += rows.len();
-            // INSERT IGNORE shares the rows that it meets: two that wanted them alone now would be a deadlock.
+            // INSERT IGNORE takes shared locks on conflicting rows. Two sessions that upgraded them would
+            // deadlock.
             let shared =
                 |query: &String| format!("{}LOCK IN SHARE MODE", query.trim_end_matches("FOR UPDATE"));
             queries.extend(capture::image_by(table, key, &rows).iter().map(shared));

@@ -1,5 +1,5 @@
-//! One INSERT, UPDATE or DELETE inside a global transaction: capture, run, count, remember; and settle at once
-//! when the statement is its own local transaction.
+//! One INSERT, UPDATE or DELETE in a global transaction: read the before image, run the statement, compare
+//! the row counts, and add the rows to the branch. In autocommit, phase one follows at once.
 
 use super::{
     auto_increment::{self, Key},
@@ -32,48 +32,48 @@ use atone_undo_log::{
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// How the statement came.
+/// How the client sent the statement.
 pub enum Execution {
-    /// As text.
+    /// COM_QUERY.
     Text,
-    /// Prepared, with these values.
+    /// COM_STMT_EXECUTE, with these parameters.
     Prepared(Vec<Param>),
 }
 
-/// A value of a condition is none of its column's type (dates of zeros). MySQL says so of a SELECT; a write with the same
-/// condition may say something else, or compare with it if it is a parameter.
+/// A condition's value is invalid for its column, such as a zero date. MySQL raises this for a SELECT, but a
+/// write with the same condition may succeed or raise another error.
 const WRONG_VALUE: u16 = 1525;
 
-/// How a statement ran.
+/// The result of a write.
 pub struct Ran {
-    /// Its own OK, or the end of the rows that it gives.
+    /// Its OK packet, or the packet that ends its rows.
     pub payload: Bytes,
     pub ok: OkPacket,
-    /// RETURNING: these rows.
+    /// The rows of RETURNING.
     pub given: Option<Given>,
-    /// What it leaves behind, if something else was asked since.
+    /// Its saved diagnostics, if the proxy has run queries since.
     diagnostics: Option<Diagnostics>,
 }
 
-/// What is known before a statement runs.
+/// What is read before a write runs.
 struct Before {
-    /// UPDATE, DELETE: its rows.
+    /// UPDATE, DELETE: the before images.
     captured: Vec<Captured>,
-    /// What was asked for besides each of them.
+    /// The new key values computed for each of them.
     computed: Vec<Computed>,
     /// INSERT: the keys of its rows.
     keys: Vec<Key>,
-    /// Why the rows could not be read.
+    /// The error of the image query, if the write may still succeed.
     unread: Option<String>,
 }
 
-/// Why a statement did not run to its end.
+/// Why a write did not complete.
 pub enum StatementError {
-    /// The client is told this; the statement did nothing.
+    /// The proxy refused it, and it had no effect.
     Refused(ClientError),
-    /// The database said so.
+    /// The server returned an error.
     Server(ServerError),
-    /// The local transaction cannot go on; the client is told this.
+    /// The whole local transaction must be rolled back.
     Aborted(ClientError),
 }
 
@@ -83,7 +83,7 @@ impl From<std::io::Error> for WriteError {
     }
 }
 
-/// Either the session ends or the statement does.
+/// An error that ends either the session or the statement.
 pub enum WriteError {
     End(End),
     StatementError(StatementError),
@@ -95,7 +95,7 @@ impl From<StatementError> for WriteError {
     }
 }
 
-/// What the client is told when there is no plan.
+/// The client's error for a write that cannot be planned.
 pub fn failure(no: NoPlan) -> ClientError {
     match no {
         NoPlan::Unsupported(what) => ClientError::unsupported(&what),
@@ -163,7 +163,7 @@ impl Session {
         planner.plan(Statement { sql, write: write?, params }).await
     }
 
-    /// The catalogue knows no such table: the database says so itself, unless the table is a temporary one.
+    /// The catalog has no such table. Returns the server's own error, unless it is a temporary table.
     async fn no_table(&mut self, table: &TableName) -> Result<(), End> {
         let schema = table.schema.as_deref().unwrap_or_default();
         let show = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(&table.name));
@@ -175,7 +175,7 @@ impl Session {
         }
     }
 
-    /// Captures and runs.
+    /// Reads the before image, runs the write, and adds its rows to `branch`.
     async fn capture_and_run(
         &mut self,
         branch: &mut Branch,
@@ -253,9 +253,9 @@ impl Session {
         Ok(Ran { diagnostics, ..ran })
     }
 
-    /// Locks and reads the rows of an UPDATE or DELETE; opens the local transaction of a statement that stands alone;
-    /// makes sure that no temporary table hides the real one. All in one go. Rows inserted before into the same table
-    /// are read first: the statement may change or delete them.
+    /// In one round trip: checks that no temporary table shadows the table, begins an autocommit statement's
+    /// transaction, and locks and reads the matching rows. Earlier inserts into the table are read first,
+    /// because this write may change them.
     async fn capture(
         &mut self,
         branch: &mut Branch,
@@ -307,10 +307,13 @@ impl Session {
                 return Err(StatementError::Refused(ClientError::too_large(&what)).into());
             }
             Some(QueryResult::Ok(..)) => {
-                return Err(StatementError::Aborted(ClientError::rolled_back("an image without rows")).into());
+                return Err(StatementError::Aborted(ClientError::rolled_back(
+                    "the image query returned no result set",
+                ))
+                .into());
             }
         };
-        let changed = "an image that does not fit its table; its schema was changed";
+        let changed = "a row image does not match its table, which was altered";
         let more = plan.key_change.as_ref().map_or(0, |change| change.expressions.len());
         let (mut captured, mut computed) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
         for mut row in rows {
@@ -321,7 +324,7 @@ impl Session {
         Ok(Before { captured, computed, keys: Vec::new(), unread: None })
     }
 
-    /// Rows written must be rows captured.
+    /// Checks that the number of rows written equals the number captured.
     fn count(
         &self,
         branch: &Branch,
@@ -332,7 +335,7 @@ impl Session {
         let found_rows = self.server.capabilities & FOUND_ROWS != 0;
         let written = match plan.write.verb {
             Verb::Update if found_rows => ok.affected,
-            // MariaDB says nothing more where it knows beforehand that no row matches, as with LIMIT 0.
+            // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
             Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
             Verb::Insert | Verb::Delete => ok.affected,
         };
@@ -347,7 +350,7 @@ impl Session {
         Err(StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into())
     }
 
-    /// A statement that is its own local transaction is settled before its answer is given.
+    /// Commits an autocommit write's branch, then replies.
     async fn commit_autocommit_write(&mut self, branch: Branch, mut ran: Ran) -> Result<(), End> {
         self.state.status = outside(ran.ok.status);
         let diagnostics = match ran.diagnostics.take() {
@@ -376,7 +379,7 @@ impl Session {
         }
     }
 
-    /// The statement did not run; the local transaction is as it was before it, or ends.
+    /// Reports a failed write, and rolls the local transaction back if necessary.
     async fn stop(&mut self, stopped: StatementError, autocommit: bool) -> Result<(), End> {
         let stopped = match (stopped, self.server.deadlock_error.take()) {
             (StatementError::Server(_), Some(failure)) => StatementError::Aborted(failure),
@@ -404,19 +407,19 @@ impl Session {
     }
 }
 
-/// A write's own answer.
+/// Reads a write's own result.
 fn reply(result: QueryResult) -> Result<(OkPacket, Bytes, Option<Given>), WriteError> {
     match result {
         QueryResult::Ok(ok, payload) => Ok((ok, payload, None)),
         QueryResult::Error(error) => Err(StatementError::Server(error).into()),
         QueryResult::Rows(_) | QueryResult::TooMany => {
-            Err(StatementError::Aborted(ClientError::rolled_back("the server answered a write with rows"))
+            Err(StatementError::Aborted(ClientError::rolled_back("the server returned rows for a write"))
                 .into())
         }
     }
 }
 
-/// A temporary table under the table's name cannot be undone.
+/// Refuses a temporary table that shadows the real one, since it cannot be undone.
 fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
     match shown {
         QueryResult::Rows(rows) => {
@@ -434,7 +437,7 @@ fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
     }
 }
 
-/// What the statement takes away must be a value that can be written back.
+/// Refuses to overwrite a value that the undo could not restore exactly.
 fn refuse_inexact(
     branch: &Branch,
     table: usize,
@@ -453,7 +456,8 @@ fn refuse_inexact(
         None => Ok(()),
         Some((row, column)) => {
             let why = format!(
-                "row {} holds JSON in {} with a decimal, date or binary value, which its text does not keep",
+                "row {} holds JSON in {} with a decimal, date or binary value, whose type an undo \
+                     cannot restore",
                 row.key.shown, column.name
             );
             Err(StatementError::Refused(ClientError::table(&plan.entry.name, &why)).into())
@@ -461,7 +465,7 @@ fn refuse_inexact(
     }
 }
 
-/// The statement on exactly the captured rows, and on none if none was captured.
+/// The statement restricted to the captured rows.
 fn rewrite(
     branch: &Branch,
     table: usize,

@@ -1,4 +1,4 @@
-//! Running a read whose rows are locked: on these rows where it might find others, and what tells that it has found others.
+//! Runs a locking read after its rows were locked and checked, and verifies that it returned no others.
 
 use super::locking_reads::{LockFailure, Read, Taken};
 use crate::{
@@ -10,20 +10,21 @@ use crate::{
 use atone_undo_log::{mysql::capture::LockingRead, table::Captured};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// How a read was run.
+/// How the read was run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Run {
-    /// As the client has said it: it finds what was locked, and what has come since.
+    /// Unchanged. It finds the locked rows, and any inserted since.
     AsItCame,
-    /// On the rows that were locked.
+    /// Restricted to the locked rows.
     OnItsRows,
-    /// As it came, although it may have found any rows.
+    /// Unchanged, although it may have found any rows.
     Unverified,
 }
 
 impl Session {
-    /// Did it return other rows than were locked? Where their number does not tell, they are asked for once more: others may have
-    /// come while we waited, at READ COMMITTED. Err: the server says no, and may have undone the local transaction.
+    /// Whether the read returned other rows than were locked. At READ COMMITTED, rows may have appeared
+    /// during the lock wait, so the keys are read again if the count is no proof. The inner `Err` may have
+    /// ended the transaction.
     pub async fn found_others(
         &mut self,
         read: &Read<'_>,
@@ -34,7 +35,7 @@ impl Session {
         if run == Run::Unverified || read.locking.plain && relayed.rows != taken.count {
             return Ok(Ok(true));
         }
-        // Of more rows than are kept the whole table was asked about.
+        // With too many rows the whole table was checked.
         if run == Run::OnItsRows || read.locking.plain && !read.locking.outer || taken.count == u64::MAX {
             return Ok(Ok(false));
         }
@@ -51,7 +52,7 @@ impl Session {
         })
     }
 
-    /// Runs the read itself, on the rows that were locked where it might find others.
+    /// Runs the read, restricted to the locked rows if it might find others.
     pub async fn give(
         &mut self,
         read: &Read<'_>,
@@ -78,8 +79,8 @@ impl Session {
         given.map(|(relayed, end)| (relayed, end, run))
     }
 
-    /// Prepares this, to stand in for a prepared statement, whose rows come in binary form; the command that executes and closes it.
-    /// None: the server does not. The client's own will mostly meet the same mistake.
+    /// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
+    /// closes it. `None`: the server rejects it, as it will usually reject the original.
     async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
         let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
         self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
@@ -95,26 +96,28 @@ impl Session {
 }
 
 impl Read<'_> {
-    /// Would it be told its rows for the time or a subquery alone? They may be very many, and come in another order then.
+    /// Whether only the clock or a subquery makes its rows unstable. Restricting it could then list very many
+    /// rows and change their order.
     pub fn only_drifts(&self) -> bool {
         let locking = &self.locking;
         locking.drifts && !locking.skips && locking.limit.is_none()
     }
 
-    /// Is it a join of which the server may choose any rows for its LIMIT? Asked for the keys, it may have chosen others.
+    /// Whether it is an unordered join with LIMIT. The key query may have chosen other rows than the read
+    /// would.
     pub fn is_left_to_the_server(&self, taken: &Taken) -> bool {
         let locking = &self.locking;
         !locking.single && !locking.skips && locking.order.is_none() && self.may_find_others(taken)
     }
 
-    /// Run as it came, may it find as many rows as were locked, and others?
+    /// Whether the unchanged read may return the same number of rows, but different ones.
     fn may_find_others(&self, taken: &Taken) -> bool {
         let locking = &self.locking;
         let all_fit = !locking.single && self.most().is_some_and(|most| taken.count < most);
         locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
     }
 
-    /// The number behind LIMIT, if there is only one.
+    /// The LIMIT, if it is a single number.
     fn most(&self) -> Option<u64> {
         let limit = self.locking.limit.as_ref()?;
         let number = std::str::from_utf8(self.sql.get(limit.clone())?.get(b"LIMIT".len()..)?).ok()?.trim();
@@ -123,14 +126,14 @@ impl Read<'_> {
         number.trim().parse().ok()
     }
 
-    /// Its text for the rows that were locked, and no others. None: not all of them are known.
+    /// The read restricted to the locked rows. `None`: not all of them are known.
     fn on_rows(&self, taken: &Taken) -> Option<String> {
         let row = |place: &Option<usize>| place.map(|at| &taken.rows[at].1);
         let found: Vec<_> = taken.matches.iter().map(|places| places.iter().map(row).collect()).collect();
         self.queries().filter(|_| taken.whole.is_empty())?.on_rows(&found)
     }
 
-    /// The query for the keys of its rows, without those that are `passed` over.
+    /// The query for the read's keys, excluding the rows in `passed`.
     pub fn keys(&self, passed: &[(Arc<Entry>, Captured)]) -> Option<String> {
         let rows_of = |entry: &Entry| {
             passed.iter().filter(|(of, _)| of.name == entry.name).map(|(_, row)| row).collect()

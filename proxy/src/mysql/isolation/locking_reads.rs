@@ -1,7 +1,9 @@
-//! Reads that lock rows. Inside a global transaction they take their global locks too, FOR SHARE those that others may share;
-//! outside they see to it that nobody holds them. Rows are given to the client only then: what it reads under a lock is never undone later.
+//! Locking reads: SELECT … FOR UPDATE and FOR SHARE.
 //!
-//! The keys are asked for first, under the same locks; what the read then returns is counted.
+//! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
+//! then does the client get the rows, so what it reads under a lock is never undone.
+//!
+//! A key query takes the same row locks first. The rows that the read then returns are counted against it.
 
 use super::{
     local_writes::{LOCKED, WriteEntry, WriteSet, ended_outside, outside},
@@ -36,20 +38,20 @@ use atone_undo_log::{
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-/// Flags of an execution that asks for a cursor.
+/// The cursor flags of COM_STMT_EXECUTE.
 const CURSORS: u8 = 7;
 
-/// First words behind which nothing is locked, whatever is quoted there.
+/// First words of statements that lock nothing, whatever they quote.
 const NO_LOCKS: [&[u8]; 7] = [b"PREPARE", b"DEALLOCATE", b"SHOW", b"DESC", b"DESCRIBE", b"HELP", b"KILL"];
 
-/// May a read lock rows?
+/// A quick test for a locking clause, with false positives.
 pub fn may_lock(text: &[u8]) -> bool {
     if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
         return false;
     }
     let follows = |rest: &[u8], read_kind_of: &[&[u8]]| {
         let rest = rest.trim_ascii_start();
-        // Perhaps a blank of another character set.
+        // This may be whitespace in another character set.
         rest.first().is_some_and(|b| !b.is_ascii())
             || read_kind_of
                 .iter()
@@ -59,43 +61,43 @@ pub fn may_lock(text: &[u8]) -> bool {
         || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
-/// What is to be locked.
+/// An analysed locking read.
 pub struct Read<'a> {
     pub text: &'a Bytes,
-    /// The same in UTF-8.
+    /// The text in UTF-8.
     pub sql: Bytes,
     pub command: &'a Command,
     pub locking: Locking,
     pub literals: Vec<String>,
     pub prepared: bool,
-    /// Each of its tables; or those that are asked for as a whole.
+    /// Its tables with their keys, or the tables to check as a whole.
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
-    /// Those of which no row is ever locked globally.
+    /// Tables without a key, whose rows are never locked globally.
     keyless: BTreeSet<String>,
 }
 
-/// What was locked.
+/// The rows that the key query locked.
 #[derive(Default)]
 pub struct Taken {
     pub rows: Vec<(Arc<Entry>, Captured)>,
-    /// For each row of the answer, where its row of each table is among these.
+    /// For each result row and each table, an index into `rows`.
     pub matches: Vec<Vec<Option<usize>>>,
-    /// Rows of the answer.
+    /// The number of result rows.
     pub count: u64,
-    /// Too many to be told apart, or not to be told.
+    /// Tables whose rows are too many or cannot be identified.
     pub whole: BTreeSet<String>,
 }
 
-/// Why nothing was.
+/// Why the rows could not be locked.
 pub enum LockFailure {
     Server(crate::txn::ServerError),
     Unreadable(String),
-    /// It was, and must not be.
+    /// They were locked, but the read must fail.
     Refused(ClientError),
 }
 
 impl Session {
-    /// A locking read outside global transactions; gives it back where it concerns no table that is known.
+    /// Runs a locking read outside a global transaction. Returns the command if it reads no known table.
     pub async fn run_local_locking_read(
         &mut self,
         text: &Bytes,
@@ -141,14 +143,14 @@ impl Session {
         let warned = has_warnings(&end.payload, self.server.capabilities & DEPRECATE_EOF != 0);
         let others = match failed {
             true => Ok(false),
-            // Asked again, the server would forget what it has warned of.
+            // Another key query would clear the read's warnings.
             false if warned && !read.locking.plain => Ok(true),
             false => self.found_others(&read, &relayed, &taken, run).await?,
         };
         let others = match others {
             Ok(others) => others,
             Err(error) => {
-                // Its rows are out: the error ends them.
+                // The rows were already sent, so the error ends the result set.
                 self.client.send(&error.payload, end.sequence).await?;
                 return match autocommit {
                     true => self.roll_back_local().await.map(|()| None),
@@ -167,7 +169,7 @@ impl Session {
         self.end_read(&relayed, &more, &end).await.map(|()| None)
     }
 
-    /// The end of a read in a local transaction that goes on.
+    /// Finishes a read in a transaction that stays open.
     pub async fn end_read(
         &mut self,
         relayed: &relay::Relayed,
@@ -190,7 +192,7 @@ impl Session {
         }
     }
 
-    /// A locking read inside a global transaction.
+    /// Runs a locking read in a global transaction.
     pub async fn run_global_locking_read(
         &mut self,
         text: &Bytes,
@@ -201,7 +203,7 @@ impl Session {
         let autocommit = self.state.autocommits();
         let read = match self.read_of(text, &command, Some(&execution), settings).await? {
             Ok(Some(read)) => read,
-            // Of a temporary table.
+            // It reads a temporary table.
             Ok(None) => return self.relay(command).await.map(drop),
             Err(what) => return self.fail(&ClientError::unsupported(&what)).await,
         };
@@ -211,10 +213,10 @@ impl Session {
                 Reach::Everything => None,
             };
             let Some(keyless) = keyless else {
-                let what = "a locking read of a view, or of tables with keys and tables without,";
+                let what = "a locking read of a view, or of tables both with and without keys,";
                 return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
             };
-            // None of their rows can be locked; but somebody may hold what was locked before.
+            // These tables have no keys now, but may hold locks from when they had.
             let wanted = LockRequest::tables(Tables::only(keyless.clone()));
             return match self.await_free(wanted, self.lock_wait()).await {
                 Ok(()) => self.relay(command).await.map(drop),
@@ -230,11 +232,11 @@ impl Session {
                 if autocommit {
                     self.roll_back_local().await?;
                 }
-                let what = format!("a locking read whose rows cannot be asked for first ({why})");
+                let what = format!("a locking read whose keys cannot be queried ({why})");
                 return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
             }
         };
-        // Where nothing can be written there is no branch: its undo record could not be.
+        // A read-only transaction cannot insert an undo record, so it has no branch.
         let kept = if !self.state.read_only() { taken.rows.as_slice() } else { &[] };
         for (entry, row) in kept {
             let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
@@ -253,7 +255,7 @@ impl Session {
         {
             let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
             if !autocommit {
-                // Its rows are out: an error ends them.
+                // The rows were already sent, so the error ends the result set.
                 self.roll_back_local().await?;
                 self.state.aborted = Some(failure.clone());
                 return Ok(self.client.send(&failure.payload(), end.sequence).await?);
@@ -266,7 +268,7 @@ impl Session {
         self.commit_autocommit_read(relayed.outcome.error.is_some(), held, end).await
     }
 
-    /// A locking read that is its own local transaction: its locks are registered before its rows are given.
+    /// Registers an autocommit read's locks, then sends its rows.
     async fn commit_autocommit_read(
         &mut self,
         failed: bool,
@@ -303,7 +305,7 @@ impl Session {
         self.fail(&failure).await
     }
 
-    /// May its words be taken for what it locks?
+    /// Whether the text reliably shows what the read locks.
     fn can_tell_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
         let prepared = command.code() != command::QUERY;
         let cursor = command.code() == command::STMT_EXECUTE
@@ -312,7 +314,7 @@ impl Session {
         settings.unreadable.is_none() && settings.readable(text) && !cursor && !stale
     }
 
-    /// Does a locking read give nothing but rows of which it is known that it locks them?
+    /// Whether a locking read returns only rows that it is known to lock.
     pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
         !self.state.tables_locked
             && !self.state.tracked
@@ -321,7 +323,7 @@ impl Session {
             && !reads_more(text, settings.mode)
     }
 
-    /// What the text says of its locks. None: it concerns no table that is known. Err: it is not sure.
+    /// Analyses a locking read. `None`: it reads no known table. `Err`: its locks cannot be determined.
     async fn read_of<'a>(
         &mut self,
         text: &'a Bytes,
@@ -329,7 +331,7 @@ impl Session {
         execution: Option<&Execution>,
         settings: &Settings,
     ) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
-        let unclear = || Unsupported::new("a locking read of which it is not sure which rows it locks");
+        let unclear = || Unsupported::new("a locking read whose rows cannot be determined");
         let prepared = !matches!(execution, Some(Execution::Text));
         let readable = self.can_tell_locks(text, command, settings);
         let sql = settings.in_utf8(text);
@@ -367,7 +369,7 @@ impl Session {
         Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
     }
 
-    /// Locks the rows, and waits until nobody else holds them globally.
+    /// Locks the rows, and waits until no other global transaction holds them.
     async fn lock_and_wait(
         &mut self,
         read: &Read<'_>,
@@ -386,7 +388,7 @@ impl Session {
         })
     }
 
-    /// Locks so many rows at most, if each must be told.
+    /// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.
     pub async fn lock_bounded(
         &mut self,
         read: &Read<'_>,
@@ -406,8 +408,8 @@ impl Session {
         })
     }
 
-    /// Locks the rows but those that are `passed` over, and reads their keys, in a local transaction of its own if the read stands
-    /// alone.
+    /// Locks the rows except those in `passed`, and reads their keys. In autocommit it begins a transaction
+    /// first.
     pub async fn take(
         &mut self,
         read: &Read<'_>,
@@ -449,7 +451,7 @@ impl Session {
             for ((entry, table), place) in tables.iter().zip(&mut places) {
                 let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
                 let own = std::mem::replace(&mut row, behind);
-                // An outer join found none.
+                // An outer join found no row in this table.
                 if own.iter().all(Option::is_none) {
                     continue;
                 }
@@ -467,7 +469,7 @@ impl Session {
     }
 }
 
-/// Does the end of a reply tell of warnings?
+/// Whether a reply's final packet reports warnings.
 fn has_warnings(end: &[u8], deprecate_eof: bool) -> bool {
     match deprecate_eof {
         true => OkPacket::read(end).is_none_or(|ok| ok.warnings > 0),

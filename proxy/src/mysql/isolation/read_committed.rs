@@ -1,8 +1,10 @@
-//! Plain reads under `@atone_isolation = 'read_committed'`: their answers are held back until the coordinator has said that
-//! nobody who wrote the tables is undecided, and read again if somebody has been undone meanwhile.
+//! Plain reads under `@atone_isolation = 'read_committed'`.
 //!
-//! Which tables those are is told by the names in the text and by what stands behind these (views, routines, triggers); where
-//! that is not sure it is every table. A session that has never named the variable pays nothing.
+//! The result is buffered until the coordinator confirms that no writer of its tables is undecided. The read
+//! is repeated if one was undone meanwhile.
+//!
+//! The tables come from the names in the statement, through views, routines and triggers. If that is
+//! uncertain, all tables count. A session that never mentions the variable has no overhead.
 
 use super::{
     local_writes::{WriteEntry, WriteSet, begin::BEGIN, kind},
@@ -35,28 +37,28 @@ use std::{sync::Arc, time::Duration};
 
 pub const SETTING: &str = "@atone_isolation";
 
-/// What a session's checked reads need.
+/// A session's state for checked reads.
 #[derive(Default)]
 pub struct Reads {
-    /// It has named the variable.
+    /// The session has mentioned the variable.
     pub enabled: bool,
-    /// The statement under way may set it.
+    /// The running statement may set it.
     pub named: bool,
-    /// Known before the local transaction began.
+    /// The undo mark from before the transaction began.
     since: Option<UndoMark>,
-    /// What the variable was when the session's settings were asked for: these.
+    /// The variable's value, valid while these settings are current.
     known: Option<(Arc<Settings>, Result<bool, ClientError>)>,
 }
 
-/// A read to be checked.
+/// A read to check.
 struct Reading {
     reach: Reach,
-    /// It locks rows, and waits for nobody if it `nowait`.
+    /// It locks rows.
     locks: bool,
     nowait: bool,
     /// It calls functions, which may write.
     calls: bool,
-    /// It may be done twice.
+    /// It may be repeated.
     repeats: bool,
 }
 
@@ -70,24 +72,24 @@ impl Reading {
     }
 }
 
-/// What a command is here.
+/// How a command is handled.
 enum Inspection {
-    /// Nothing to be checked.
+    /// It needs no check.
     Other,
     Read(Reading),
-    /// Several statements, each of which is looked at.
+    /// A multi-statement, which is inspected statement by statement.
     Several(Bytes, Parts),
     Refused(ClientError),
 }
 
-/// Somebody who is waited for is being rolled back.
+/// Whether the conflict is with a transaction that is rolling back.
 fn is_being_undone(error: &CallError) -> bool {
     use CallError::Refused;
     matches!(error, Refused(Refusal::Conflict { holder_status: TxStatus::RollingBack, deadlock, .. }) if deadlock.is_empty())
 }
 
 impl Session {
-    /// A text that names us. A value that cannot be is refused.
+    /// Inspects SQL that mentions `atone`, and refuses an invalid value for a setting.
     pub fn inspect_settings(&mut self, text: &[u8]) -> Result<(), ClientError> {
         if names_setting(text) {
             (self.reads.enabled, self.reads.named) = (true, true);
@@ -98,7 +100,7 @@ impl Session {
         }
     }
 
-    /// A command of a session that has named the variable.
+    /// Dispatches a command once the session has mentioned the variable.
     pub async fn dispatch_checking_reads(&mut self, command: Command) -> Result<(), End> {
         if !self.state.in_transaction() {
             let resource = self.resource.clone();
@@ -116,7 +118,7 @@ impl Session {
             Inspection::Several(text, parts) => {
                 Box::pin(self.run_multi_statement(&text, parts, command)).await
             }
-            // A BEGIN would end LOCK TABLES; inside a global transaction calls are refused.
+            // A BEGIN would release table locks. In a global transaction, calls are refused anyway.
             Inspection::Read(reading)
                 if reading.calls
                     && self.state.autocommits()
@@ -151,9 +153,9 @@ impl Session {
             return Ok(Inspection::Other);
         }
         if let Some(text) = text.as_ref().filter(|text| mentions_atone(text)) {
-            // It may be set behind a statement that sets nothing else.
+            // The statement may set the variable without changing any other setting.
             self.reads.named |= names_setting(text);
-            // Behind the setting stand reads.
+            // Reads may follow the SET in the same query.
             if names_setting(text)
                 && command.code() == command::QUERY
                 && self.server.multi_statements
@@ -163,7 +165,7 @@ impl Session {
             {
                 return Ok(Inspection::Several(text.clone(), parts));
             }
-            // The first are answered by us, the second are refused as ever.
+            // The proxy itself executes the first kind and refuses the second.
             if control::read(text).is_some() || names_schema(text) {
                 return Ok(Inspection::Other);
             }
@@ -176,29 +178,29 @@ impl Session {
         let Some(text) = text else { return uncheckable("a statement that the proxy has not seen") };
         let settings = self.settings().await?;
         if let Err(failure) = wants {
-            // Whatever it is that the variable is, it can be set again, and what is open can be ended.
+            // With an invalid value the client must still be able to SET it again and to end its transaction.
             let reads = !matches!(read_kind_of(&text, settings.mode), ReadKind::Other)
                 && !first_word(&text).eq_ignore_ascii_case(b"SET");
             return Ok(if reads { Inspection::Refused(failure) } else { Inspection::Other });
         }
         if !settings.readable(&text) {
-            return uncheckable("text beyond ASCII in a character set that may hide quotes");
+            return uncheckable("non-ASCII text in a character set that may hide quotes");
         }
         let is_query = command.code() == command::QUERY;
         if is_query && may_be_multi_statement(&text) {
             match parts(&text, settings.mode) {
                 Some(parts) if self.server.multi_statements => return Ok(Inspection::Several(text, parts)),
-                // The server does not take them.
+                // The server will reject the multi-statement.
                 Some(parts) if parts.ranges.len() > 1 => return Ok(Inspection::Other),
                 Some(_) => {}
                 None if kind::defines_routine(&text, settings.mode) => return Ok(Inspection::Other),
                 None if kind::ends_plainly(&text, settings.mode) => {}
-                None => return uncheckable("several statements in one text that cannot be told apart"),
+                None => return uncheckable("a multi-statement query that cannot be split"),
             }
         }
         let read = match read_kind_of(&text, settings.mode) {
             ReadKind::Other => return Ok(Inspection::Other),
-            // Inside a global transaction it locks globally what it locks, and is refused where that cannot be told.
+            // In a global transaction a locking read takes global locks or is refused.
             ReadKind::Locks if self.binding.is_bound() || self.only_locks(&text, command, &settings) => {
                 return Ok(Inspection::Other);
             }
@@ -210,7 +212,7 @@ impl Session {
                     ReadKind::Other => return Ok(Inspection::Other),
                     ReadKind::Read | ReadKind::Locks | ReadKind::Executes | ReadKind::Uncheckable(_) => {
                         return uncheckable(
-                            "EXECUTE of a statement that calls functions, or cannot be read,",
+                            "EXECUTE of a statement that calls functions, or cannot be parsed,",
                         );
                     }
                 },
@@ -218,7 +220,7 @@ impl Session {
             },
         };
         if command.code() == command::STMT_BULK_EXECUTE {
-            return uncheckable("a read with many sets of parameters at once");
+            return uncheckable("a bulk execution of a read");
         }
         let reach = self.reach_of(&read, command).await?;
         if reach.is_nothing() {
@@ -229,7 +231,8 @@ impl Session {
         Ok(Inspection::Read(Reading { reach, locks: false, nowait: false, calls, repeats }))
     }
 
-    /// Does the session want to see only what is decided? Asked again whenever its settings may have changed.
+    /// Whether the session wants `read_committed`. It is queried again whenever the settings may have
+    /// changed.
     async fn wants_committed(&mut self) -> Result<Result<bool, ClientError>, End> {
         let settings = self.settings().await?;
         if let Some((of, known)) = &self.reads.known
@@ -248,7 +251,7 @@ impl Session {
         let wants = match read_committed::read(SETTING, text(0).as_deref()) {
             Err(why) => Err(ClientError::invalid_value(&why)),
             Ok(true) if text(1).is_some_and(|level| level.eq_ignore_ascii_case("READ-UNCOMMITTED")) => {
-                let what = "a read at isolation level READ UNCOMMITTED, which shows what is not even committed locally,";
+                let what = "a read at isolation level READ UNCOMMITTED, which shows uncommitted rows,";
                 Err(ClientError::uncheckable(SETTING, what))
             }
             Ok(wants) => Ok(wants),
@@ -257,7 +260,7 @@ impl Session {
         Ok(wants)
     }
 
-    /// Ok(None): what was read is the client's. Ok(Some): it may be gone.
+    /// `Ok(None)`: the result may be sent. `Ok(Some)`: its rows may have been undone.
     async fn check_read(
         &mut self,
         reading: &Reading,
@@ -272,20 +275,22 @@ impl Session {
         }
     }
 
-    /// May a text set it in front of others?
+    /// Whether a multi-statement may set the variable.
     pub fn sets_before_others(&self, command: &Command) -> bool {
         let text = self.text_at(command).map(|at| &command.payload[at..]).unwrap_or_default();
         command.code() == command::QUERY && may_be_multi_statement(text) && names_setting(text)
     }
 
-    /// What is known now, before a local transaction begins: the session may want it later on.
+    /// Remembers the undo mark before a transaction begins, in case the session turns on `read_committed`
+    /// within it.
     pub fn note_mark(&mut self) {
         if !self.state.in_transaction() {
             self.reads.since = self.resource.marks.known();
         }
     }
 
-    /// A read whose own words write nothing. In a local transaction the snapshot is taken already: there it is not read again.
+    /// Runs a read that calls nothing that writes. In a transaction it cannot be repeated, because the
+    /// snapshot is fixed.
     async fn checked(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
         let autocommit = self.state.autocommits();
         for round in 1.. {
@@ -317,8 +322,8 @@ impl Session {
         Ok(())
     }
 
-    /// One that calls functions, which may write: in a local transaction of ours, that can be taken back. Row locks of its must
-    /// not keep an undo waiting, so it is taken back first where somebody is being undone, and run again afterwards.
+    /// Runs an autocommit read that may write or lock, in a transaction that can be rolled back. If a writer
+    /// is being undone, the read releases its row locks first and runs again afterwards.
     async fn checked_autocommit_read(&mut self, reading: &Reading, command: Command) -> Result<(), End> {
         for round in 1.. {
             let since = self.resource.marks.known();
@@ -362,7 +367,7 @@ impl Session {
         Ok(())
     }
 
-    /// A read outside global transactions that locks rows and does not tell which: it is given when all are decided who hold rows of
+    /// Runs a local locking read whose rows cannot be identified. It waits for every current lock holder in
     /// the tables that it may reach.
     pub async fn run_opaque_locking_read(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         if self.state.tables_locked {

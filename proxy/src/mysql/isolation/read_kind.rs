@@ -1,4 +1,4 @@
-//! What the words of a statement say about checked reads (`checked`): does it give rows of tables, does it name the setting?
+//! Classifies statements for `read_committed`, and validates the `atone` settings.
 
 use super::{local_writes::kind, locking_reads::may_lock, read_committed::SETTING};
 use crate::{
@@ -13,23 +13,23 @@ use atone_undo_log::{
     token::{Kind as TokenKind, Token},
 };
 
-/// How long the session queues for global locks.
+/// The variable for the session's lock wait.
 pub const WAIT: &str = "@atone_lock_wait_ms";
 
-/// What a statement's words say.
+/// Whether and how a statement returns table rows.
 pub enum ReadKind {
     Other,
     Read,
     /// A read that locks rows.
     Locks,
-    /// It runs a statement that was prepared.
+    /// EXECUTE.
     Executes,
     Uncheckable(&'static str),
 }
 
 pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
     let Ok(all) = tokens(text, mode) else {
-        return ReadKind::Uncheckable("a text that the proxy cannot read");
+        return ReadKind::Uncheckable("a statement that the proxy cannot parse");
     };
     let says =
         |read_kind_of: &[&str]| all.iter().any(|t| read_kind_of.iter().any(|word| t.is_word(text, word)));
@@ -37,7 +37,7 @@ pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
     let gives = ["SELECT", "TABLE", "VALUES"];
     if first.kind != TokenKind::Word {
         return if says(&gives) {
-            ReadKind::Uncheckable("a text that begins with no word")
+            ReadKind::Uncheckable("a statement that does not start with a keyword")
         } else {
             ReadKind::Other
         };
@@ -52,7 +52,7 @@ pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
                 _ if with => ReadKind::Other,
                 _ if locking => ReadKind::Locks,
                 _ if keeps(text, &all) => {
-                    ReadKind::Uncheckable("a read that keeps what it finds in a variable or a file")
+                    ReadKind::Uncheckable("a read that stores its result in a variable or file")
                 }
                 _ => ReadKind::Read,
             }
@@ -61,31 +61,31 @@ pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
         b"ANALYZE" if says(&gives[..1]) && !writes() => ReadKind::Read,
         b"EXECUTE" => match kind::executes(text, mode) {
             Some(_) => ReadKind::Executes,
-            None => ReadKind::Uncheckable("EXECUTE of no name"),
+            None => ReadKind::Uncheckable("EXECUTE without a statement name"),
         },
         b"HANDLER" => ReadKind::Uncheckable("HANDLER"),
         b"SET" if says(&["STATEMENT"]) && says(&gives) => ReadKind::Uncheckable("SET STATEMENT … FOR a read"),
-        b"SET" if says(&["TRANSACTION"]) && says(&["UNCOMMITTED"]) => ReadKind::Uncheckable(
-            "the isolation level READ UNCOMMITTED, which shows what is not even committed locally,",
-        ),
+        b"SET" if says(&["TRANSACTION"]) && says(&["UNCOMMITTED"]) => {
+            ReadKind::Uncheckable("the isolation level READ UNCOMMITTED, which shows uncommitted rows,")
+        }
         _ => ReadKind::Other,
     }
 }
 
-/// Does a locking read give rows of other tables than those that it locks?
+/// Whether a locking read also returns rows of tables that it does not lock.
 pub fn reads_more(text: &[u8], mode: SqlMode) -> bool {
     let all = tokens(text, mode).unwrap_or_default();
     let count = |word| all.iter().filter(|t| t.is_word(text, word)).count();
     count("SELECT") != 1 || count("OF") > 0
 }
 
-/// Does it surely lock nothing, though its words look like it?
+/// Whether it definitely locks nothing, although `may_lock` matched.
 pub fn surely_free(text: &[u8]) -> bool {
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
     plain && locks(text, SqlMode::default()) == Locks::None
 }
 
-/// Does a read put what it finds into variables or files, where it stays whatever becomes of the answer?
+/// Whether a read stores its result in variables or files, which discarding the reply would not undo.
 fn keeps(text: &[u8], all: &[Token]) -> bool {
     let assigns = |two: &[Token]| {
         two[0].is_punct(text, b':') && two[1].is_punct(text, b'=') && two[0].end == two[1].start
@@ -95,12 +95,12 @@ fn keeps(text: &[u8], all: &[Token]) -> bool {
         || all.iter().any(|t| t.text(text) == b":=")
 }
 
-/// Does it name the setting?
+/// Whether it mentions the isolation setting.
 pub fn names_setting(text: &[u8]) -> bool {
     mentions(text, b"atone_isolation")
 }
 
-/// Surely reads no table, by a cheap look.
+/// A quick test that it definitely reads no table.
 pub fn reads_nothing(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\' | b';'));
@@ -108,7 +108,7 @@ pub fn reads_nothing(text: &[u8]) -> bool {
     first_word(text).eq_ignore_ascii_case(b"SELECT") && plain && !says(b"FROM") && !says(b"TABLE") && names()
 }
 
-/// A value that `SET @atone_isolation = '…'` or `SET @atone_lock_wait_ms = …` may not have.
+/// The error for an invalid literal in `SET @atone_isolation` or `SET @atone_lock_wait_ms`.
 pub fn invalid_value(text: &[u8]) -> Option<String> {
     if !first_word(text).eq_ignore_ascii_case(b"SET") {
         return None;

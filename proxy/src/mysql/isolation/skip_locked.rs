@@ -1,11 +1,12 @@
-//! SELECT … SKIP LOCKED passes over rows that only a global transaction holds, too: their branch is committed locally, so that the
-//! database does not know. The row locks just taken are let go of, the proxy's own account locks the rows in question for
-//! a moment, and the rows are asked for again. It is the database that passes over them then, so that LIMIT and ORDER BY mean
-//! what they should; and what comes now is asked about as before.
+//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
 //!
-//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT. They are let go of with the local transaction, which can be only where the
-//! read is all of it. Elsewhere they are kept, as are those of any row that InnoDB has looked at, and the rows are left out by their
-//! keys. That is the second choice: the undo of those who hold the rows waits for the end of the local transaction then.
+//! The session releases the row locks that it just took. The service account briefly locks the rows in
+//! question, and the key query runs again. The database itself then skips them, so LIMIT and ORDER BY keep
+//! their meaning.
+//!
+//! InnoDB keeps row locks after ROLLBACK TO SAVEPOINT, so they can be released only if the read is the whole
+//! transaction. Otherwise the rows stay locked and are excluded by key. Their holder's undo must then wait
+//! for this transaction to end.
 
 use super::locking_reads::{LockFailure, Read, Taken, wanted};
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
 use atone_undo_log::{mysql::capture, table::Captured};
 use std::sync::Arc;
 
-/// Statements that open a local transaction, and do nothing besides.
+/// Statements that only open a transaction.
 const OPENS: [&str; 5] = [
     "BEGIN",
     "BEGIN WORK",
@@ -33,53 +34,53 @@ const OPENS: [&str; 5] = [
     "START TRANSACTION READ ONLY",
 ];
 
-/// How the local transaction was opened, as long as nothing else was said in it.
+/// How the transaction began, as long as nothing else has run in it.
 #[derive(Debug, Default)]
 pub struct TransactionStart {
-    /// The last command opened it by these words.
+    /// The last command was this opening statement.
     last: Option<&'static str>,
-    /// So did the one before that which is under way.
+    /// The command before the current one was this opening statement.
     by: Option<&'static str>,
-    /// One was open when the last command came.
+    /// A transaction was open when the last command arrived.
     in_one: bool,
-    /// How the next one is to be was said for that one alone, perhaps.
+    /// SET TRANSACTION may have set characteristics for the next transaction only.
     characterized: bool,
-    /// A savepoint may have been set: without autocommit the server does not call that an open local transaction.
+    /// A savepoint may exist. Without autocommit, the server does not report that as an open transaction.
     saved: bool,
 }
 
 impl TransactionStart {
-    /// Does the command that is under way come first in a local transaction?
+    /// Whether the current command is the first in its transaction.
     pub fn begins(&self) -> bool {
         self.by.is_some()
     }
 
-    /// A command comes that is not looked at.
+    /// An uninspected command is about to run.
     pub fn forget(&mut self) {
         (self.last, self.by, self.characterized) = (None, None, true);
     }
 }
 
-/// How row locks are let go of.
+/// How to release the row locks.
 #[derive(Clone, Copy)]
 enum LockRelease {
-    /// By a ROLLBACK; what comes next opens a local transaction by itself.
+    /// ROLLBACK. The next statement opens a transaction by itself.
     RollBack,
-    /// And by opening another by these words.
+    /// ROLLBACK, then this opening statement.
     Reopen(&'static str),
 }
 
-/// Rows that others hold globally.
+/// Rows that other global transactions hold.
 struct HeldLocks {
     rows: Vec<usize>,
-    /// What the client is told if they cannot be passed over.
+    /// The client's error if they cannot be skipped.
     failure: ClientError,
 }
 
 impl Session {
-    /// Before each command.
+    /// Updates the transaction-start state before each command.
     pub fn note_command(&mut self, command: &Command) {
-        // These do nothing within the local transaction.
+        // These commands do nothing in the transaction.
         if matches!(
             command.code(),
             command::PING
@@ -101,14 +102,14 @@ impl Session {
         }
     }
 
-    /// A command was passed on, and was done.
+    /// Records a relayed command that opened a transaction.
     pub fn note_opened(&mut self, command: &Command) {
         if command.code() == command::QUERY && self.state.in_transaction() {
             self.transaction_start.last = self.text_of(command).and_then(|text| opens(&text));
         }
     }
 
-    /// Locks the rows of such a read that nobody else holds, neither in the database nor globally.
+    /// Locks the read's rows that have neither a row lock nor a global lock.
     pub async fn skip_locked(
         &mut self,
         read: &Read<'_>,
@@ -152,7 +153,10 @@ impl Session {
             (how, begins) = (None, false);
             passed.extend(met.rows.iter().map(|at| taken.rows[*at].clone()));
             if passed.len() > self.resource.max_rows {
-                let why = format!("SKIP LOCKED met over {} such rows (max_rows)", self.resource.max_rows);
+                let why = format!(
+                    "SKIP LOCKED found over {} globally locked rows (max_rows)",
+                    self.resource.max_rows
+                );
                 return Ok(Err(LockFailure::Refused(met.failure.because(&why))));
             }
         }
@@ -173,8 +177,8 @@ impl Session {
         Ok(met.map(|met| (taken, met)).map_err(LockFailure::Refused))
     }
 
-    /// Asked before the read, which may open a local transaction. None: they cannot be let go of, since it has done more than this
-    /// read, or would not be the same if it were opened again.
+    /// Decides, before the read opens a transaction, how to release its locks. `None`: the transaction has
+    /// done more, or cannot be reopened identically.
     async fn lock_release(&mut self, autocommit: bool) -> Result<Option<LockRelease>, End> {
         if self.transaction_start.characterized || self.state.tracked {
             return Ok(None);
@@ -186,7 +190,7 @@ impl Session {
         if self.state.in_transaction() {
             return Ok(self.transaction_start.by.filter(|_| nothing).map(LockRelease::Reopen));
         }
-        // Without autocommit. An error would not have told that something is open.
+        // Autocommit is off, and an earlier error would have hidden an open transaction.
         let ping = packet::frames(&[command::PING], 0).0;
         let QueryResult::Ok(ok, _) = self.server.run_raw(&ping).await? else { return Err(End::Done) };
         let none = ok.status & (IN_TRANS | AUTOCOMMIT) == 0 && !self.transaction_start.saved;
@@ -202,7 +206,7 @@ impl Session {
             match result {
                 QueryResult::Ok(ok, _) => self.state.status = ok.status,
                 QueryResult::Error(error) => {
-                    return Ok(Err(format!("It could not be let go of: {}", error.message())));
+                    return Ok(Err(format!("Its row lock could not be released: {}", error.message())));
                 }
                 QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
             }
@@ -218,7 +222,8 @@ impl Session {
         Ok(held.map(|held| HeldLocks { rows: held.rows, failure: self.lock_error(&held.conflict) }))
     }
 
-    /// Our own account locks these rows, those that nobody else has locked. False: it cannot, or not any longer.
+    /// Has the service account lock those of the rows that are unlocked. Returns false if it cannot, or has
+    /// held them too long.
     async fn hold_rows(
         &mut self,
         read: &Read<'_>,
@@ -242,7 +247,7 @@ impl Session {
     }
 }
 
-/// The words by which a statement opens a local transaction.
+/// The canonical form of a plain opening statement.
 fn opens(text: &[u8]) -> Option<&'static str> {
     let text = std::str::from_utf8(text).ok()?.trim().trim_end_matches(';');
     let read_kind_of: Vec<String> = text.split_ascii_whitespace().map(str::to_ascii_uppercase).collect();
@@ -250,7 +255,7 @@ fn opens(text: &[u8]) -> Option<&'static str> {
     OPENS.into_iter().find(|opens| *opens == read_kind_of)
 }
 
-/// May it say how the next local transaction is to be, and only that one?
+/// Whether it may set characteristics for the next transaction only.
 fn characterizes(text: &[u8]) -> bool {
     let says = |word: &[u8]| mentions(text, word);
     if !says(b"TRANSACTION") && !says(b"TX_") {

@@ -1,4 +1,4 @@
-//! The columns that we have added to the rows of a write or of a locking read: ours are taken out, the client gets its own.
+//! Separates the columns that the proxy added to a write or locking read from the client's own.
 
 use crate::{
     postgres::pipeline::CapturedRow,
@@ -13,10 +13,11 @@ fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// So many columns of each table are ours; they stand last.
+/// The number of columns added per table, after the client's.
 pub const ADDED_COLUMNS: usize = 4;
 
-/// The rows that a row of a write, or of a read that locks rows of so many tables, tells of.
+/// Extracts the captured rows from a DataRow, and appends the client's part to `reply`. `reads`: the number
+/// of tables of a locking read, or 0 for a write.
 pub fn capture(
     message: &Message,
     write: usize,
@@ -31,7 +32,7 @@ pub fn capture(
         let text = |n: usize| ours[n].and_then(|v| std::str::from_utf8(v).ok());
         let oid = |n: usize| text(n).and_then(|t| t.parse::<u32>().ok());
         if reads > 0 && ours[1].is_none() {
-            // An outer join found no row.
+            // An outer join found no row in this table.
             continue;
         }
         let (Some(meant), Some(found), Some(row)) = (oid(0), oid(1), text(2).and_then(unhex)) else {
@@ -50,10 +51,10 @@ pub fn capture(
     Ok(seen)
 }
 
-/// The description of the client's own columns; it awaits NoData in place of none.
+/// Appends the RowDescription of the client's own columns, if it has any.
 pub fn describe(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Result<()> {
     let body = message.body();
-    let malformed = || invalid("a malformed description of rows");
+    let malformed = || invalid("a malformed RowDescription");
     let count = body.get(..2).map(|c| usize::from(u16::from_be_bytes([c[0], c[1]]))).ok_or_else(malformed)?;
     let own = count.checked_sub(ADDED_COLUMNS * reads.max(1)).ok_or_else(malformed)?;
     if own == 0 && reads == 0 {
@@ -76,7 +77,7 @@ pub fn describe(message: &Message, reads: usize, reply: &mut Vec<u8>) -> io::Res
     Ok(())
 }
 
-/// Bytes from their hexadecimal digits.
+/// Decodes hexadecimal digits.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
     let digit = |b: u8| (b as char).to_digit(16);
     let pairs = text.as_bytes().chunks(2);

@@ -1,4 +1,5 @@
-//! Where a local transaction of a global one ends: at the client's COMMIT, or at the Sync that ends an implicit one.
+//! The PostgreSQL steps of phase one. It runs at the client's COMMIT, or at the Sync that ends an implicit
+//! transaction.
 
 use super::{counters::InternalQuery, key_changes};
 use crate::{
@@ -20,32 +21,32 @@ use atone_undo_log::table::Captured;
 use bytes::Bytes;
 use std::{collections::BTreeMap, io, sync::Arc};
 
-/// A part of an undo record is never larger.
+/// The maximum size of one part of an undo record.
 const PART_LIMIT: usize = 4 << 20;
 /// internal_error
 const INTERNAL_ERROR: &str = "XX000";
-/// A row that the undo could not send back in one message.
+/// The largest row that an undo can send back in one message.
 const ROW_LIMIT: usize = 256 << 20;
 
-/// The local transaction as its settlement needs it.
+/// A local transaction that is about to commit.
 pub struct LocalCommit<'a> {
     pub session: &'a mut Session,
-    /// The messages that execute the client's COMMIT; None: a Sync ends it.
+    /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     pub commit: Option<&'a [u8]>,
 }
 
-/// A local transaction that was not committed.
+/// A local commit that failed.
 pub struct FailedCommit {
-    /// What the client is told.
+    /// The messages for the client.
     pub response: Vec<u8>,
-    /// The database is lost.
+    /// The database connection is lost.
     pub lost: bool,
-    /// It is the database's own word.
+    /// The error is the server's own.
     pub by_database: bool,
 }
 
 impl Session {
-    /// COMMIT.
+    /// Runs the client's COMMIT.
     pub async fn commit(&mut self, frame: &[u8], chain: bool) -> Result<(), End> {
         if let Some(why) = self.state.ended.take() {
             self.send().await?;
@@ -57,7 +58,7 @@ impl Session {
         }
         self.count_what_is_deferred().await;
         if !self.writes.may_have_written() && self.expects_counts() && !self.checks_local_writes() {
-            // Proven and ended in one go.
+            // Prove that nothing was written, and commit, in one round trip.
             self.queue_counters(InternalQuery::Proof);
         } else {
             if self.expects_counts() {
@@ -65,7 +66,7 @@ impl Session {
             }
             match self.checks_local_writes() {
                 true => self.check_before().await?,
-                // The undo record comes before what was gathered.
+                // The undo record must precede the queued messages.
                 false => self.check_counters().await?,
             }
         }
@@ -76,7 +77,8 @@ impl Session {
         let branch = self.writes.branch.take().filter(|b| !b.is_empty() && !failed);
         self.binding.finish_write(branch.is_some());
         let Some(branch) = branch else {
-            // Nothing was written, or all of it is void: the server answers COMMIT or ROLLBACK as it is.
+            // Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is
+            // passed on.
             self.state.ended = None;
             self.pipeline.give(frame, Expected::Execute, self.commit_action());
             self.send().await?;
@@ -92,7 +94,7 @@ impl Session {
             Ok(reply) => {
                 self.reply.bytes.extend(&reply);
                 self.state.set_block(chain);
-                // Whatever becomes of what stands behind it in the same message, this is done.
+                // This commit stands even if later statements of the same message fail.
                 if self.state.last { Ok(()) } else { self.flush_reply().await }
             }
             Err(FailedCommit { response, lost, .. }) => {
@@ -107,17 +109,18 @@ impl Session {
         }
     }
 
-    /// The client does not hear of a COMMIT of ours.
+    /// The client does not see the result of the proxy's own COMMIT.
     fn commit_action(&self) -> ReplyAction {
         if self.state.text_block { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
     }
 
-    /// An error before the COMMIT means that it was skipped; one of the counters' refuses it.
+    /// After an earlier error the COMMIT was skipped. A refusal by the counters must still end the
+    /// transaction.
     async fn end_if_refused(&mut self) -> Result<(), End> {
         if std::mem::take(&mut self.state.refused) { self.end_refused().await } else { Ok(()) }
     }
 
-    /// A COMMIT that was refused ends the local transaction all the same.
+    /// A refused COMMIT ends the local transaction, as a failed one does.
     async fn end_refused(&mut self) -> Result<(), End> {
         self.state.synced = None;
         self.pipeline.sync(ReplyAction::Drop);
@@ -133,7 +136,7 @@ impl Session {
         Ok(())
     }
 
-    /// Ok: what the client is told of the commit. Err: what it is told instead, and whether the database is lost.
+    /// Commits the branch. `Ok`: the messages for the client.
     pub async fn commit_branch(
         &mut self,
         branch: Branch,
@@ -143,7 +146,7 @@ impl Session {
         self.binding.start_phase_one();
         let resource = self.resource.clone();
         self.close_gate().await;
-        // From here to the end a request to cancel would meet statements of ours.
+        // From here on a cancel request would hit the proxy's own statements.
         let _ours = self.server.cancellable.ours().await;
         let (primary, number, lock_wait) = (self.server.identity.clone(), self.server.id, self.lock_wait());
         let mut local_commit = LocalCommit { session: self, commit };
@@ -162,7 +165,7 @@ impl Session {
             Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),
             Ok(CommitOutcome::CommittedWithoutReply) => {
                 let mut told = Vec::new();
-                // Where the client has said COMMIT itself.
+                // Only an explicit COMMIT has a command tag.
                 if commit.is_some() {
                     crate::wire::postgres::build::complete(&mut told, "COMMIT");
                 }
@@ -185,7 +188,7 @@ pub fn commit_error_response(xid: Option<Xid>, error: CommitError) -> Vec<u8> {
     ClientError::commit_failed(xid, &error).response()
 }
 
-/// The rows that were written, in order; one that was written again comes again.
+/// The returned rows in order. A row that was written again appears again.
 fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
     branch.changes.iter().filter_map(|change| match change {
         Change::Left { table, row, gone, new, .. } => {
@@ -200,10 +203,10 @@ fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
     })
 }
 
-/// Rows of which it is asked at once how they were.
+/// How many before images one query reads.
 const READ_AT_ONCE: usize = 1_000;
 
-/// How the rows were before the local transaction.
+/// Before images by table index and canonical key.
 type Before = BTreeMap<(usize, Vec<u8>), Captured>;
 
 async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
@@ -217,7 +220,7 @@ async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitErr
         for rows in rows.chunks(READ_AT_ONCE) {
             let found = backend.before_images(&branch.tables[table], rows).await;
             let found = found.map_err(CommitError::Backend)?;
-            // What a statement leaves may be small, and what was there large.
+            // A small after image may have a large before image.
             bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
             if bytes > BRANCH_BYTES {
                 return Err(CommitError::TooLarge);
@@ -228,11 +231,11 @@ async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitErr
     Ok(before)
 }
 
-/// What the statements did, one after the other.
+/// The result of replaying the returned rows over the before images.
 enum Replayed {
-    /// Each row's change, and how the rows are now.
+    /// The changes and the after images.
     Known(Vec<Change>, AfterImages),
-    /// In the table of this name a row was updated that was not there: a trigger has changed its key.
+    /// An updated row of this table has no before image, so a trigger changed its key.
     Moved(String),
 }
 
@@ -242,12 +245,12 @@ fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
         let id = (left.table, left.row.key.bytes.clone());
         let entry = &branch.tables[left.table];
         match (state.remove(&id), left.gone) {
-            (None, true) => return Err(CommitError::Malformed("a row was deleted that was not there")),
+            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
             (None, false) if left.new => {
                 changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
             }
             (None, false) if entry.fires => return Ok(Replayed::Moved(entry.name.clone())),
-            (None, false) => return Err(CommitError::Malformed("a row was updated that was not there")),
+            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
             (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
             (Some(was), false) => changes.push(Change::Updated(left.table, was)),
         }
@@ -260,7 +263,7 @@ fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
     Ok(Replayed::Known(changes, after))
 }
 
-/// How a statement left a row.
+/// A row as one statement returned it.
 struct Left<'a> {
     table: usize,
     row: &'a Captured,
@@ -278,8 +281,8 @@ impl LocalCommit<'_> {
 }
 
 impl Local for LocalCommit<'_> {
-    /// Without other unique keys than the rows' own, and triggers that may assign keys, what a row was before has the same
-    /// keys.
+    /// Without other unique keys and without triggers that may assign keys, a row's before image has the same
+    /// lock keys.
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain =
             |entry: &Arc<Entry>| !entry.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique());
@@ -287,8 +290,8 @@ impl Local for LocalCommit<'_> {
         told && branch.tables.iter().all(plain)
     }
 
-    /// What each row was before is read from outside, where the local transaction does not show yet; its row locks keep it
-    /// as it is. Where rows were changed that no statement told of, all are looked for.
+    /// The service account reads the before images: it does not see the uncommitted changes, and the row
+    /// locks keep the rows stable. Tables with uncaptured changes are searched as a whole.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         let resource = self.session.resource.clone();
         let backend =
@@ -369,7 +372,7 @@ impl Local for LocalCommit<'_> {
         let mut pipeline = Pipeline::default();
         pipeline.poison();
         pipeline.sync(ReplyAction::Drop);
-        // If the connection is lost the server rolls back by itself.
+        // If the connection is lost, the server rolls back by itself.
         let ran = self.session.internal(&mut pipeline).await;
         if ran.is_ok_and(|ran| ran.ready.is_some_and(|status| status != IDLE)) {
             let _ = self.session.query_alone("ROLLBACK").await;
@@ -378,7 +381,7 @@ impl Local for LocalCommit<'_> {
 }
 
 impl LocalCommit<'_> {
-    /// Runs what was gathered, and the client's COMMIT or the Sync that stands for it.
+    /// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.
     pub async fn finish(&mut self, mut pipeline: Pipeline) -> io::Result<CommitAttempt> {
         let mut reply = Vec::new();
         let in_block = self.session.state.text_block;
@@ -409,11 +412,11 @@ impl LocalCommit<'_> {
         let ran = self.run(&mut pipeline, &mut reply).await?;
         self.session.state.synced = ran.ready.filter(|_| syncs);
         if let Some((error, _)) = ran.error {
-            // An error at or before the commit is definite: the server has rolled back.
+            // An error up to and including the commit is definite: the server has rolled back.
             self.session.forward_async(&reply);
             return Ok(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame }));
         }
-        // A failed transaction answers ROLLBACK, without an error.
+        // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
         let committed = ran.tags.last().is_some_and(|t| t == "COMMIT" || t == "PREPARE TRANSACTION");
         let done = match self.commit {
             Some(_) => committed,
@@ -430,14 +433,15 @@ impl LocalCommit<'_> {
         let reply = Bytes::from(reply);
         Ok(match (done, ran.doubtful) {
             (true, false) => CommitAttempt::Done(reply),
-            // The replication of the commit was not waited for: it is not known to be one yet.
+            // The wait for replication was cancelled, so the commit is not confirmed.
             (true, true) => CommitAttempt::Unconfirmed(reply),
             (false, _) => CommitAttempt::InDoubt,
         })
     }
 
-    /// Behind a Query within a pipeline PostgreSQL 18 answers a Sync as if it had committed. The next message fails then, and
-    /// undoes all of it. So one of ours comes next, which changes nothing: only if it passes is there a commit.
+    /// After a Query in a pipeline, PostgreSQL 18 answers a Sync as if it had committed, but the next message
+    /// may fail and roll everything back. So the proxy sends a harmless message, and trusts the commit only
+    /// if that succeeds.
     async fn undone(&mut self) -> io::Result<Option<CommitAttempt>> {
         let (mut probe, name) = (Pipeline::default(), self.session.server.own_name());
         probe.parse(&name, "", &[], ReplyAction::Drop);

@@ -1,13 +1,13 @@
-//! The server's own counts of rows that a local transaction changed, table by table: whatever a statement does behind its
-//! words (triggers, cascades, rules, functions), it cannot change a row uncounted.
+//! The server's per-table counts of rows changed in the current transaction. No trigger, cascade, rule or
+//! function can change a row without being counted.
 //!
-//! The counts go on from one local transaction to the next until the server has flushed them, so that only differences
-//! within one local transaction mean something; flushing happens between transactions only.
+//! The counts carry over between transactions until the server flushes them, which it does only between
+//! transactions. So only differences within one transaction are meaningful.
 
 use crate::wire::postgres::Bind;
 use std::collections::BTreeMap;
 
-/// Tables of all kinds, the catalogue's too: a table made or dropped shows there.
+/// The counts of all tables. System catalogs are included, so DDL shows too.
 macro_rules! tables {
     () => {
         "SELECT c.oid, pg_catalog.format('%I.%I', n.nspname, c.relname) AS name, \
@@ -18,8 +18,8 @@ macro_rules! tables {
     };
 }
 
-/// Those of which rows were changed. Foreign tables have no counts; one that is locked as a writer locks it counts for one
-/// row, whenever it was locked: planning a function's body does that.
+/// The tables with changed rows. A foreign table has no counts, so it counts as one row if the session holds
+/// a writer's lock on it. Planning a function body may take that lock too.
 macro_rules! changed {
     () => {
         concat!(
@@ -34,25 +34,25 @@ macro_rules! changed {
     };
 }
 
-/// The portal of every question.
+/// The portal for all of these queries.
 pub const PORTAL: &str = "atone counts";
 
-/// What the counters are asked.
+/// The queries that the proxy runs around the client's statements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InternalQuery {
-    /// The counts before the first statement; the server keeps them too, until the end of the local transaction.
+    /// The counts before the first statement. It also stores them in a transaction-local setting.
     Baseline,
-    /// The counts now.
+    /// The current counts.
     Counts,
-    /// Nothing, if nothing was changed since the baseline; an error that names a table otherwise.
+    /// Fails with an error that names a table, if anything changed since the baseline.
     Proof,
-    /// How the session wants to read, before a read.
+    /// The isolation settings, before a read.
     Reading,
-    /// The same before a read that locks rows which it does not tell one by one: its answer is held back whatever the session wants.
+    /// Like `Reading`, before a locking read whose rows cannot be identified. Its result is always buffered.
     Locking,
-    /// What a read has touched, behind it.
+    /// The tables that a read has accessed.
     Touched,
-    /// Where names are looked for.
+    /// The search path.
     Path,
 }
 
@@ -87,101 +87,98 @@ impl InternalQuery {
     }
 }
 
-/// The table that a failed proof names.
+/// The table named by the error of a failed proof.
 pub fn disproved(message: &str) -> Option<&str> {
-    // The rest of the sentence, and its quotes, are of the server's language.
+    // The rest of the message, including its quotes, depends on the server's language.
     Some(message.split_once("changed [")?.1.rsplit_once(']')?.0)
 }
 
-/// Did a proof fail because nothing is counted?
+/// Whether a proof failed because `track_counts` is off.
 pub fn uncounted(message: &str) -> bool {
     message.contains("uncounted")
 }
 
-/// Counts by table.
+/// Table name and count, by OID.
 pub type Counts = BTreeMap<u32, (String, u64)>;
 
-/// What is known of the counts in this local transaction.
+/// The counters of the current local transaction.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// A query for the counters is in the pipeline.
     pub requested: bool,
-    /// The counts up to which everything was captured; None: not asked since the local transaction began.
+    /// The counts up to which everything is accounted for. `None`: not queried in this transaction.
     baseline: Option<Counts>,
-    /// They were not asked for, and older local transactions may be in them.
+    /// The baseline was not queried, so the counts may include earlier transactions.
     old: bool,
-    /// Rows captured since, by table.
+    /// Rows captured since the baseline, by table.
     captured: BTreeMap<u32, u64>,
-    /// So many writes of those gathered stand before the question for the baseline, which counts them.
+    /// How many queued writes precede the baseline query, and are included in it.
     pub before: usize,
-    /// The rows told of now are of one of them.
+    /// The rows being captured belong to one of those writes.
     pub before_baseline: bool,
-    /// A statement was run of which only the counts tell what it wrote.
+    /// A statement has run whose writes only the counters can reveal.
     alone: bool,
-    /// They were forgotten within a local transaction: what is deferred may still come.
+    /// The baseline was dropped within a transaction, whose deferred triggers may still fire.
     within: bool,
-    /// The questions are prepared under these names.
+    /// The names under which the queries are prepared.
     statements: BTreeMap<InternalQuery, String>,
-    /// Asked for the first time since the last answer: if that was an error, they may not be prepared.
+    /// Queries first prepared since the last reply. After an error they may not exist.
     fresh: Vec<InternalQuery>,
-    /// Names given up, to be closed.
+    /// Statements to close.
     stale: Vec<String>,
-    /// Names used up.
+    /// The number of statement names used.
     names: u64,
 }
 
-/// A table of which other rows were changed than captured.
+/// A table whose count differs from the number of captured rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UncapturedChange {
-    /// Its number.
     pub oid: u32,
     /// `schema.table`
     pub table: String,
-    /// Rows captured.
     pub captured: u64,
-    /// Rows counted.
     pub counted: u64,
 }
 
 impl Counters {
-    /// Have they been asked for in this local transaction?
+    /// Whether this transaction has a baseline.
     pub fn known(&self) -> bool {
         self.baseline.is_some()
     }
 
-    /// The next local transaction begins.
+    /// Resets for the next transaction.
     pub fn forget(&mut self) {
         (self.baseline, self.alone, self.within) = (None, false, false);
         self.captured.clear();
     }
 
-    /// The local transaction goes on without them.
+    /// Drops the baseline within a transaction.
     pub fn forget_within(&mut self) {
         self.forget();
         self.within = true;
     }
 
-    /// Must they be asked for before it commits?
+    /// Whether a new baseline is needed before the commit.
     pub fn are_missing(&self) -> bool {
         self.within && self.baseline.is_none()
     }
 
-    /// A statement runs of which only the counts will tell what it wrote.
+    /// Records a statement whose writes only the counters can reveal.
     pub fn rely(&mut self) {
         self.alone = true;
     }
 
-    /// Only the counts can tell whether anything was written.
+    /// Whether such a statement has run.
     pub fn relied_on(&self) -> bool {
         self.alone
     }
 
-    /// The session's prepared statements are gone, or may be.
+    /// The server may have dropped the session's prepared statements.
     pub fn forget_statement(&mut self) {
         self.statements.clear();
     }
 
-    /// The answers came: prepared questions stay so, unless there was an error.
+    /// The replies have arrived. After an error, newly prepared queries must be prepared again.
     pub fn answered(&mut self, error: bool) {
         for query in std::mem::take(&mut self.fresh) {
             if error {
@@ -190,19 +187,19 @@ impl Counters {
         }
     }
 
-    /// Names of statements to close.
+    /// Takes the names of the statements to close.
     pub fn stale(&mut self) -> Vec<String> {
         std::mem::take(&mut self.stale)
     }
 
-    /// Rows were captured.
+    /// Counts captured rows.
     pub fn captured(&mut self, table: u32, rows: u64) {
         if !self.before_baseline {
             *self.captured.entry(table).or_default() += rows;
         }
     }
 
-    /// The messages that ask: a Parse if need be, and a Bind; Execute of the same portal follows.
+    /// The Parse, if one is needed, and the Bind for a query. The caller executes [`PORTAL`].
     pub fn ask(&mut self, query: InternalQuery) -> (Option<(String, &'static str)>, Bind) {
         let known = self.statements.get(&query).cloned();
         let parse = known.is_none();
@@ -224,12 +221,12 @@ impl Counters {
         (parse.then(|| (name, query.sql())), bind)
     }
 
-    /// `atone.lock_wait`, which either question asks for too.
+    /// The value of `atone.lock_wait`, which the baseline and count queries also return.
     pub fn lock_wait(rows: &[Vec<Option<Vec<u8>>>]) -> Option<&str> {
         std::str::from_utf8(rows.first()?.last()?.as_deref()?).ok()
     }
 
-    /// The answer to [`InternalQuery::Counts`]. Counts that are off would prove nothing: None.
+    /// Parses the result of [`InternalQuery::Counts`]. `None` if `track_counts` is off.
     pub fn read(rows: &[Vec<Option<Vec<u8>>>]) -> Option<Counts> {
         let mut counts = Counts::new();
         for row in rows {
@@ -242,7 +239,7 @@ impl Counters {
         Some(counts)
     }
 
-    /// The answer to [`InternalQuery::Baseline`].
+    /// Parses the result of [`InternalQuery::Baseline`].
     pub fn read_baseline(rows: &[Vec<Option<Vec<u8>>>]) -> Option<Counts> {
         let text = |at: usize| std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok();
         if text(1)? != "on" {
@@ -255,26 +252,27 @@ impl Counters {
         text(0)?.split(',').filter(|pair| !pair.is_empty()).map(count).collect()
     }
 
-    /// Has this local transaction written anything, by the answer to [`InternalQuery::Counts`]? Only then has it a number.
+    /// Whether the transaction has written, which is when the result of [`InternalQuery::Counts`] has a
+    /// transaction id.
     pub fn has_written(rows: &[Vec<Option<Vec<u8>>>]) -> bool {
         rows.iter().any(|row| row.get(4).is_some_and(Option::is_some))
     }
 
-    /// The counts at the beginning.
+    /// Sets the baseline.
     pub fn begin(&mut self, counts: Counts) {
         self.baseline = Some(counts);
         self.old = false;
         self.captured.clear();
     }
 
-    /// The same where they cannot be asked for: all that is counted may have been written from here on.
+    /// Starts without a baseline, so every counted row is assumed to be new.
     pub fn begin_without_baseline(&mut self) {
         self.begin(Counts::new());
         self.old = true;
     }
 
-    /// The tables in which other rows were changed than those captured. What follows is compared with these counts. `written`: has
-    /// the local transaction written at all?
+    /// Returns the tables with uncaptured changes, and makes `counts` the new baseline. `written`: the
+    /// transaction has an id.
     pub fn check(&mut self, counts: Counts, written: bool) -> Vec<UncapturedChange> {
         let mut uncaptured = Vec::new();
         if let Some(before) = self.baseline.as_ref().filter(|_| written || !self.old) {
@@ -285,7 +283,7 @@ impl Counters {
                     uncaptured.push(UncapturedChange { oid: *oid, table: table.clone(), captured, counted });
                 }
             }
-            // A table that is captured but not counted is gone, or was never there.
+            // A table with captured rows but no count was dropped, or never existed.
             let gone = |(oid, captured): (&u32, &u64)| {
                 let gone = *captured > 0 && !counts.contains_key(oid);
                 let table = format!("number {oid}");
@@ -314,7 +312,7 @@ mod tests {
         let more = counters.check(counts(&[(1, 7), (2, 8)]), true);
         assert_eq!(more.len(), 1);
         assert_eq!((more[0].table.as_str(), more[0].captured, more[0].counted), ("s.t2", 0, 1));
-        // From here on only what is new.
+        // Only later changes count from here on.
         assert!(counters.check(counts(&[(1, 7), (2, 8)]), true).is_empty());
         counters.captured(3, 1);
         assert_eq!(counters.check(counts(&[(1, 7), (2, 8)]), true)[0].counted, 0);

@@ -1,4 +1,4 @@
-//! What the server's counts are asked, and when; and statements of which nothing else tells what they wrote.
+//! When the row counters are queried, and how statements run whose writes only the counters reveal.
 
 use super::{
     counters::{Counters, Counts, InternalQuery, UncapturedChange},
@@ -23,7 +23,7 @@ use atone_undo_log::{
 use std::time::Duration;
 
 impl Session {
-    /// Before the first statement of a local transaction that may change rows, the counters are asked.
+    /// Queues the baseline query before the first statement that may change rows.
     pub fn begin_counting(&mut self) {
         if !self.writes.counters.known() && !self.writes.counters.requested && !self.state.failed() {
             self.queue_counters(InternalQuery::Baseline);
@@ -31,7 +31,7 @@ impl Session {
         }
     }
 
-    /// A statement is about to be bound. The planner runs functions that say they are IMMUTABLE or STABLE, whatever they call.
+    /// Takes the baseline before a Bind. The planner runs IMMUTABLE and STABLE functions, whatever they call.
     pub fn count_planning(&mut self, prepared: Option<&Prepared>) {
         let counted = |one: &Prepared| match one.class() {
             Class::Counted(Counted::Plain) => true,
@@ -42,39 +42,40 @@ impl Session {
         }
     }
 
-    /// Must the counts prove this to be a read? SHOW takes no snapshot, and SET TRANSACTION may stand behind it.
+    /// Whether the counters must prove that this read writes nothing. SHOW is exempt: it takes no snapshot,
+    /// so SET TRANSACTION may follow it.
     pub fn proves_read(&self, prepared: &Prepared) -> bool {
         let shows = || first_word(prepared.text.as_bytes()).eq_ignore_ascii_case(b"SHOW");
         !self.checks_local_writes() && *prepared.class() == Class::Read && !shows()
     }
 
-    /// Only the counts will tell what the next statement has written.
+    /// Prepares for a statement whose writes only the counters can reveal.
     pub fn rely_on_counts(&mut self, procedure: bool) {
         let first = !self.state.block
             && !self.state.text_block
             && !self.writes.may_have_written()
             && !self.writes.counters.requested;
         if procedure && first && self.checks_local_writes() && !self.writes.counters.known() {
-            // From PostgreSQL 18 on it could not commit by itself behind a question of ours.
+            // From PostgreSQL 18 on, a procedure cannot commit after another statement in its pipeline.
             self.writes.counters.begin_without_baseline();
         }
         self.begin_counting();
         self.writes.counters.rely();
     }
 
-    /// Asks the counters; [`Session::process_results`] hears the answer.
+    /// Queues a counter query. [`Session::process_results`] reads its result.
     pub fn queue_counters(&mut self, query: InternalQuery) {
         let action = if query == InternalQuery::Proof { ReplyAction::Drop } else { ReplyAction::Keep };
         self.queue_query(query, action);
         self.writes.counters.requested = true;
     }
 
-    /// Will there be something to compare when what was gathered has run?
+    /// Whether there will be a baseline once the queue has run.
     pub fn expects_counts(&self) -> bool {
         !self.state.failed() && (self.writes.counters.requested || self.writes.counters.known())
     }
 
-    /// Something was run of which only the counts can tell, and they were not asked for before it: this must not be.
+    /// Whether a statement relies on the counters although there is no baseline. That is an internal error.
     pub fn unaccounted(&self) -> bool {
         self.writes.counters.relied_on()
             && !self.writes.counters.requested
@@ -82,10 +83,10 @@ impl Session {
             && !self.state.failed()
     }
 
-    /// Runs what was gathered and compares the counts.
+    /// Runs the queue and compares the counters with the captured rows.
     pub async fn check_counters(&mut self) -> Result<(), End> {
         if self.unaccounted() {
-            let failure = ClientError::internal("what was written was not counted");
+            let failure = ClientError::internal("the row counters have no baseline for this write");
             return self.refuse(&failure).await;
         }
         if self.expects_counts() {
@@ -94,7 +95,8 @@ impl Session {
         self.send().await
     }
 
-    /// The same before a word that ends or marks something. What prepares it may go with it, if nothing is to be compared.
+    /// Like [`Self::check_counters`], before a transaction control statement. Its Parse and Bind stay queued
+    /// if there is nothing to compare.
     pub async fn check_before(&mut self) -> Result<(), End> {
         if !self.expects_counts() && !self.unaccounted() && self.pipeline.only_prepares() {
             return Ok(());
@@ -102,7 +104,7 @@ impl Session {
         self.check_counters().await
     }
 
-    /// What is deferred fires at the COMMIT, and must be counted though the counts were forgotten before.
+    /// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
     pub async fn count_what_is_deferred(&mut self) {
         let fires =
             |branch: &Branch| !branch.uncaptured.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
@@ -112,10 +114,10 @@ impl Session {
         }
     }
 
-    /// SAVEPOINT or RELEASE: what came before can be told apart from what comes after only now.
+    /// Runs SAVEPOINT or RELEASE. Earlier changes must be counted now, to separate them from later ones.
     pub async fn mark(&mut self, frame: &[u8]) -> Result<(), End> {
         if self.checks_local_writes() && self.expects_counts() {
-            // Whatever they say nothing is refused, so that they can be heard behind it.
+            // Local writes are never refused, so the counts can be read after the statement.
             self.queue_counters(InternalQuery::Counts);
             self.pipeline.pass(frame, Expected::Execute);
             return self.send_last().await;
@@ -127,8 +129,8 @@ impl Session {
         Ok(())
     }
 
-    /// Deferred triggers and constraints have their say before the counts are asked for the last time: what they do is
-    /// part of the local transaction, and what they refuse is refused before anything is registered.
+    /// Fires deferred triggers and constraints before the last count. Their writes belong to the branch, and
+    /// their errors come before Register.
     pub fn fire_deferred(&mut self) {
         let name = self.server.own_name();
         let bind = Bind {
@@ -144,12 +146,12 @@ impl Session {
         self.pipeline.close(b'S', &name);
     }
 
-    /// How long the session queues for global locks.
+    /// How long the session waits for global locks.
     pub fn lock_wait(&self) -> Duration {
         self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
     }
 
-    /// The same, as it says now.
+    /// Stores the lock wait from a counter query's result.
     pub fn note_lock_wait(&mut self, rows: &[Vec<Option<Vec<u8>>>]) -> Result<(), String> {
         if !rows.is_empty() {
             self.settings.lock_wait = lock_wait::read("atone.lock_wait", Counters::lock_wait(rows))?;
@@ -159,7 +161,7 @@ impl Session {
 
     pub async fn uncountable(&mut self) -> Result<(), End> {
         if self.checks_local_writes() {
-            // What statements tell is checked; nothing is refused.
+            // Local writes are never refused. Only the returned rows are checked.
             self.writes.counters.begin(Counts::new());
             return Ok(());
         }
@@ -168,7 +170,7 @@ impl Session {
         self.fail_locally().await
     }
 
-    /// `rows`: as the counts came.
+    /// Handles each table with uncaptured changes. `rows` is the raw result behind `counts`.
     pub async fn compare(
         &mut self,
         counts: Counts,
@@ -186,14 +188,17 @@ impl Session {
         Ok(())
     }
 
-    /// Rows of this table were changed that no statement told of: they will be looked for at the end.
+    /// Marks a table with uncaptured changes, which is searched at commit.
     pub async fn uncaptured(&mut self, uncaptured: &UncapturedChange) -> Result<(), ClientError> {
         if self.checks_local_writes() {
             return self.record_uncaptured(uncaptured).await;
         }
         let refused = |why: &str| ClientError::uncaptured(&uncaptured.table, why);
         if uncaptured.counted < uncaptured.captured {
-            let why = format!("{} rows were told of and {} counted", uncaptured.captured, uncaptured.counted);
+            let why = format!(
+                "{} rows were captured but only {} were counted",
+                uncaptured.captured, uncaptured.counted
+            );
             return Err(refused(&why));
         }
         let resource = self.resource.clone();
@@ -208,10 +213,10 @@ impl Session {
         self.check_row_limit(0)
     }
 
-    /// A statement of which only the counts tell what it writes. `frame` executes it.
+    /// Runs a statement whose writes only the counters can reveal. `frame` is its Execute message.
     pub async fn counted(&mut self, how: &Counted, frame: &[u8]) -> Result<(), End> {
         if self.state.skipping {
-            // What was asked about it first has met an error: the server passes over all up to the Sync.
+            // A preceding query failed, so the server skips everything up to the Sync.
             return Ok(());
         }
         let refused = match how {
@@ -224,7 +229,7 @@ impl Session {
             Counted::Procedure => {
                 Some("CALL or DO, which could commit by itself, outside BEGIN … COMMIT".to_owned())
             }
-            // The protocol's statements can be executed in SQL too, and may be of any kind.
+            // SQL's EXECUTE can also run a statement prepared by the protocol, which may be of any kind.
             Counted::Execute(name) => match self.statements.statement(name.as_bytes()) {
                 None if self.statements.incomplete => {
                     Some("EXECUTE of a statement that may have been prepared too long ago".to_owned())
@@ -240,7 +245,7 @@ impl Session {
             return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         if *how == Counted::Copy {
-            // Whatever came before is done with before the client is asked for rows.
+            // Finish everything earlier before the client is asked for rows.
             self.send().await?;
             if self.state.skipping {
                 return Ok(());
@@ -252,19 +257,20 @@ impl Session {
         }
         self.pipeline.pass(frame, Expected::Execute);
         if *how == Counted::Copy {
-            // What comes next from the client are the rows.
+            // The client sends its rows next.
             self.send().await?;
         }
         Ok(())
     }
 }
 
-/// The table as an undo needs it, or why it cannot put its rows back.
+/// The table's definition, or the reason why an undo could not restore its rows.
 pub fn protectable(entry: &Entry) -> Result<&atone_undo_log::table::Table, String> {
     if let Some(trigger) = entry.triggers.first() {
         return Err(format!(
-            "it has the trigger {trigger}, which the undo would fire. For most triggers the proxy's account can keep it \
-             still, if a DBA lets it: GRANT SET ON PARAMETER session_replication_role TO that account"
+            "it has the trigger {trigger}, which the undo would fire. To let the undo disable \
+                 ordinary triggers, run: GRANT SET ON PARAMETER session_replication_role TO the service \
+                 account"
         ));
     }
     entry.table.as_ref().map_err(Clone::clone)

@@ -1,4 +1,4 @@
-//! The first write of a global transaction waits for its turn where many want the same rows (`crowds.rs`).
+//! Puts the first write of a global transaction into the hot-row queue.
 
 use crate::{
     postgres::{End, Session},
@@ -7,7 +7,7 @@ use crate::{
 use atone_undo_log::postgres::{Verb, Write};
 
 impl Session {
-    /// Of those who want the same rows few at once go on, if nothing was written in the local transaction yet.
+    /// Waits for admission, if the local transaction has not written yet.
     pub async fn take_turn(&mut self, write: &Write, text: &str, bind: &Bind) -> Result<(), End> {
         let begins =
             self.writes.branch.is_none() && self.writes.running.is_empty() && !self.writes.counters.known();

@@ -1,4 +1,4 @@
-//! Rows that went to other keys where the server told what each was before: what became of each, all in all.
+//! Computes the net change of rows whose keys were updated, when RETURNING gave their old values.
 
 use crate::txn::{AfterImages, Branch, Change};
 use atone_undo_log::{
@@ -7,11 +7,11 @@ use atone_undo_log::{
 };
 use std::collections::BTreeMap;
 
-/// Replaces what statements did to the rows of this name by what became of them; false, and nothing is changed, where that was not
-/// told of all.
+/// Replaces a table's returned rows with their net changes. Returns false, and changes nothing, unless every
+/// old value is known.
 pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> bool {
     let mut at = None;
-    // How each row is now, and from which row of before it came.
+    // Each current row, with the index of the before image that it came from.
     let mut now: BTreeMap<Vec<u8>, (Captured, Option<usize>)> = BTreeMap::new();
     let mut before: Vec<Captured> = Vec::new();
     let mut arriving: Vec<(Captured, Option<usize>)> = Vec::new();
@@ -21,11 +21,11 @@ pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> boo
         if branch.tables[*table].name != name {
             continue;
         }
-        // A deleted row is told as it was.
+        // A deleted row is returned with its old values.
         let old = if *gone { Some(Some(row)) } else { old.as_ref().map(Option::as_ref) };
         let Some(old) = old.filter(|_| at.is_none_or(|at| at == *table)) else { return false };
         at = Some(*table);
-        // All rows of a statement leave before any arrives.
+        // All rows of one statement leave their old keys before any takes its new key.
         if *statement != current {
             now.extend(arriving.drain(..).map(|(row, from)| (row.key.bytes.clone(), (row, from))));
             current = *statement;
@@ -54,7 +54,7 @@ pub fn collapse(branch: &mut Branch, name: &str, after: &mut AfterImages) -> boo
     true
 }
 
-/// What became of rows, as changes of the branch.
+/// Adds net changes to the branch.
 pub fn record(branch: &mut Branch, at: usize, net: Vec<Net>) {
     branch.changes.extend(net.into_iter().map(|change| match change {
         Net::New(row) => Change::Resolved(at, vec![row]),

@@ -1,5 +1,6 @@
-//! Portals of writes and of reads that lock rows: the client's are bound and never run; ours are, with more columns. What a write returns is
-//! known at its first Execute, and given as the client asks for it; a read locks only the rows that it gives.
+//! Portals of writes and locking reads. The client's portal is bound but never executed; the proxy runs its
+//! own, with extra columns. A write runs completely at its first Execute, and its rows are handed out as
+//! requested. A read locks only the rows that it returns.
 
 use super::write::{Asked, Running};
 use crate::{
@@ -13,7 +14,7 @@ use atone_undo_log::postgres::Class;
 use std::{collections::VecDeque, sync::Arc};
 
 impl Session {
-    /// A write, or a read that locks rows, whose rows are captured; or more of its rows.
+    /// Executes a portal with capture, or continues it.
     pub async fn run_portal(
         &mut self,
         portal: &[u8],
@@ -37,16 +38,16 @@ impl Session {
         self.write(prepared, bind, Asked::Execute { most }).await
     }
 
-    /// More rows of a write that has run.
+    /// Sends more buffered rows of a completed write.
     async fn go_on(&mut self, portal: &[u8], most: usize) -> Result<(), End> {
         self.send().await?;
         let Some(rest) = self.statements.portal(portal).and_then(|p| p.done.as_mut()) else { return Ok(()) };
-        // The last message says that it is complete.
+        // The last message is the CommandComplete.
         let rows = rest.len().saturating_sub(1);
         let now = if most == 0 || rows < most { rest.len() } else { most };
         for (given, frame) in rest.drain(..now).enumerate() {
             if frame.first() == Some(&b'C') {
-                // The tag counts the rows of this Execute.
+                // The tag counts only the rows of this Execute.
                 let tag = command_tag(frame.get(HEADER..).unwrap_or_default());
                 let verb = tag.rsplit_once(' ').map_or(tag, |(verb, _)| verb);
                 build::complete(&mut self.reply.bytes, &format!("{verb} {given}"));
@@ -58,9 +59,9 @@ impl Session {
         Ok(())
     }
 
-    /// More rows of a read that locks them. False: it is none, or has no more.
+    /// Fetches more rows of a locking read. Returns false if the portal is not one, or is exhausted.
     async fn more_of_read(&mut self, name: &[u8], most: usize) -> Result<bool, End> {
-        // What it has given before may have been all.
+        // The previous Execute may have exhausted it.
         self.send().await?;
         let Some(portal) = self.statements.portal(name) else { return Ok(false) };
         let (Some(own), Class::Locking(Some(locking))) = (&portal.own, portal.prepared.class()) else {

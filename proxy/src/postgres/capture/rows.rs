@@ -1,4 +1,4 @@
-//! The rows that a write inside a global transaction has returned become changes of its branch.
+//! Adds the rows that a write returned to its branch.
 
 use super::{counters::UncapturedChange, counting::protectable, write::NOT_KEPT};
 use crate::{
@@ -15,7 +15,7 @@ impl Session {
         rows: Vec<CapturedRow>,
     ) -> Result<(), ClientError> {
         let Some(meant) = rows.first().map(|r| r.meant) else {
-            // Its triggers may have written all the same.
+            // Its triggers may still have written.
             self.writes.counters.rely();
             return Ok(());
         };
@@ -27,14 +27,14 @@ impl Session {
         let layout =
             entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
         let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
-        // An assigned key does not tell from where a row came, unless the server tells what the row was. An assigned identity
-        // takes no other value than the next. A trigger may assign either, which shows in an UPDATE, but not where the row
-        // may be new.
+        // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
+        // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
+        // upsert.
         let always = table.auto_increment.map(|c| &table.columns[c].name);
         let upsert = verb == Verb::Insert && !assigned.is_empty();
         if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
             let what = format!(
-                "an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which cannot be given back,"
+                "an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,"
             );
             return Err(ClientError::unsupported(&Unsupported::new(what)));
         }
@@ -50,16 +50,16 @@ impl Session {
         for row in &rows {
             self.writes.counters.captured(row.found, 1);
             if row.found != row.meant && !layout.partitioned {
-                // A table that inherits from it, with a key and columns of its own.
+                // An inheritance child, with its own key and columns.
                 children.insert(row.found);
                 continue;
             }
             let changed =
-                || ClientError::internal("a row that does not fit its table; its schema was changed");
+                || ClientError::internal("a returned row does not match its table, which was altered");
             let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
             let now = image(&row.row)?;
             let old = match verb {
-                // All rows are new; or this is what they were.
+                // A plain INSERT has no old rows, and a DELETE returns them.
                 Verb::Insert if !upsert => Some(None),
                 Verb::Delete => None,
                 Verb::Insert | Verb::Update => {
@@ -70,7 +70,7 @@ impl Session {
             captured.push((now, old));
         }
         let branch = self.writes.open_branch();
-        // Under two names, a partition's and its parent's, the same row may have been written.
+        // The same row may have been written through both a partition and its parent.
         uncaptured |=
             branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
         let own = rows.iter().filter(|row| !children.contains(&row.found));

@@ -1,8 +1,8 @@
-//! Rows that a local transaction changed and no statement told of: its counts say in which tables (`counters`). When it ends,
-//! all that it changed there is found by looking at them from both sides, at READ COMMITTED.
+//! Finds uncaptured changes at commit, in the tables that the counters named. It compares the transaction's
+//! view with the service account's, and needs READ COMMITTED.
 //!
-//! A row that the local transaction made is one that it sees and whose maker has not ended. A row that it took away is one
-//! that stands outside before and after it is asked, and that it does not see: nobody else can have deleted it by then.
+//! A row was written by this transaction if the transaction sees it and its creator is still in progress. A
+//! row was deleted by it if it is visible outside both before and after the query, but not inside.
 
 use super::{commit::LocalCommit, counting::protectable, key_changes};
 use crate::{
@@ -17,13 +17,13 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// A question to the local transaction, and its parameters.
+/// A query in the client's transaction, with its parameters.
 type InternalQuery = (String, Vec<String>);
-/// The rows of its answer.
+/// Its rows.
 type Answer = Vec<Vec<Option<Vec<u8>>>>;
 
-/// At which isolation level, and which of the tables the client may not read. Rows are sent in the client's encoding, which is to be the undo's for the rest of the local
-/// transaction.
+/// Returns the isolation level and the tables that the client may not read. It also switches the transaction
+/// to UTF-8, which the undo record uses.
 const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'), \
     CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
     ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
@@ -32,7 +32,7 @@ const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'),
     AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
 
 impl LocalCommit<'_> {
-    /// Adds to the branch what was changed in tables where no statement told of it.
+    /// Adds the uncaptured changes to the branch.
     pub async fn search(&mut self, branch: &mut Branch, after: &mut AfterImages) -> Result<(), CommitError> {
         if branch.uncaptured.is_empty() {
             return Ok(());
@@ -51,7 +51,7 @@ impl LocalCommit<'_> {
         for (entry, table) in entries.iter().zip(&tables) {
             let held = match backend.held(table).await {
                 Err(error) if error.is_lock_wait() => {
-                    let why = "it is locked as a whole, by LOCK TABLE or the like".to_owned();
+                    let why = "it has a table lock, for example from LOCK TABLE".to_owned();
                     return Err(CommitError::Unsearchable(entry.name.clone(), why));
                 }
                 held => held.map_err(CommitError::Backend)?,
@@ -85,7 +85,8 @@ impl LocalCommit<'_> {
         Ok(())
     }
 
-    /// Can what it sees in these tables be told from what others do, and may it see that? An error would end it.
+    /// Checks the isolation level and the privileges first, since a failing query would abort the
+    /// transaction.
     async fn check_searchable(&mut self, entries: &[Arc<Entry>]) -> Result<(), CommitError> {
         let oids: Vec<String> =
             entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string())).collect();
@@ -97,13 +98,16 @@ impl LocalCommit<'_> {
         let why = match closed {
             Some(closed) => format!("the account may not read {closed}"),
             None if isolation == "read committed" => return Ok(()),
-            None => format!("at isolation level {isolation} they cannot be told from those of others"),
+            None => format!(
+                "at isolation level {isolation} they cannot be distinguished from other transactions' \
+                 changes"
+            ),
         };
         let name = entries.first().map_or_else(String::new, |e| e.name.clone());
         Err(CommitError::Unsearchable(name, why))
     }
 
-    /// Asks the local transaction, in one go.
+    /// Runs queries in the client's transaction, in one round trip.
     pub async fn run_queries(
         &mut self,
         questions: &[InternalQuery],
@@ -129,24 +133,24 @@ impl LocalCommit<'_> {
         if let Some((error, _)) = ran.error {
             let names: Vec<&str> = entries.iter().map(|e| e.name.as_str()).collect();
             let said = crate::wire::postgres::Fault::read(error.body());
-            // Timeouts, cancels, and what is to be tried again.
+            // Pass on retryable errors, timeouts and cancels.
             if ["40", "55", "57"].iter().any(|class| said.state.starts_with(class)) {
                 return Err(CommitError::Database(ServerError { code: 0, payload: error.frame }));
             }
-            let why = format!("they cannot be looked for: {} ({})", said.message, said.state);
+            let why = format!("the search for them failed: {} ({})", said.message, said.state);
             return Err(CommitError::Unsupported(names.join(", "), why));
         }
         Ok(ran.kept)
     }
 }
 
-/// The tables and partitions that were written under the names to search.
+/// The tables and partitions to search.
 async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>, CommitError> {
     let mut entries = Vec::new();
     for (oid, name) in branch.written.iter().filter(|(_, name)| branch.uncaptured.contains(*name)) {
         let refused = |why: &str| CommitError::Unsearchable(name.clone(), why.to_owned());
         let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
-        let entry = entry.ok_or_else(|| refused("it is gone"))?;
+        let entry = entry.ok_or_else(|| refused("it was dropped"))?;
         protectable(&entry).map_err(|why| refused(&why))?;
         entries.push(entry);
     }
@@ -171,7 +175,7 @@ async fn rows(
     records.iter().map(|record| layout.decode(table, record, &folds).ok_or_else(changed)).collect()
 }
 
-/// The values of an only row; None when one is NULL.
+/// The values of a single row. `None` if one is NULL.
 fn texts(answer: Answer) -> Option<Vec<String>> {
     let values = answer.into_iter().next()?;
     values.into_iter().map(|value| String::from_utf8(value?).ok()).collect()

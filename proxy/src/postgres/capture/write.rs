@@ -1,5 +1,5 @@
-//! A write inside a global transaction: run with three more columns in its RETURNING clause, which tell the table meant,
-//! the table or partition of each row, and the row.
+//! Runs a write or locking read with extra result columns: the named table, each row's table or partition,
+//! the row, and its old version if the server provides it.
 
 use super::counters::{Counters, Counts, disproved, uncounted};
 use crate::{
@@ -29,41 +29,41 @@ const UNDEFINED_FUNCTION: &str = "42883";
 /// feature_not_supported
 const NOT_SUPPORTED: &str = "0A000";
 
-/// How the client asked for a write.
+/// How the client requested a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
-    /// By a simple Query: it awaits a description of the rows.
+    /// By a simple Query, which expects a RowDescription.
     Query,
-    /// By Execute, for so many rows at most; 0 is all.
+    /// By Execute.
     Execute {
-        /// Rows.
+        /// The row limit, or 0 for all rows.
         most: usize,
     },
 }
 
-/// A write that was sent and whose rows are not in the branch yet.
+/// A queued write whose rows have not been captured yet.
 #[derive(Debug)]
 pub struct Running {
     pub statement: Arc<Prepared>,
     /// The client's portal.
     pub portal: Vec<u8>,
-    /// The tables of which only keys are told.
+    /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
 }
 
-/// A write or a locking read as we run it.
+/// A write or locking read with the proxy's extra columns.
 pub struct Rewritten {
-    /// The client's.
+    /// The client's statement.
     pub prepared: Arc<Prepared>,
-    /// With formats for our columns too.
+    /// The client's Bind, with formats for the extra columns.
     pub bind: Bind,
     sql: String,
     entries: Vec<Option<Arc<Entry>>>,
-    /// So many rows the client wants now; 0 is all.
+    /// The row limit of this Execute, or 0 for all rows.
     most: usize,
-    /// It is a read that locks rows of so many tables; 0: a write.
+    /// The number of tables of a locking read, or 0 for a write.
     reads: usize,
-    /// It came by a simple Query.
+    /// It came in a simple Query.
     simple: bool,
 }
 
@@ -77,12 +77,12 @@ impl Running {
 }
 
 impl Session {
-    /// RETURNING tells what a row was before, from PostgreSQL 18 on.
+    /// RETURNING can return old rows from PostgreSQL 18 on.
     fn returns_old(&self) -> bool {
         self.settings.major() >= 18
     }
 
-    /// Gathers a write.
+    /// Rewrites and queues a write or locking read.
     pub async fn write(&mut self, prepared: &Arc<Prepared>, bind: &Bind, asked: Asked) -> Result<(), End> {
         if let Some(why) = self.state.ended.clone() {
             return self.refuse(&why).await;
@@ -113,7 +113,8 @@ impl Session {
         }
         let mut results = bind.results.clone();
         if results.len() > 1 {
-            // One format per column of the client's; ours are text in any format.
+            // The client gave one format per column. The extra columns are text, which is the same in both
+            // formats.
             results.extend(vec![0; super::columns::ADDED_COLUMNS * reads.max(1)]);
         }
         self.pipeline.most = self.checks_local_writes().then_some(self.resource.max_rows);
@@ -128,7 +129,7 @@ impl Session {
             _ => prepared.text.clone(),
         };
         let most = match asked {
-            // Without rows for the client it runs to its end at once.
+            // A write without RETURNING ignores the row limit.
             Asked::Execute { most } if returns => most,
             Asked::Execute { .. } | Asked::Query => 0,
         };
@@ -142,7 +143,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gathers the messages of a write or a locking read; a savepoint of ours stands before it, if it has a name.
+    /// Queues the messages of a rewritten statement, after a savepoint if one is named.
     pub fn queue_write(&mut self, write: &Rewritten, savepoint: Option<&str>) {
         let Rewritten { prepared, bind, sql, entries, most, reads, simple } = write;
         let (simple, reads) = (*simple, *reads);
@@ -151,14 +152,14 @@ impl Session {
             self.begin_counting();
         }
         if calls {
-            // What its functions write only the counts tell.
+            // Only the counters reveal what its functions write.
             self.writes.counters.rely();
         }
         if let Some(name) = savepoint {
             self.queue_statement(&format!("SAVEPOINT {name}"));
         }
         let name = self.server.own_name();
-        // A statement that the client keeps is kept by us too.
+        // The rewritten form of a named statement stays prepared too.
         let kept = !simple && !bind.statement.is_empty();
         let name = if simple { String::new() } else { name };
         let (statement, new) = match (simple, kept) {
@@ -166,7 +167,7 @@ impl Session {
             (false, true) => self.statements.own(&bind.statement, &name, sql),
             (false, false) => (name.clone(), true),
         };
-        // One that was spelled otherwise.
+        // Close statements whose rewritten text has changed.
         for stale in self.statements.stale() {
             self.pipeline.close(b'S', &stale);
         }
@@ -174,10 +175,11 @@ impl Session {
             self.pipeline.close(b'S', QUERY);
         }
         if new {
-            // What the server says of our re-spelling of the client's statement is for the client, unless it has said it already.
+            // The client gets errors from the rewritten statement, and notices unless its own Parse already
+            // produced them.
             let mut action = if simple { ReplyAction::DropUnlessSaid } else { ReplyAction::DropUnlessError };
             if simple && reads > 0 {
-                // Our columns are not at its end: of its errors it tells itself, with their places.
+                // The extra columns shift error positions, so the original text is parsed first.
                 self.pipeline.parse(QUERY, &prepared.text, &[], action);
                 self.pipeline.close(b'S', QUERY);
                 action = ReplyAction::DropUnlessError;
@@ -192,8 +194,8 @@ impl Session {
         if simple {
             self.pipeline.describe(&name, capture.clone());
         }
-        // A write runs to its end at once, a read locks no more rows than are asked for.
-        // One that passes over rows of others can do so only as a whole, or for its first row.
+        // A write runs to completion, and a read locks only the rows requested. SKIP LOCKED can be repeated
+        // only for the whole result or its first row.
         let skips = matches!(prepared.class(), Class::Locking(Some(locking)) if locking.skips);
         let some = reads > 0 && *most > 0 && (!skips || *most == 1);
         self.pipeline.execute_some(&name, if some { *most } else { 0 }, capture);
@@ -211,7 +213,7 @@ impl Session {
         self.writes.running.push(Running { statement, portal: bind.portal.clone(), entries });
     }
 
-    /// Takes in what came of running: errors, rows of writes, counts.
+    /// Processes the result of a pipeline run: errors, captured rows and counters.
     pub async fn process_results(&mut self, mut ran: RunResult) -> Result<(), End> {
         self.observe(&mut ran);
         let RunResult { kept, seen, overflow, writes, error, last_complete, .. } = ran;
@@ -241,7 +243,7 @@ impl Session {
         if error.is_some() {
             self.skip_locked.give_up();
         }
-        // The first counts of a local transaction stand before its statements, all others behind.
+        // The baseline precedes the transaction's statements. All other counts follow them.
         if !begun && let Some(rows) = kept.next() {
             if let Err(what) = self.note_lock_wait(&rows)
                 && error.is_none()
@@ -251,7 +253,7 @@ impl Session {
             }
             match Counters::read_baseline(&rows) {
                 Some(counts) => self.writes.counters.begin(counts),
-                // What statements tell is checked; nothing is refused.
+                // Local writes are never refused. Only the returned rows are checked.
                 None if self.checks_local_writes() => self.writes.counters.begin(Counts::new()),
                 None if error.is_none() => return self.uncountable().await,
                 None => {}
@@ -269,7 +271,7 @@ impl Session {
         }
         self.writes.running.clear();
         if let Some((error, own)) = error {
-            // Where the client has said COMMIT, a question of ours that fails has stopped it.
+            // A failed internal query has made the server skip the client's COMMIT.
             self.state.refused |= !own;
             let fault = crate::wire::postgres::Fault::read(error.body());
             let told = ["57", "XX", "40P01"].iter().any(|state| fault.state.starts_with(state));
@@ -296,7 +298,7 @@ impl Session {
                 self.reply.error(&ClientError::unsupported(&Unsupported::new(refused)));
             }
             if !own && told {
-                // The client cancelled, or there was a deadlock, or the server is ending, or in no state to answer anybody.
+                // A cancel, deadlock, shutdown or internal server error is the client's to see.
                 self.reply.bytes.extend(&error.frame);
             } else if !own {
                 if let Some(table) = disproved(&fault.message) {
@@ -311,7 +313,8 @@ impl Session {
                     (self.state.skipping, self.state.refused) = (true, true);
                     return Ok(());
                 }
-                let what = format!("a question of the proxy failed: {} ({})", fault.message, fault.state);
+                let what =
+                    format!("an internal query of the proxy failed: {} ({})", fault.message, fault.state);
                 self.writes.counters.forget_statement();
                 self.reply.error(&ClientError::internal(&what));
             }
@@ -332,7 +335,7 @@ impl Session {
         Ok(())
     }
 
-    /// Would these be too many rows?
+    /// Fails if `more` rows would exceed `max_rows`.
     pub fn check_row_limit(&self, more: usize) -> Result<(), ClientError> {
         let most = self.resource.max_rows;
         let rows = self.writes.branch.as_ref().map_or(0, |b| b.rows().saturating_add(b.counted));
@@ -343,7 +346,8 @@ impl Session {
         Err(ClientError::too_large(&what))
     }
 
-    /// The rows of writes become changes of the branch. An error stands where the write's result began.
+    /// Adds the returned rows to the branch. An error comes with the offset at which that write's result
+    /// starts.
     async fn capture_rows(
         &mut self,
         writes: &[(usize, usize, u64)],
@@ -367,7 +371,7 @@ impl Session {
                     .await
                     .map_err(|failure| (*at, failure))?;
                 if self.skip_locked.met.is_some() {
-                    // Others hold some of them: none is given.
+                    // Some rows are locked globally, so none are returned from this run.
                     self.reply.bytes.truncate(*at);
                     self.reply.complete = self.reply.complete.filter(|complete| complete < at);
                 }
@@ -378,7 +382,7 @@ impl Session {
             if let Some(overflow) = overflow.remove(number) {
                 self.record_overflow(verb.0, &overflow).await.map_err(|failure| (*at, failure))?;
             } else if rows.len() as u64 != *counted {
-                let what = format!("{} rows were told of {counted} that were written", rows.len());
+                let what = format!("{} of {counted} written rows were captured", rows.len());
                 return Err((*at, ClientError::internal(&what)));
             }
             if self.checks_local_writes() {
@@ -392,7 +396,7 @@ impl Session {
     }
 }
 
-/// Counts that are off would prove nothing.
+/// Without the counters, capture cannot be proven complete.
 pub const UNCOUNTED: &str = "a session whose track_counts is off";
-/// Why a table of ours cannot be there.
-pub const NOT_KEPT: &str = "it is a temporary table, or was made in this transaction";
+/// Why the service account may not see a table.
+pub const NOT_KEPT: &str = "it is a temporary table, or was created in this transaction";

@@ -1,6 +1,7 @@
-//! Statements outside global transactions that empty tables, take them away or give them another shape: an undo would not
-//! find its rows there. They are run, and at their commit, while the database holds their table locks, the coordinator is
-//! asked whether a global transaction holds a row of these tables; nobody can come to write one meanwhile.
+//! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
+//!
+//! The statement runs, and its tables are checked for global locks at commit. The transaction holds their
+//! table locks then, so nobody can write them in between.
 
 use crate::{
     backend::Tables,
@@ -17,10 +18,13 @@ use crate::{
 };
 use atone_undo_log::postgres::tokens;
 
-/// Tables that nobody else can use until this local transaction ends, whatever has locked them so: cascades, partitions; those that it has
-/// named to give them triggers, unique indexes or foreign keys; and those that new foreign keys refer to, to which nobody can write.
-/// They are told by their names alone, of whatever schema: the session may not look into that any more. What a routine has
-/// made is told by being no older than the local transaction.
+/// The tables that this transaction's DDL affects:
+///
+/// `alone`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
+/// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
+///
+/// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
+/// by a routine are recognized by the age of their catalog rows.
 const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'alone' \
     WHEN n.named THEN 'named' ELSE 'referred' END \
     FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
@@ -31,16 +35,16 @@ const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'Acc
     WHERE l.locktype = 'relation' AND l.pid = pg_catalog.pg_backend_pid() \
     AND (l.mode IN ('AccessExclusiveLock', 'ShareRowExclusiveLock') OR l.mode = 'ShareLock' AND n.named) AND l.granted AND l.relation >= 16384";
 
-/// The numbers of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
+/// The OIDs of pg_attribute, pg_class, pg_constraint, pg_inherits, pg_rewrite and pg_trigger.
 const DEFINITIONS: [u32; 6] = [1249, 1259, 2606, 2611, 2618, 2620];
 
-/// Does this statement make something new that refers to other tables?
+/// Whether it creates something that references other tables.
 pub fn links(text: &str) -> bool {
     let says = |word: &str| mentions(text.as_bytes(), word.as_bytes());
     first_word(text.as_bytes()).eq_ignore_ascii_case(b"CREATE") && says("REFERENCES")
 }
 
-/// May this statement empty, drop or reshape tables? Not those that commit by themselves on their way.
+/// Whether it may truncate, drop or alter tables. CONCURRENTLY is excluded, since it commits internally.
 pub fn takes_tables(text: &str) -> bool {
     let sql = text.as_bytes();
     let Ok(tokens) = tokens(sql, true).or_else(|_| tokens(sql, false)) else { return false };
@@ -56,7 +60,7 @@ pub fn takes_tables(text: &str) -> bool {
     takes && !tokens.iter().any(|token| token.is_word(sql, "CONCURRENTLY"))
 }
 
-/// The name of the table that a statement gives a trigger, a unique index, or another shape.
+/// The table that a statement alters or gives a trigger or unique index.
 fn named(text: &str) -> Option<String> {
     let sql = text.as_bytes();
     let all = tokens(sql, true).or_else(|_| tokens(sql, false)).ok()?;
@@ -82,20 +86,20 @@ fn named(text: &str) -> Option<String> {
 }
 
 impl Session {
-    /// A statement outside global transactions that our reading does not understand, or that defines things. Never refused;
-    /// if it may write rows, the counts tell which tables to ask about.
+    /// Runs local DDL or a statement that the proxy cannot parse. It is never refused. If it may write, the
+    /// counters show which tables to check.
     pub async fn run_unparsed(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
         if sets_savepoint(text) {
             self.mark(frame).await?;
             self.send().await?;
             if let Some(branch) = &mut self.writes.branch {
-                // No ROLLBACK TO tells any more which of their rows it takes back.
+                // With an unknown savepoint name, a later ROLLBACK TO may undo any of these rows.
                 branch.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
             }
             return Ok(());
         }
         let (takes, links) = (takes_tables(text), links(text));
-        // The triggers of a TRUNCATE may write, and so may what fills or checks a column.
+        // TRUNCATE triggers, column defaults and checks may write.
         if counts(text) || takes {
             let word = first_word(text.as_bytes());
             self.rely_on_counts(word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
@@ -112,14 +116,15 @@ impl Session {
         Ok(())
     }
 
-    /// The counts tell that this table of the catalogue was written: by DDL within a routine, perhaps.
+    /// The counters show a write to this system catalog, perhaps by DDL in a routine.
     pub fn catalog_written(&mut self, oid: u32) {
         if DEFINITIONS.contains(&oid) {
             self.writes.open_branch().takes_tables = true;
         }
     }
 
-    /// The server is ready. Once a definition is committed, other sessions are not to wait for the catalogue to be asked again by itself.
+    /// Clears the catalog cache once DDL has committed, so that other sessions need not wait for it to
+    /// expire.
     pub fn defined(&mut self) {
         if self.state.status == IDLE
             && std::mem::take(&mut self.targets.defines)
@@ -132,8 +137,8 @@ impl Session {
 }
 
 impl LocalCommit<'_> {
-    /// Waits until no global transaction holds a row of the tables that this local transaction has taken, nor the existence of one
-    /// that new foreign keys may refer to.
+    /// Waits until no global transaction holds a row of the affected tables, or a row that a new foreign key
+    /// may reference.
     pub async fn check_tables(&mut self, named: &[String]) -> Result<(), CommitError> {
         let rows = self.run_queries(&[(TAKEN.to_owned(), vec![named.join("\n")])], &[]).await?;
         let (mut taken, mut named, mut referred) = (Vec::new(), Vec::new(), Vec::new());
@@ -148,7 +153,7 @@ impl LocalCommit<'_> {
         }
         let resource = self.session.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
-        // As they were called before: the service account does not see what is not committed.
+        // These are the old names: the service account does not see uncommitted DDL.
         let names = async |tables: &[u32]| backend.locked_as(tables).await.map_err(CommitError::Backend);
         let (named, wait) = (names(&named).await?, self.session.lock_wait());
         self.session.await_holders(named, wait).await?;

@@ -1,8 +1,8 @@
-//! Statements outside global transactions that cannot be asked about at their end: procedures that commit by themselves, functions that
-//! the protocol calls by their number or the COMMIT runs for a cursor, and DDL that changes tables without locking them. They run behind a fence (`crate::isolation::fence`), up
-//! to the end of their local transaction.
+//! Local statements that cannot be checked at commit, and so run behind a fence (`crate::isolation::fence`)
+//! until their transaction ends: procedures that commit, FunctionCall messages, cursors WITH HOLD, and DDL
+//! that changes tables without locking them.
 //!
-//! What is done CONCURRENTLY only waits for those who hold rows when it begins: it is there so that others may go on writing.
+//! CONCURRENTLY only waits for the current lock holders, because its purpose is to let others keep writing.
 
 use super::local_writes::FIRST_USER_OID;
 use crate::{
@@ -31,24 +31,24 @@ pub const PATH: &str = "SHOW search_path";
 #[derive(Default)]
 pub struct Fences {
     pub standing: Vec<(Reach, Fence)>,
-    /// So many of them are of statements that have succeeded.
+    /// How many belong to statements that have succeeded.
     succeeded: usize,
-    /// Its search path, if nothing was run since it was asked for.
+    /// The search path, if nothing has run since it was queried.
     path: Option<String>,
 }
 
-/// What a statement needs.
+/// The protection that a statement needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     Fence(Follow),
-    /// A fence, whether it commits or not.
+    /// A fence, whether or not it commits.
     Call,
-    /// The same if it is known to write: the query of a cursor WITH HOLD is run within the COMMIT.
+    /// A fence if it is known to write. The query of a cursor WITH HOLD runs inside the COMMIT.
     Cursor,
     Wait,
 }
 
-/// What each statement of a text needs; a procedure only if it commits.
+/// What each statement of a query needs. A procedure is fenced only if it commits.
 fn needs(text: &[u8]) -> Vec<Need> {
     let begins = |word: &&str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
     let anywhere = || mentions(text, b"ALTER") || mentions(text, b"DECLARE");
@@ -58,13 +58,13 @@ fn needs(text: &[u8]) -> Vec<Need> {
     let parts = split(text, true).or_else(|_| split(text, false)).unwrap_or_default();
     let mut needs: Vec<Need> = parts.iter().filter_map(|part| need(&text[part.clone()])).collect();
     needs.extend(parts.iter().flat_map(|part| within_block(&text[part.clone()])));
-    // Several are a block to the server, in which nothing commits.
+    // A multi-statement query is an implicit block, in which nothing can commit.
     needs.retain(|need| parts.len() == 1 || *need != Need::Fence(Follow::Writes));
     needs.dedup();
     needs
 }
 
-/// What the ALTERs in a DO need, where migrations have them behind an IF.
+/// What the ALTER statements in a DO block need. Migrations often put them inside an IF.
 fn within_block(sql: &[u8]) -> Vec<Need> {
     if !first_word(sql).eq_ignore_ascii_case(b"DO") {
         return Vec::new();
@@ -95,13 +95,13 @@ fn need(sql: &[u8]) -> Option<Need> {
     })
 }
 
-/// The answer to [`PATH`].
+/// Reads the result of [`PATH`].
 fn told(ran: &mut RunResult) -> Option<String> {
     let path = std::mem::take(&mut ran.kept).into_iter().flatten().flatten().flatten().next()?;
     String::from_utf8(path).ok()
 }
 
-/// What may be names in a statement: the strings that a procedure is given are none.
+/// The text to search for names. The string arguments of a CALL are left out.
 fn naming(text: &[u8]) -> String {
     let calls = first_word(text).eq_ignore_ascii_case(b"CALL") && !text.contains(&b'\\');
     let Some(all) = tokens(text, true).ok().filter(|_| calls) else {
@@ -113,7 +113,7 @@ fn naming(text: &[u8]) -> String {
 }
 
 impl Session {
-    /// Puts up what the statements of a Query or Bind need. True: they are not to run.
+    /// Raises the fences for a Query or Bind. Returns true if the message must not run.
     pub async fn raise_fences(&mut self, message: &Message) -> Result<bool, End> {
         let tag = message.tag;
         if matches!(tag, b'E' | b'S' | b'Q') {
@@ -137,11 +137,11 @@ impl Session {
                 return Ok(true);
             }
         }
-        // What was gathered before it may have failed meanwhile.
+        // The queued messages may have failed meanwhile.
         Ok(self.state.skipping)
     }
 
-    /// The same of a FunctionCall. Most are of the server's own functions, for large objects.
+    /// Like [`Self::raise_fences`], for a FunctionCall. Most are built-in large-object functions.
     async fn fence_call(&mut self, message: &Message) -> Result<bool, End> {
         let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
         let resource = self.resource.clone();
@@ -157,7 +157,8 @@ impl Session {
         self.on_sync().await.map(|()| true)
     }
 
-    /// Of a statement that is only prepared, and not about to `run`, the search path is asked for while it can be.
+    /// Raises one fence. For a statement that is only being parsed and will not `run` yet, it just queries
+    /// the search path.
     async fn fence(&mut self, need: Need, text: &str, run: bool) -> Result<Result<(), ClientError>, End> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres().filter(|_| !self.state.failed()) else {
@@ -186,7 +187,7 @@ impl Session {
             Err(error) => return Ok(Err(ClientError::backend(&error))),
         };
         if procedure && self.writes.may_have_written() {
-            // It commits what was written before it in its pipeline.
+            // The procedure also commits the earlier writes of its pipeline.
             self.check_counters().await?;
             if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.writes.branch) {
                 branch.tables.iter().for_each(|entry| tables.whole(entry));
@@ -211,7 +212,8 @@ impl Session {
         Ok(free.map_err(|error| ClientError::local_write_check(&error)))
     }
 
-    /// With a Sync of its own, since such statements do not run behind another in a pipeline: so only where that ends nothing.
+    /// Queries the search path with its own Sync, because these statements must be first in their pipeline.
+    /// So it runs only where a Sync ends nothing.
     async fn query_search_path(&mut self) -> Result<(), End> {
         let begun = self.state.unsynced || self.state.pipelined() || self.skip_locked.bound_unseen;
         if self.reads.ended && !begun && self.pipeline.is_empty() {
@@ -220,7 +222,8 @@ impl Session {
         Ok(())
     }
 
-    /// The same within a pipeline. From 18 on nothing could commit behind the question, but the server tells it at each Sync.
+    /// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the
+    /// server reports the value at each Sync.
     async fn path_within(&mut self) -> Result<Option<String>, End> {
         if self.settings.major() >= 18 {
             return Ok(self.settings.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
@@ -236,8 +239,8 @@ impl Session {
         Ok(path)
     }
 
-    /// The client has been told that the server is ready: if its local transaction is over, so are its fences; if it has failed,
-    /// those of its last statements.
+    /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if
+    /// it has failed.
     pub async fn lift_fences(&mut self) {
         let Fences { standing, succeeded, .. } = &mut self.fences;
         *succeeded = match self.state.status {
@@ -251,7 +254,8 @@ impl Session {
         }
     }
 
-    /// The session ends. A statement goes on without its client, and keeps its fence.
+    /// Closes the server connection. A fenced statement keeps running without its client, so it is awaited
+    /// first.
     pub async fn leave_database(&mut self) {
         match self.fences.standing.is_empty() {
             true => self.server.packets.close().await,

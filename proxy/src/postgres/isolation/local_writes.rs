@@ -1,8 +1,10 @@
-//! Local transactions outside global ones that write: before they commit, the coordinator is asked whether somebody holds a
-//! global lock on a row of theirs, while they hold its row lock in the database. So nobody can come to hold one afterwards.
+//! Local writes: transactions that write outside any global transaction.
 //!
-//! Their writes are captured as those of a branch are, but only keys are kept, and nothing is registered. What cannot be
-//! captured is never refused here: then no key of the table may be locked, or the keys are looked for (`search`).
+//! Before such a transaction commits, the coordinator is asked whether one of its rows has a global lock. The
+//! session holds the row locks during the check, so no global transaction can lock the rows afterwards.
+//!
+//! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: its
+//! whole table is checked, or its keys are searched for.
 
 use super::ddl::{links, takes_tables};
 use crate::{
@@ -32,25 +34,25 @@ use std::{
     time::Duration,
 };
 
-/// What comes with the server has smaller numbers.
+/// Built-in objects have smaller OIDs.
 pub const FIRST_USER_OID: u32 = 16_384;
 
 impl Session {
-    /// In no global transaction, and what it writes is checked.
+    /// Whether the session is outside a global transaction and its writes are checked.
     pub fn checks_local_writes(&self) -> bool {
         self.settings.checks_writes && !self.binding.is_bound()
     }
 
-    /// Writes are captured, for whatever end.
+    /// Whether writes are captured, for a branch or for the lock check.
     pub fn captures(&self) -> bool {
         self.settings.checks_writes || self.binding.is_bound()
     }
 
-    /// Must a simple Query of these statements be run by us? Otherwise it is passed on as it came.
+    /// Whether the proxy must run these statements of a simple Query itself, instead of relaying it.
     pub fn needs_interception(&self, statements: &[Arc<Prepared>]) -> bool {
         let up = self.writes.may_have_written();
         if up && !self.state.block {
-            // It ends the implicit local transaction of the pipeline that it stands in; not so a read that is a part of it.
+            // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
             let read = matches!(statements, [one] if *one.class() == Class::Read);
             return !(read && self.goes_on());
         }
@@ -81,7 +83,7 @@ impl Session {
         statements.iter().any(one)
     }
 
-    /// May anything wait for the commit?
+    /// Whether the database has deferrable triggers.
     pub async fn may_defer(&self) -> bool {
         let resource = self.resource.clone();
         match resource.backend.postgres() {
@@ -90,7 +92,7 @@ impl Session {
         }
     }
 
-    /// The rows that a write left: their keys are kept.
+    /// Records the keys of the rows that a write returned.
     pub async fn record_keys(
         &mut self,
         verb: Verb,
@@ -109,7 +111,7 @@ impl Session {
             return Ok(());
         };
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
-            // Without keys no row of it is ever locked, unless it had some a moment ago.
+            // A table without a key has no global locks, unless it had a key until recently.
             self.whole_table(meant, &entry, gone);
             return Ok(());
         };
@@ -136,7 +138,7 @@ impl Session {
             match key_of(&row.row) {
                 Some(now) => keys.push((now, old)),
                 None => {
-                    // Its schema was changed a moment ago.
+                    // The table was just altered.
                     self.whole_table(meant, &entry, gone);
                     return Ok(());
                 }
@@ -163,21 +165,22 @@ impl Session {
             let at = branch.table(&entry);
             branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
             if std::mem::take(&mut branch.relinked) {
-                // What its rows referred to before is not told.
+                // The rows' previous references are unknown.
                 self.whole_table(meant, &entry, gone);
             }
         }
         Ok(())
     }
 
-    /// A write has told of nothing that matters; its triggers and functions may have written all the same.
+    /// A write returned nothing relevant, but its triggers and functions may have written.
     fn rely_if_counted(&mut self) {
         if self.writes.counters.known() {
             self.writes.counters.rely();
         }
     }
 
-    /// What is needed to tell the keys of these rows; all that unique indexes hold only where they were `written`.
+    /// What is needed to compute these rows' lock keys. Expression index values are included only if the rows
+    /// were `written`.
     pub async fn folds_of<'r>(
         &self,
         requested: &[Arc<Entry>],
@@ -189,13 +192,12 @@ impl Session {
         let records: Vec<&[u8]> = rows.flat_map(CapturedRow::records).collect();
         match known(requested, entry) {
             (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
-            // They came with the rows.
+            // The index values came with the rows.
             (entry, _) => backend.folds(entry, &records).await,
         }
     }
 
-    /// The tables that a statement names, where only keys of their rows are asked for: what a local transaction outside global
-    /// ones needs.
+    /// The catalog entries of a local statement's tables, for which only key columns will be returned.
     pub async fn targets_of(&self, prepared: &Prepared) -> Vec<Option<Arc<Entry>>> {
         let resource = self.resource.clone();
         let (Some(backend), true) = (resource.backend.postgres(), self.checks_local_writes()) else {
@@ -218,15 +220,15 @@ impl Session {
         entries
     }
 
-    /// Does this write of a local transaction outside global ones surely do nothing but what it tells? Then the counts need not
-    /// be asked, which costs more than most writes.
+    /// Whether a local write definitely changes only the rows that it returns. The counters, which cost more
+    /// than most writes, are then skipped.
     pub fn returns_all_changes(&self, prepared: &Prepared, targets: &[Option<Arc<Entry>>]) -> bool {
         let Class::Write(_) = prepared.class() else { return false };
         let alone = matches!(targets, [Some(entry)] if entry.alone && entry.layout.is_some());
         self.checks_local_writes() && alone && !prepared.calls() && !self.targets.sets_lock_wait
     }
 
-    /// A planted bug: what is asked before a write runs, when its rows are not known yet.
+    /// A planted bug: checks before the write has locked its rows.
     pub async fn check_early(&mut self, targets: &[Option<Arc<Entry>>]) -> Result<(), ClientError> {
         let tables = targets.iter().flatten().map(|entry| entry.name.clone()).collect();
         self.await_free(LockRequest::tables(Tables::only(tables)), self.lock_wait()).await?;
@@ -234,7 +236,7 @@ impl Session {
         Ok(())
     }
 
-    /// More rows were written than are kept, of these tables.
+    /// Marks tables as wholly written, because more rows were returned than are kept.
     pub async fn record_overflow(
         &mut self,
         verb: Verb,
@@ -249,7 +251,7 @@ impl Session {
         Ok(())
     }
 
-    /// The counts tell of rows that no statement told of.
+    /// Marks a table in which the counters show uncaptured changes.
     pub async fn record_uncaptured(&mut self, uncaptured: &UncapturedChange) -> Result<(), ClientError> {
         if uncaptured.oid < FIRST_USER_OID {
             self.catalog_written(uncaptured.oid);
@@ -261,7 +263,8 @@ impl Session {
         Ok(())
     }
 
-    /// None: temporary, or made in this local transaction, and so nobody else's, whatever its rows may refer to.
+    /// A table's catalog entry. `None`: it is temporary or new in this transaction, so no other session can
+    /// use it.
     async fn shared_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(None) };
@@ -272,7 +275,7 @@ impl Session {
         Ok(entry)
     }
 
-    /// Any row of it was written. If rows only went (`gone`), none refers to others now.
+    /// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
     fn whole_table(&mut self, oid: u32, entry: &Entry, gone: bool) {
         let branch = self.writes.open_branch();
         branch.written.insert(oid, entry.name.clone());
@@ -282,13 +285,13 @@ impl Session {
         }
     }
 
-    /// Ends a guarded local transaction, as `settle` does one of a global transaction.
+    /// Checks and commits a local transaction outside any global one.
     pub async fn commit_checked(
         &mut self,
         mut branch: Branch,
         commit: Option<&[u8]>,
     ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
-        // From here to the end a request to cancel would meet statements of ours.
+        // From here on a cancel request would hit the proxy's own statements.
         let _ours = self.server.cancellable.ours().await;
         let mut local_commit = LocalCommit { session: self, commit };
         let settled = match local_commit.check(&mut branch).await {
@@ -302,7 +305,7 @@ impl Session {
                 }
             },
             Err(error) => {
-                // What prepares the COMMIT is answered before it is refused.
+                // The COMMIT's Parse and Bind get their replies before the error.
                 let mut messages = Vec::new();
                 let mut queued = local_commit.session.pipeline.split();
                 let prepared = local_commit.run(&mut queued, &mut messages).await;
@@ -317,14 +320,13 @@ impl Session {
     }
 }
 
-/// What tells the keys of a table's rows, if it has any; all that its unique indexes hold only where rows are written.
+/// The expressions that return a table's keys. Expression index values are included only for `written` rows.
 pub fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
     let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return KeyParts::default() };
     layout.key_parts(table, written.then_some(&entry.index_values))
 }
 
-/// The keys of a row: of its key columns alone, if it was asked for those of one of these tables. So much of it as was asked for
-/// is there, too.
+/// Decodes a returned row. It has only key columns if its table is in `requested`.
 pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
     let (known, keys_only_mode) = known(requested, entry);
     let (Ok(table), Some(layout)) = (&known.table, &known.layout) else { return None };
@@ -334,7 +336,7 @@ pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Fo
     }
 }
 
-/// The table as it was when rows were asked for, and whether only keys were.
+/// The table's entry as it was when the statement was rewritten, and whether only keys were requested.
 fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool) {
     let number = |entry: &Entry| entry.layout.as_ref().map(|layout| layout.oid);
     let found = requested.iter().find(|requested| number(requested) == number(entry));
@@ -342,13 +344,13 @@ fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool)
 }
 
 impl LocalCommit<'_> {
-    /// Commits, together with what prepares that.
+    /// Commits, together with the queued messages.
     async fn commit_queued(&mut self) -> io::Result<CommitAttempt> {
         let queued = self.session.pipeline.split();
         self.finish(queued).await
     }
 
-    /// Waits until no global transaction holds a key of the rows written.
+    /// Waits until no global transaction holds a key of the written rows.
     async fn check(&mut self, branch: &mut Branch) -> Result<(), CommitError> {
         if planted(Bug::CheckBeforeRowLock) {
             return Ok(());
@@ -369,11 +371,11 @@ impl LocalCommit<'_> {
             Err(error) => return Err(error.into()),
         };
         if held {
-            // Some keys of the tables are locked: are they of rows that were written?
+            // Some keys of these tables are locked. Find out whether they belong to the written rows.
             let mut found = AfterImages::new();
             match self.search(branch, &mut found).await {
                 Ok(()) => {
-                    // Which tells all that statements told of these tables, and what was there before.
+                    // The search result replaces the returned rows of these tables.
                     let Branch { changes, uncaptured, tables, .. } = &mut *branch;
                     changes.retain(|change| match change {
                         Change::Left { table, .. } => !uncaptured.contains(&tables[*table].name),

@@ -1,5 +1,7 @@
-//! Reads that lock rows. Inside a global transaction they take the global locks too, FOR SHARE those that others may share;
-//! outside they see to it that nobody holds them. Rows are given to the client only then: what it reads under a lock is never undone later.
+//! Locking reads: SELECT … FOR UPDATE and FOR SHARE.
+//!
+//! In a global transaction they take global locks. Outside one they wait until their rows have none. Only
+//! then does the client get the rows, so what it reads under a lock is never undone.
 
 use super::{
     local_writes::keys_of,
@@ -22,8 +24,8 @@ use std::{
 };
 
 impl Session {
-    /// Outside global transactions: does it give rows that it may have locked, and not tell which? Then its answer is held back
-    /// until nobody holds any row of the tables in which it has locked some (`checked`).
+    /// Whether a local statement may return locked rows that cannot be identified. Its reply is then buffered
+    /// and checked by table (see `read_committed`).
     pub fn locks_opaquely(&self, prepared: &Prepared) -> bool {
         let locks = match prepared.class() {
             Class::Locking(_) => true,
@@ -31,7 +33,7 @@ impl Session {
             Class::Counted(Counted::Execute(name)) => self.statements.locks(name),
             _ => false,
         };
-        // A procedure that commits has a fence, and could not commit behind a question.
+        // A procedure that commits has a fence instead, and could not commit after the proxy's query.
         let fenced = *prepared.class() == Class::Counted(Counted::Procedure)
             && !self.state.block
             && !self.fences.standing.is_empty();
@@ -40,7 +42,7 @@ impl Session {
             && (prepared.locks_within() && !fenced || locks && gives_rows(prepared))
     }
 
-    /// Takes in the rows that a read has locked in the database.
+    /// Checks the rows that a read has locked, and in a global transaction adds them to the branch.
     pub async fn locked_rows(
         &mut self,
         locking: &Locking,
@@ -58,7 +60,7 @@ impl Session {
         let (mut tables, mut taken) = (BTreeSet::new(), Vec::new());
         let meant: BTreeSet<u32> = rows.iter().map(|row| row.meant).collect();
         for oid in meant.iter().chain(overflow.keys()) {
-            // One that is not known is temporary, or made in this local transaction.
+            // An unknown table is temporary, or new in this transaction.
             let entry = backend.entry(*oid).await.map_err(|e| ClientError::backend(&e))?;
             let Some(entry) = entry else { continue };
             let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, overflow.contains_key(oid))
@@ -73,7 +75,7 @@ impl Session {
                 .map_err(|e| ClientError::backend(&e))?;
             for row in of_table() {
                 let captured = match row.found != row.meant && !layout.partitioned {
-                    // A table that inherits from it, with a key of its own.
+                    // An inheritance child, with its own key.
                     true => None,
                     false => keys_of(requested, &entry, &row.row, &folds),
                 };
@@ -107,12 +109,12 @@ impl Session {
                 branch.changes.push(Change::Locked { table: at, key: row.key, shared });
             }
             if !self.state.block && wanted.tables.is_empty() && locking.waits {
-                // They are registered, and waited for, before anything is given to the client.
+                // Register waits for these locks before the client gets any row.
                 return Ok(());
             }
         }
         if locking.skips {
-            // It has been asked whether they are free.
+            // The SKIP LOCKED check above has covered them.
             return Ok(());
         }
         let wait = if locking.waits { self.lock_wait() } else { Duration::ZERO };

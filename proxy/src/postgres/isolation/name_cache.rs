@@ -1,6 +1,7 @@
-//! What the name presumably means that a session writes to and has not asked about lately: what it meant to others that had come
-//! there in the same way. This is confirmed in the message of the write itself. If it is wrong the write has not run, and is run again
-//! behind the question: where it is all of its local transaction that begins anew, and within a block it goes back to a savepoint.
+//! Cache of table-name resolution, shared by sessions with the same role and `search_path`.
+//!
+//! A local write uses the cached table and confirms it in its own round trip. If the confirmation fails, the
+//! write has not run. It is retried after a real lookup, in a new implicit transaction or from a savepoint.
 
 use super::targets::plain;
 use crate::{
@@ -22,19 +23,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Names remembered at once.
 const CAPACITY: usize = 20_000;
-/// Our savepoint.
 const SAVEPOINT: &str = "\"atone presumed\"";
-/// Things of which a session has said something, remembered at once.
+/// The most settings that a name context tracks.
 const MAX_SETTINGS: usize = 32;
-/// A session that presumed something wrong asks so often before it presumes again.
+/// After a misprediction, a session does this many real lookups.
 const LOOKUPS_AFTER_MISS: u8 = 8;
 
-/// What is no plain table is looked at again after this: what is written to it the server's counts tell, whatever it has become.
+/// How long "not a plain table" is cached. A stale entry is harmless, because the counters reveal the writes.
 const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 
-/// What names meant, by how sessions had come to them, and the name.
+/// Resolutions by name context and table name.
 pub struct NameCache(Cache<(u64, String), Resolution>);
 
 impl Default for NameCache {
@@ -45,37 +44,38 @@ impl Default for NameCache {
 
 #[derive(Clone, Copy)]
 struct Resolution {
-    /// Its number, if it is a plain table.
+    /// The OID, if it is a plain table.
     number: Option<u32>,
-    /// The session said how long it waits for locks.
+    /// The session had set `atone.lock_wait`.
     waits: bool,
     asked: Instant,
 }
 
-/// How a session came to what names mean in it.
+/// A fingerprint of everything that affects name resolution in a session.
 #[derive(Default)]
 pub struct NameContext {
-    /// As it signed in.
+    /// A hash of the startup parameters.
     origin: u64,
-    /// Then, what was said last of each thing.
+    /// A hash of the last statement for each setting.
     said: LastStatements,
-    /// Some of it was said for the local transaction only: before.
+    /// The state before the transaction's SET LOCAL statements.
     before: Option<LastStatements>,
-    /// So often it will ask first.
+    /// Real lookups still due after a misprediction.
     forced_lookups: u8,
 }
 
 type LastStatements = BTreeMap<Vec<u8>, u64>;
 
-/// A write that was run by what its table presumably is.
+/// A write that ran with a predicted table, kept for a retry.
 pub enum Retry {
-    /// Of a simple Query.
+    /// From a simple Query.
     Query(Arc<Prepared>),
-    /// The Execute of a portal.
+    /// An Execute message.
     Execute(Message),
 }
 
-/// Fails unless the name is what it was, and nothing is said of waiting (`$3`: or something was heard of that before).
+/// Fails unless the name resolves to the predicted plain table, and `atone.lock_wait` is unset or already
+/// known (`$3`).
 const CONFIRMED: &str = concat!(
     "SELECT CASE WHEN ",
     plain!(),
@@ -91,7 +91,7 @@ fn hashed(what: impl Hash) -> u64 {
 }
 
 impl NameContext {
-    /// That of a new session.
+    /// The context of a new session.
     pub fn from(startup: &Startup) -> Self {
         let said = ["user", "options", "search_path", "role"].map(|name| startup.get(name));
         Self { origin: hashed(said), ..Self::default() }
@@ -101,13 +101,13 @@ impl NameContext {
         hashed((self.origin, &self.said))
     }
 
-    /// This may have changed what names mean. Behind the name of a Parse it counts too.
+    /// Records a statement that may change name resolution. `text` may be a Parse body.
     pub fn record(&mut self, text: &[u8]) {
         let said = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
         let words = said.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
         let words: Vec<Vec<u8>> = words.take(8).map(<[u8]>::to_ascii_uppercase).collect();
         let is = |at: usize, word: &[u8]| words.get(at).is_some_and(|w| w == word);
-        // Which takes something back, and mostly nothing of that.
+        // A rollback rarely undoes a setting.
         if is(0, b"ROLLBACK") {
             return;
         }
@@ -126,7 +126,7 @@ impl NameContext {
         self.said.insert(thing, hashed(said));
     }
 
-    /// The local transaction is over.
+    /// Reverts the transaction-local changes.
     pub fn ended(&mut self) {
         if let Some(before) = self.before.take() {
             self.said = before;
@@ -135,7 +135,8 @@ impl NameContext {
 }
 
 impl Session {
-    /// Can a write to this name, outside global transactions, be captured as it is? Otherwise only counts tell of it.
+    /// Whether a local write to this name can be captured with RETURNING. Otherwise only the counters reveal
+    /// it.
     pub async fn is_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Result<bool, End> {
         match self.predict_plain(name, again) {
             Some(plain) => Ok(plain),
@@ -143,7 +144,8 @@ impl Session {
         }
     }
 
-    /// The same, presumably, if the write can be taken back.
+    /// Predicts [`Self::is_plain`] and queues the confirmation. `None` if nothing is cached or the write
+    /// could not be retried.
     fn predict_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Option<bool> {
         let within = self.state.block
             && !self.state.text_block
@@ -166,12 +168,12 @@ impl Session {
         let key = (self.targets.context.key(), name.to_owned());
         let resolution = self.targets.shared.0.get(&key)?;
         let Some(number) = resolution.number else {
-            // For this write alone: a read that locks rows is not checked where it goes by this.
+            // This is not stored in the session: a locking read that relied on it would go unchecked.
             return (resolution.asked.elapsed() < NON_PLAIN_TTL).then_some(false);
         };
         self.targets.sets_lock_wait |= resolution.waits;
         if !self.targets.sets_lock_wait {
-            // This is confirmed, too.
+            // The confirmation checks this too.
             self.settings.lock_wait = None;
         }
         if within {
@@ -198,7 +200,7 @@ impl Session {
         Some(true)
     }
 
-    /// What a name means was asked.
+    /// Caches the result of a real lookup.
     pub fn cache_resolution(&mut self, name: &str, number: Option<u32>, waits: bool) {
         let context = &mut self.targets.context;
         context.forced_lookups = context.forced_lookups.saturating_sub(1);
@@ -207,27 +209,27 @@ impl Session {
         all.insert(key, Resolution { number, waits, asked: Instant::now() });
     }
 
-    /// Runs what was gathered. Was something wrong presumed? Then the write is gathered again, behind the question.
+    /// Runs the queue. After a misprediction, it queues the write again and returns true.
     pub async fn flush_speculation(&mut self) -> Result<bool, End> {
         self.queue_release();
         self.send().await?;
         self.retry_if_mispredicted(false).await
     }
 
-    /// What stands before this will stay.
+    /// Queues the release of the prediction's savepoint.
     pub fn queue_release(&mut self) {
         if self.targets.savepoint && self.targets.speculative.is_some() && !self.state.skipping {
             self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
         }
     }
 
-    /// The same when all that was gathered has run, and a Sync behind it or not (`synced`).
+    /// Like [`Self::flush_speculation`], once the queue has run. `synced`: a Sync followed it.
     pub async fn retry_if_mispredicted(&mut self, synced: bool) -> Result<bool, End> {
         let wrong = std::mem::take(&mut self.targets.wrong);
         let savepoint = std::mem::take(&mut self.targets.savepoint);
         let Some(again) = self.targets.speculative.take() else { return Ok(false) };
         if self.state.skipping {
-            // What met an error may not have been confirmed.
+            // After an error the prediction may be unconfirmed.
             self.targets.clear();
         }
         if wrong {
@@ -235,7 +237,7 @@ impl Session {
             (self.state.skipping, self.state.refused) = (false, false);
             if savepoint {
                 if !synced {
-                    // The server passes over all that comes before one, which ends nothing here.
+                    // The server skips everything until a Sync, which does not end the block.
                     self.pipeline.sync(ReplyAction::Drop);
                 }
                 self.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));

@@ -1,12 +1,14 @@
-//! Plain reads under `atone.isolation = 'read_committed'`: their rows are held back until the coordinator has said that nobody
-//! who wrote the tables is undecided, and read again if somebody has been undone meanwhile.
+//! Plain reads under `atone.isolation = 'read_committed'`.
 //!
-//! Which tables those are the server tells by the locks that the session holds on them behind the read, whatever stood between:
-//! views, functions, partitions, cursors. A session that began without the setting and has never named it pays nothing; from then on the server is
-//! asked for its value before each read, since it may be set locally, taken back by a rollback, or reset.
+//! The rows are buffered until the coordinator confirms that no writer of their tables is undecided. The read
+//! is repeated if one was undone meanwhile. The tables come from the session's table locks after the read, so
+//! views, functions, partitions and cursors are covered.
 //!
-//! Reads outside global transactions that lock rows and do not tell which (in a subquery, of a view, through a cursor, EXECUTE or
-//! COPY) are held back in the same way, whatever the setting, until nobody holds a row of the tables in which they have locked some.
+//! A session that never has the setting has no overhead. Otherwise its value is queried before each read,
+//! since SET LOCAL, a rollback or RESET may change it.
+//!
+//! Local locking reads whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY) are
+//! buffered in the same way under any setting, until the current lock holders of their tables are decided.
 
 use super::read_kind::{
     begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set,
@@ -37,17 +39,17 @@ use atone_protocol::UndoMark;
 use atone_undo_log::postgres::Class;
 use std::{sync::Arc, time::Duration};
 
-/// How the session wants to read.
+/// Returns the isolation settings.
 pub const READING: &str = "SELECT pg_catalog.current_setting('atone.isolation', true), \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation')";
 
-/// The same where the answer is held back in any case.
+/// Like [`READING`], but its first column always makes the pipeline buffer the reply.
 pub const LOCKING: &str = "SELECT 'read_committed', \
     pg_catalog.current_setting('atone.lock_wait', true), pg_catalog.current_setting('transaction_isolation'), \
     pg_catalog.current_setting('atone.isolation', true)";
 
-/// Has the local transaction written or locked rows, are there cursors that outlived another, and all tables that it has
-/// touched, under the names by which their rows are locked, with whether it has locked rows of theirs.
+/// Returns whether the transaction has an id, whether a cursor WITH HOLD exists, and each accessed table with
+/// its lock name and whether rows were locked.
 pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL THEN 'w' END, \
     CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable) THEN 'h' END, t.kind, t.name, t.locks FROM (VALUES (1)) one \
     LEFT JOIN (SELECT c.relkind::pg_catalog.text AS kind, (n.nspname || '.' || r.relname)::pg_catalog.text AS name, \
@@ -60,19 +62,19 @@ pub const TOUCHED: &str = "SELECT CASE WHEN pg_catalog.pg_current_xact_id_if_ass
 
 pub const SETTING: &str = "atone.isolation";
 
-/// What a session's checked reads need.
+/// A session's state for checked reads.
 #[derive(Debug)]
 pub struct Reads {
-    /// It has named the setting.
+    /// The session has mentioned the setting.
     pub enabled: bool,
-    /// Known before the local transaction began; None where that is not known.
+    /// The undo mark from before the transaction began, if it is known.
     since: Option<UndoMark>,
-    /// The message before this one ended what it stood in.
+    /// The previous message ended a pipeline.
     pub ended: bool,
 }
 
 impl Reads {
-    /// A session that begins like this, and perhaps was `given` the setting by its server.
+    /// The state of a new session. `given`: the server's configuration sets the isolation.
     pub fn new(startup: &Startup, given: bool) -> Self {
         let names = |text: &str| text.to_ascii_lowercase().contains(SETTING);
         let enabled = given || startup.parameters.iter().any(|(name, value)| names(name) || names(value));
@@ -80,21 +82,21 @@ impl Reads {
     }
 }
 
-/// A read to be checked.
+/// A read to check.
 struct Reading<'r> {
-    /// None: the server knows a cursor of this name, perhaps.
+    /// `None`: a portal that only the server knows, such as an SQL cursor.
     prepared: Option<&'r Arc<Prepared>>,
-    /// Executes it.
+    /// Its Execute message.
     frame: &'r [u8],
-    /// Known before the server looked.
+    /// The undo mark from before its snapshot.
     since: Option<UndoMark>,
-    /// By which it can be done once more.
+    /// The Bind that repeats it.
     again: Option<&'r Bind>,
-    /// It came by a simple Query.
+    /// It came in a simple Query.
     simple: bool,
-    /// What it reads was chosen by another statement before.
+    /// It fetches from a cursor, whose snapshot is older.
     cursor: bool,
-    /// It may have locked rows, and does not tell which.
+    /// It may lock rows that cannot be identified.
     locks: bool,
 }
 
@@ -103,37 +105,37 @@ impl Reading<'_> {
         if self.locks { InternalQuery::Locking } else { InternalQuery::Reading }
     }
 
-    /// Does it wait for nobody?
+    /// Whether it has NOWAIT.
     fn nowait(&self) -> bool {
         self.prepared.is_some_and(|prepared| prepared.text.to_ascii_uppercase().contains("NOWAIT"))
     }
 }
 
-/// What the server told around a read.
+/// The results of the proxy's queries around a read.
 struct ReadContext {
-    /// The session wants to see only what is decided.
+    /// The session uses `read_committed`.
     committed: bool,
     wait: Option<String>,
-    /// Each statement sees what was committed before it.
+    /// The transaction's isolation level is READ COMMITTED.
     snapshot_per_statement: bool,
     written: bool,
     holdable: bool,
     tables: Vec<String>,
-    /// Those of them in which rows were locked.
+    /// The tables in which rows were locked.
     locked: Vec<String>,
-    /// A table that cannot be asked about, and why.
+    /// A table that cannot be checked, with the reason.
     unclear: Option<String>,
 }
 
 impl ReadContext {
-    /// None: not what was asked for. Err: the setting makes no sense.
+    /// `None`: unexpected results. `Err`: the setting is invalid.
     fn read(held: &Held) -> Option<Result<Self, String>> {
         let [before, behind] = held.told.as_slice() else { return None };
         let text = |row: &[Option<Vec<u8>>], at: usize| {
             row.get(at)?.as_deref().map(|text| String::from_utf8_lossy(text).into_owned())
         };
         let before = before.first()?;
-        // The first of LOCKING only has the answer held back.
+        // In [`LOCKING`] the real setting is the last column.
         let setting = if before.len() > 3 { 3 } else { 0 };
         let committed = match read_committed::read(SETTING, text(before, setting).as_deref()) {
             Ok(committed) => committed,
@@ -157,8 +159,13 @@ impl ReadContext {
             let (Some(kind), Some(name)) = (text(row, 2), text(row, 3)) else { continue };
             told.locked.extend(text(row, 4).map(|_| name.clone()));
             match kind.as_str() {
-                "f" => told.unclear = Some(format!("foreign table {name}, whose rows are elsewhere,")),
-                "m" => told.unclear = Some(format!("materialized view {name}, filled whenever that was,")),
+                "f" => {
+                    told.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
+                }
+                "m" => {
+                    told.unclear =
+                        Some(format!("materialized view {name}, whose rows may come from any earlier time,"))
+                }
                 _ => told.tables.push(name),
             }
         }
@@ -171,15 +178,15 @@ pub fn uncheckable(construct: &str) -> ClientError {
     ClientError::uncheckable(SETTING, construct)
 }
 
-/// The older of two marks; of two runs of the coordinator neither is.
+/// The older of two marks. Marks from different coordinator runs cannot be compared.
 fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
     let (one, other) = (one?, other?);
     (one.run == other.run).then_some(if one.count < other.count { one } else { other })
 }
 
 impl Session {
-    /// Takes note of what is known before a message that may begin a local transaction, and of our settings. True: the
-    /// message was seen to.
+    /// Follows the `atone` settings, and remembers the undo mark before a transaction begins. Returns true if
+    /// the message was refused.
     pub async fn inspect_settings(&mut self, message: &Message) -> Result<bool, End> {
         let (tag, body) = (message.tag, message.body());
         if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
@@ -213,7 +220,7 @@ impl Session {
         Ok(false)
     }
 
-    /// Is this a read to be checked, if the session wants that?
+    /// Whether this is a read that `read_committed` would check.
     pub fn is_checked(&self, prepared: &Prepared) -> bool {
         self.reads.enabled
             && !self.state.failed()
@@ -221,13 +228,14 @@ impl Session {
             && !(self.binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
     }
 
-    /// Outside global transactions: is a locking read guarded by the rows that it locks, and does it give no others, if that matters?
+    /// Whether a local locking read can be checked by its locked rows alone. Under `read_committed` it must
+    /// return no others.
     pub async fn only_locks(&mut self, prepared: &Prepared) -> Result<bool, End> {
         let more = self.is_checked(prepared) && reads_more(prepared);
         Ok(self.captures() && !(more && self.wants_committed().await?))
     }
 
-    /// Does the session want to see only what is decided? Asked of the server where its words do not matter.
+    /// Queries whether the session uses `read_committed`.
     pub async fn wants_committed(&mut self) -> Result<bool, End> {
         if !self.reads.enabled || self.state.failed() || self.state.skipping {
             return Ok(false);
@@ -243,7 +251,7 @@ impl Session {
         Ok(!held.passed)
     }
 
-    /// A question of ours, with its answer's fate.
+    /// Queues one of the proxy's own queries.
     pub fn queue_query(&mut self, query: InternalQuery, action: ReplyAction) {
         for name in self.writes.counters.stale() {
             self.pipeline.close(b'S', &name);
@@ -258,7 +266,7 @@ impl Session {
         self.pipeline.close(b'P', PORTAL);
     }
 
-    /// Execute of a read.
+    /// Executes a read's portal with a check.
     pub async fn checked_portal(
         &mut self,
         name: &[u8],
@@ -276,7 +284,7 @@ impl Session {
         self.checked(Reading { prepared, frame, since, again, simple: false, cursor, locks }).await
     }
 
-    /// Execute of a portal that only the server knows: a cursor that was declared in SQL, for one.
+    /// Executes a portal that only the server knows, such as an SQL cursor.
     pub async fn checked_cursor(&mut self, frame: &[u8]) -> Result<(), End> {
         let locks = self.statements.cursor_locks && self.checks_local_writes();
         let reading =
@@ -284,7 +292,7 @@ impl Session {
         self.checked(reading).await
     }
 
-    /// A cursor that is declared: simple Queries get its values as it says.
+    /// Records DECLARE … BINARY, which decides the format of a FETCH in a simple Query.
     pub fn note_cursor(&mut self, prepared: &Prepared) {
         if declares(&prepared.text)
             && let Some((name, true)) = cursor_of(prepared)
@@ -293,7 +301,7 @@ impl Session {
         }
     }
 
-    /// A read that came by a simple Query.
+    /// Runs a read from a simple Query with a check.
     pub async fn checked_simple(&mut self, prepared: &Arc<Prepared>, none: &Bind) -> Result<(), End> {
         let since = self.resource.marks.known();
         let binary = is_fetch(prepared)
@@ -348,7 +356,7 @@ impl Session {
         Ok(())
     }
 
-    /// The same read again, within the same local transaction.
+    /// Queues the same read again, in the same transaction.
     fn queue_reread(&mut self, reading: &Reading<'_>, bind: &Bind) {
         if !bind.portal.is_empty() {
             self.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
@@ -361,7 +369,7 @@ impl Session {
         self.pipeline.give(reading.frame, Expected::Execute, ReplyAction::Hold);
     }
 
-    /// None: there is nothing held back; an error came, or the session does not want it.
+    /// Runs the queue. `None`: nothing was buffered, because of an error or because no check is wanted.
     async fn run_held(&mut self) -> Result<Option<Held>, End> {
         self.queue_query(InternalQuery::Touched, ReplyAction::Behind);
         let mut ran = self.run_pipeline().await?;
@@ -370,7 +378,7 @@ impl Session {
         Ok((!self.state.skipping && !held.passed).then_some(held))
     }
 
-    /// Ok(None): it is the client's. Ok(Some): it may not be there any more.
+    /// Checks a buffered read. `Ok(None)`: it may be sent. `Ok(Some)`: its rows may have been undone.
     async fn examine(
         &mut self,
         reading: &Reading<'_>,
@@ -378,7 +386,9 @@ impl Session {
         since: Option<UndoMark>,
     ) -> Result<Result<Option<Undone>, ClientError>, End> {
         let told = match ReadContext::read(held) {
-            None => return Ok(Err(ClientError::internal("a question of the proxy was not answered"))),
+            None => {
+                return Ok(Err(ClientError::internal("an internal query of the proxy returned no result")));
+            }
             Some(Err(why)) => return Ok(Err(ClientError::invalid_value(&why))),
             Some(Ok(told)) => told,
         };
@@ -401,7 +411,7 @@ impl Session {
             return Ok(Err(uncheckable(&what)));
         }
         if reading.cursor && told.holdable {
-            return Ok(Err(uncheckable("a cursor beside one WITH HOLD, which outlives what it has read,")));
+            return Ok(Err(uncheckable("a cursor while a cursor WITH HOLD exists")));
         }
         if told.tables.is_empty() && !reading.cursor {
             return Ok(Ok(None));
@@ -427,10 +437,10 @@ impl Session {
     }
 }
 
-/// What was read may have been undone.
+/// A read whose rows may have been undone.
 struct Undone {
     mark: UndoMark,
-    /// It may be read again within the same local transaction.
+    /// It may be repeated in the same transaction.
     repeats: bool,
 }
 

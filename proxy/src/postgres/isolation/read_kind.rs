@@ -1,5 +1,4 @@
-//! What the words of a statement say about checked reads (`checked`): does it give rows of tables, may it be done twice, does it
-//! name the setting?
+//! Classifies statements for `read_committed`, and validates the `atone` settings.
 
 use super::read_committed::SETTING;
 use crate::{
@@ -13,24 +12,27 @@ use atone_undo_log::{
 };
 use std::time::Duration;
 
-/// Does a message's text name the setting?
+/// Whether a message mentions the isolation setting.
 pub fn names_setting(body: &[u8]) -> bool {
     crate::wire::text::mentions_atone(body) && mentions(body, b"isolation")
 }
 
-/// Does it begin a block?
+/// Whether it starts with BEGIN or START.
 pub fn begins_block(text: &[u8]) -> bool {
     let word = crate::postgres::scan::first_word(text);
     word.eq_ignore_ascii_case(b"BEGIN") || word.eq_ignore_ascii_case(b"START")
 }
 
-/// What `SET atone.lock_wait = '…'` says, or why a setting of ours cannot be set so. The server has the last word: it may be taken back.
+/// The new value in `SET atone.lock_wait`, or the error for an invalid `atone` setting. A later query
+/// confirms the value, since a rollback may revert it.
 pub fn set(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
     let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
     let is_xid = |at: usize| all.get(at).is_some_and(|t| t.text(text).eq_ignore_ascii_case(b"'atone.xid'"));
     if (0..all.len()).any(|at| word(at, "set_config") && is_xid(at + 2)) {
-        return Some(Err("set_config('atone.xid', …) binds no session: use SELECT atone_join('…')".into()));
+        return Some(Err(
+            "set_config('atone.xid', …) does not bind the session; use SELECT atone_join('…')".into()
+        ));
     }
     let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
     if !(word(0, "SET") || word(0, "RESET")) || !word(at, "atone") {
@@ -45,7 +47,7 @@ pub fn set(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     word(at + 2, "isolation").then(|| read_committed::read(SETTING, value).err()).flatten().map(Err)
 }
 
-/// Does it only read, as far as its words tell, and give rows of tables?
+/// Whether it returns table rows and, by its text, only reads.
 pub fn gives_rows(prepared: &Prepared) -> bool {
     match prepared.class() {
         Class::Read | Class::Counted(Counted::Plain) | Class::Locking(_) | Class::Unsupported(_) => {}
@@ -81,7 +83,7 @@ pub fn gives_rows(prepared: &Prepared) -> bool {
     }
 }
 
-/// Does a locking read give rows of other tables than those that it locks?
+/// Whether a locking read also returns rows of tables that it does not lock.
 pub fn reads_more(prepared: &Prepared) -> bool {
     let text = prepared.text.as_bytes();
     let all = tokens(text, true).unwrap_or_default();
@@ -89,13 +91,13 @@ pub fn reads_more(prepared: &Prepared) -> bool {
     count("SELECT") != 1 || count("OF") > 0
 }
 
-/// Is it surely the same when it is done twice, as long as it writes nothing?
+/// Whether it can be repeated without side effects, provided that it wrote no rows.
 pub fn repeats(prepared: &Prepared) -> bool {
     let text = prepared.text.to_ascii_lowercase();
     !["advisory", "nextval", "setval", "set_config"].iter().any(|word| text.contains(word))
 }
 
-/// The cursor that a DECLARE makes (and whether its values are binary), or that a FETCH reads.
+/// The cursor in a DECLARE or FETCH, and whether a DECLARE makes it binary.
 pub fn cursor_of(prepared: &Prepared) -> Option<(String, bool)> {
     let text = prepared.text.as_bytes();
     let all = tokens(text, true).ok()?;
@@ -112,7 +114,7 @@ pub fn cursor_of(prepared: &Prepared) -> Option<(String, bool)> {
     Some((folded, declares && all.iter().skip(2).take(3).any(|t| t.is_word(text, "BINARY"))))
 }
 
-/// Does it give rows of a cursor?
+/// Whether it is a FETCH.
 pub fn is_fetch(prepared: &Prepared) -> bool {
     let text = prepared.text.as_bytes();
     tokens(text, true).is_ok_and(|all| all.first().is_some_and(|t| t.is_word(text, "FETCH")))

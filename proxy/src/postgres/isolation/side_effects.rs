@@ -1,5 +1,6 @@
-//! Statements that write or lock rows without saying so (`Disguises`) are run as if they had said it. What they hide is looked up
-//! each time they are about to run: a view may be another than when they were prepared.
+//! Hidden side effects: statements that write or lock through a view, policy, operator or function are
+//! treated as if they said so. This is looked up before each execution, because a view may have changed since
+//! the statement was prepared.
 
 use crate::{
     postgres::{Session, prepared::Prepared, scan::first_word, statements::may_define},
@@ -9,7 +10,7 @@ use atone_undo_log::postgres::{Class, Counted, Hidden};
 use std::sync::Arc;
 
 impl Session {
-    /// Must a message be looked at that its words alone would let pass?
+    /// Whether a message that looks like a plain read must be intercepted anyway.
     pub fn may_have_side_effects(&self, tag: u8, body: &[u8]) -> bool {
         let field = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
         let text = if tag == b'B' { self.statements.text(field).unwrap_or_default() } else { field };
@@ -17,7 +18,7 @@ impl Session {
             || !text.is_ascii() && self.settings.wide().is_some()
     }
 
-    /// The statements of a simple Query are about to run.
+    /// Resolves the side effects of a simple Query's statements.
     pub fn resolve_query_side_effects(&mut self, statements: &[Arc<Prepared>]) {
         let mut defines = self.targets.defines;
         for prepared in statements {
@@ -27,7 +28,7 @@ impl Session {
         }
     }
 
-    /// The statement of this name is being bound.
+    /// Resolves the side effects of a statement that is being bound.
     pub fn resolve_bound_side_effects(&mut self, name: &[u8]) {
         self.resolve_side_effects(name, self.targets.defines);
         if let Some(prepared) = self.statements.statement(name) {
@@ -39,7 +40,7 @@ impl Session {
         if let Class::Counted(Counted::Execute(name)) = prepared.class() {
             self.resolve_side_effects(name.as_bytes(), defines);
             let text = prepared.text.as_bytes();
-            // Its arguments stand in one bracket, and may call anything by another.
+            // The arguments use one pair of parentheses. Another pair may be a call.
             let calls = self.checks_local_writes() && places(text, b"(").nth(1).is_some();
             if calls || self.hidden_in(text, false).writes {
                 let of_name = self.statements.text(name.as_bytes()).map(|text| self.hidden_in(text, defines));
@@ -55,7 +56,8 @@ impl Session {
         }
     }
 
-    /// What the local transaction `defines` itself nobody else can look up. Inside a global transaction all is counted anyway.
+    /// The side effects in `text`. Uncommitted DDL (`defines`) is invisible to the service account, so
+    /// anything may write then. In a global transaction the counters cover all writes.
     fn hidden_in(&self, text: &[u8], defines: bool) -> Hidden {
         let Some(backend) = self.resource.backend.postgres() else { return Hidden::default() };
         let inside = self.binding.is_bound();
@@ -66,7 +68,7 @@ impl Session {
         Hidden { writes: self.checks_local_writes() && (writes || defines), locks: locks && self.captures() }
     }
 
-    /// What it has defined, and committed, counts from its next statement on.
+    /// Reloads the side effects after this session's DDL, so that its next statement sees them.
     pub async fn refresh_catalog(&mut self) {
         if std::mem::take(&mut self.targets.has_defined) {
             Box::pin(self.resource.backend.learn_disguises()).await;

@@ -1,11 +1,12 @@
-//! SELECT … SKIP LOCKED passes over rows that only a global transaction holds, too: their branch is committed locally, so that the
-//! database does not know. The row locks just taken are let go of, the proxy's own account locks the rows in question for
-//! a moment, and the statement is run again. It is the database that passes over them then, so that LIMIT, ORDER BY and joins mean
-//! what they should; and what comes now is asked about as before.
+//! Makes SKIP LOCKED also skip rows that have only a global lock, which the database does not know.
 //!
-//! Row locks are let go of by going back to a savepoint, which within a block is set before each such read and in the same
-//! message; outside a block the read must be the first statement of its implicit local transaction, which is then undone. To keep
-//! them would keep the undo of those who hold the rows waiting for as long as the client likes.
+//! The session releases the row locks that it just took. The service account briefly locks the rows in
+//! question, and the statement runs again. The database itself then skips them, so LIMIT, ORDER BY and joins
+//! keep their meaning.
+//!
+//! In a block, the locks are released by rolling back to a savepoint set before the read. Outside one, the
+//! read must be first in its implicit transaction, which is rolled back. Keeping the locks would block their
+//! holders' undo for as long as the client likes.
 
 use crate::{
     backend::{Entry, Hold},
@@ -22,34 +23,33 @@ use crate::{
 use atone_undo_log::{mysql::capture, postgres::Class, table::Captured};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Our savepoint.
 const SAVEPOINT: &str = "\"atone skip locked\"";
 
-/// A read with SKIP LOCKED that is being run.
+/// The state of a running SKIP LOCKED read.
 pub struct SkipLocked {
-    /// The statement under way is the first of an implicit local transaction.
+    /// The current statement is the first of an implicit transaction.
     pub is_first: bool,
-    /// Portals were bound while messages were passed on, which are not known here.
+    /// The relay has forwarded Bind messages, whose portals are unknown here.
     pub bound_unseen: bool,
-    /// How its row locks can be let go of; or why they cannot.
+    /// How to release the read's row locks, or why that is impossible.
     pub how: Result<LockRelease, &'static str>,
-    /// What it met.
+    /// The globally locked rows of its last run.
     pub met: Option<HeldLocks>,
 }
 
-/// How row locks are let go of.
+/// How to release the row locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockRelease {
-    /// By going back to our savepoint.
+    /// Roll back to the proxy's savepoint.
     ToSavepoint,
-    /// By undoing the implicit local transaction, of which it is all.
+    /// Roll back the implicit transaction, which holds only this read.
     Whole,
 }
 
-/// Rows that others hold globally.
+/// Rows that other global transactions hold.
 pub struct HeldLocks {
     rows: Vec<(Arc<Entry>, Captured)>,
-    /// What the client is told if they cannot be passed over.
+    /// The client's error if they cannot be skipped.
     failure: ClientError,
 }
 
@@ -59,30 +59,30 @@ impl Default for SkipLocked {
     }
 }
 
-/// Nothing is run again behind an error.
-const ENDED: &str = "SKIP LOCKED cannot pass over it any more";
-const BEHIND_OTHERS: &str = "SKIP LOCKED cannot pass over it behind other statements of a pipeline or text: put them between BEGIN \
-    and COMMIT, or run the read first";
-/// The second run would take them once more.
+/// Nothing is repeated after an error.
+const ENDED: &str = "SKIP LOCKED cannot skip it after an error";
+const BEHIND_OTHERS: &str = "SKIP LOCKED cannot skip it after other statements of a pipeline or multi-statement query: put them \
+     between BEGIN and COMMIT, or run the read first";
+/// A second run would take the advisory locks again.
 const ADVISORY: &str =
-    "SKIP LOCKED cannot pass over it in a read that takes advisory locks: take them by another statement";
+    "SKIP LOCKED cannot skip it in a read that takes advisory locks: take them in another statement";
 
 impl SkipLocked {
-    /// There was an error.
+    /// Rules out another run.
     pub fn give_up(&mut self) {
         self.how = Err(ENDED);
     }
 }
 
 impl Session {
-    /// Before a statement is run: is it the first of an implicit local transaction?
+    /// Records whether the next statement is the first of an implicit transaction.
     pub fn note_first(&mut self) {
         let unsynced = self.state.awaits_sync();
         let begun = self.state.block || self.state.text_block || unsynced || self.skip_locked.bound_unseen;
         self.skip_locked.is_first = !begun;
     }
 
-    /// Runs such a read, with all that was gathered before it.
+    /// Runs a SKIP LOCKED read, together with the queued messages.
     pub async fn skip_locked(&mut self, read: &Rewritten) -> Result<(), End> {
         let how = self.lock_release(read);
         self.skip_locked.how = how;
@@ -115,14 +115,14 @@ impl Session {
         if self.state.block || self.state.text_block {
             return Ok(LockRelease::ToSavepoint);
         }
-        // Portals go with the local transaction, and must come again.
+        // A rollback destroys the portals, so they must all be bindable again.
         let whole = self.skip_locked.is_first
             && !self.writes.may_have_written()
             && self.statements.all_bound().is_some();
         if whole { Ok(LockRelease::Whole) } else { Err(BEHIND_OTHERS) }
     }
 
-    /// A statement of ours of which nobody needs the answer.
+    /// Queues one of the proxy's own statements, whose result is dropped.
     pub fn queue_statement(&mut self, sql: &str) {
         let name = self.server.own_name();
         queue_internal(&mut self.pipeline, &name, sql, ReplyAction::Drop);
@@ -151,7 +151,7 @@ impl Session {
         Ok(self.skip_locked.met.is_some())
     }
 
-    /// Runs the read again until nobody else holds any of its rows.
+    /// Repeats the read until none of its rows is locked globally.
     async fn skip_held_rows(&mut self, read: &Rewritten, hold: &mut Option<Hold>) -> Result<(), End> {
         let mut attempts = SkipAttempts::default();
         while let Some(met) = self.skip_locked.met.take() {
@@ -168,7 +168,7 @@ impl Session {
         Ok(())
     }
 
-    /// Runs it once more, without these rows. Err: why that cannot be.
+    /// Runs it once more without these rows. The inner `Err` says why that is impossible.
     async fn run_without(
         &mut self,
         read: &Rewritten,
@@ -190,7 +190,7 @@ impl Session {
             return Ok(Err(why));
         }
         if let Some(portal) = self.statements.portal(&read.bind.portal) {
-            // What it had to give is void.
+            // Discard the rows of the previous run.
             portal.done = portal.done.take().map(|_| std::collections::VecDeque::new());
         }
         self.queue_write(read, None);
@@ -198,14 +198,14 @@ impl Session {
         Ok(Ok(()))
     }
 
-    /// The implicit local transaction is undone, and is as it was before its first statement.
+    /// Rolls the implicit transaction back, and binds its portals again.
     pub async fn undo_implicit(&mut self) -> Result<(), End> {
         let bound = self.statements.all_bound().unwrap_or_default();
         self.pipeline.poison();
         self.pipeline.sync(ReplyAction::Drop);
         let mut ran = self.run_pipeline().await?;
         self.observe(&mut ran);
-        // They were asked within it.
+        // The baseline belonged to that transaction.
         self.writes.counters.forget();
         for bind in bound {
             self.pipeline.bind(&bind, ReplyAction::Drop);
@@ -213,14 +213,14 @@ impl Session {
         Ok(())
     }
 
-    /// Our own account locks these rows, those that nobody else has locked.
+    /// Has the service account lock those of the rows that are unlocked.
     async fn hold_rows(
         &mut self,
         read: &Rewritten,
         met: &HeldLocks,
         hold: &mut Option<Hold>,
     ) -> Result<(), String> {
-        let failed = |error| format!("SKIP LOCKED could not pass over it: {error}");
+        let failed = |error| format!("SKIP LOCKED could not skip it: {error}");
         let weak = matches!(read.prepared.class(), Class::Locking(Some(locking)) if locking.weak);
         let held = match hold {
             Some(held) => held,
@@ -233,11 +233,11 @@ impl Session {
         for (entry, rows) in by_table.into_values() {
             let Ok(table) = &entry.table else { continue };
             if rows.iter().any(|row| row.row.0.len() != table.columns.len()) {
-                return Err(format!("Table {} was changed meanwhile", entry.name));
+                return Err(format!("Table {} was altered concurrently", entry.name));
             }
             let keys = capture::keys_of(table, rows);
             if !held.take((entry, table), &keys, weak).await.map_err(failed)? {
-                return Err("SKIP LOCKED met other such rows for too long".to_owned());
+                return Err("SKIP LOCKED timed out while skipping globally locked rows".to_owned());
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! What the names are that a session writes to outside global transactions: only of plain tables can the rows be returned.
+//! Resolves the table names of local writes. Only a plain table's rows can be captured with RETURNING.
 
 use super::name_cache::{NameCache, NameContext, Retry};
 use crate::{
@@ -14,27 +14,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What is known of a name in a session is asked for again after this.
+/// How long a session trusts a resolution.
 const FRESH: Duration = Duration::from_secs(5);
-/// Names known at once.
+/// The most names that a session caches.
 const NAMES: usize = 1000;
 
-/// What a session knows of the names it writes to.
+/// One session's resolved names.
 pub struct Targets {
     /// Shared with the other sessions of the database.
     pub shared: Arc<NameCache>,
     known: Cache<String, (Option<u32>, Instant)>,
-    /// The session says how long it waits for locks, or did so once.
+    /// The session has set `atone.lock_wait` at some time.
     pub sets_lock_wait: bool,
-    /// What they mean was changed, and may be so only until the local transaction ends.
+    /// Name resolution was changed, perhaps only until the transaction ends.
     pub moved: bool,
-    /// How that came to be.
+    /// The key for the shared cache.
     pub context: NameContext,
-    /// The write that is run by what its table presumably is.
+    /// The queued write whose table is only predicted.
     pub speculative: Option<Retry>,
-    /// A savepoint of ours stands before it.
+    /// The proxy set a savepoint before it.
     pub savepoint: bool,
-    /// Which was wrong.
+    /// The prediction was wrong.
     pub wrong: bool,
     /// The open local transaction may have run DDL.
     pub defines: bool,
@@ -43,7 +43,6 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// Those of a new session.
     pub fn new(startup: &Startup, shared: Arc<NameCache>) -> Self {
         Self {
             shared,
@@ -59,14 +58,14 @@ impl Targets {
         }
     }
 
-    /// This statement may have changed what names mean, or what may be done with them.
+    /// Clears the names after a statement that may change resolution or privileges.
     pub fn forget(&mut self, text: &[u8]) {
         self.known.clear();
         self.moved = true;
         self.context.record(text);
     }
 
-    /// The local transaction is over: what was said for it alone is, too.
+    /// The transaction has ended, which reverts its local settings.
     pub fn ended(&mut self) {
         if std::mem::take(&mut self.moved) {
             self.known.clear();
@@ -74,17 +73,17 @@ impl Targets {
         }
     }
 
-    /// None is known.
+    /// Clears the names.
     pub fn clear(&mut self) {
         self.known.clear();
     }
 
-    /// Is it plain?
+    /// Whether the name is a plain table, if that is known.
     pub fn get(&self, name: &str) -> Option<bool> {
         self.known.get(name).filter(|(_, at)| at.elapsed() < FRESH).map(|(plain, _)| plain.is_some())
     }
 
-    /// The number of a plain table.
+    /// The OID of a plain table.
     pub fn number(&self, name: &str) -> Option<u32> {
         self.known.get(name)?.0
     }
@@ -94,7 +93,7 @@ impl Targets {
     }
 }
 
-/// Is it a table whose rows may be returned to the client that wrote them, with nothing else happening?
+/// SQL condition: the client may read the table's rows through RETURNING, and no rule or policy intervenes.
 macro_rules! plain {
     () => {
         "c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND NOT c.relhasrules \
@@ -113,13 +112,13 @@ const IS_PLAIN: &str = concat!(
 );
 
 impl Session {
-    /// Rows come in the session's encoding, and keys are told by their UTF-8; other databases have no name here.
+    /// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
     pub fn may_be_plain(&self, name: &str) -> bool {
         let encoding = self.settings.parameters.get(ENCODING);
         encoding.is_none_or(|e| e == "UTF8") && !self.statements.recoded && name.matches('.').count() < 2
     }
 
-    /// Can this write be captured as it is? Otherwise only counts tell of it. Asked of the server once per name and a while.
+    /// Whether a name is a plain table, looked up on the server unless it is cached.
     pub async fn plain_target(&mut self, name: &str) -> Result<bool, End> {
         if self.state.failed() || !self.may_be_plain(name) {
             return Ok(false);
@@ -171,14 +170,14 @@ impl Session {
         }
         self.targets.sets_lock_wait |= waits;
         if row.is_some() {
-            // Otherwise there is nothing of this name yet.
+            // A missing table is not cached for other sessions.
             self.cache_resolution(name, number, waits);
         }
         self.targets.learn(name.to_owned(), number);
         Ok(number.is_some())
     }
 
-    /// The same of all tables of which a read locks rows.
+    /// Whether all tables of a locking read are plain.
     pub async fn plain_targets(&mut self, text: &str, locking: &Locking) -> Result<bool, End> {
         for (name, _) in &locking.tables {
             if !self.plain_target(&text[name.clone()]).await? {

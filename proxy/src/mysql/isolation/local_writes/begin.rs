@@ -1,7 +1,8 @@
-//! The BEGIN around what stood alone, in one message with it: whatever that is, and whatever it calls.
+//! Wraps any autocommit statement in a transaction, in the same round trip.
 //!
-//! A server runs what it was sent whatever became of the BEGIN before it. MySQL's never fails; on MariaDB a KILL QUERY can hit it.
-//! It does not end what an earlier one has opened, so that it is said several times: each would have to be hit.
+//! The server runs a pipelined statement even if the BEGIN before it failed. On MariaDB a KILL QUERY can hit
+//! the BEGIN. A killed BEGIN does not end an earlier one's transaction, so it is sent several times and all
+//! would have to be hit.
 
 use crate::{
     mysql::{
@@ -15,14 +16,14 @@ use crate::{
     },
 };
 
-/// Under 10,000 kills a second, one let 70 of 6,000 writes pass, two let 4, and three none.
+/// At 10,000 kills a second, one BEGIN let 70 of 6,000 writes through, two let 4, and three none.
 pub const BEGINS: [&str; 3] = [BEGIN; 3];
-/// BEGIN alone begins a block in MariaDB's sql_mode ORACLE.
+/// Not `BEGIN`, which starts a block under MariaDB's `sql_mode=ORACLE`.
 pub const BEGIN: &str = "START TRANSACTION";
 
 impl Session {
-    /// Runs a statement that stands alone, or several, and passes on all of the answer but the end. Did it
-    /// commit by itself? In the same message the settings are asked for, if it `asks`.
+    /// Runs a command in a transaction and relays its reply except for the last packet. The flag is true if
+    /// it autocommitted anyway. With `asks`, the settings are queried in the same round trip.
     pub async fn run_in_transaction(
         &mut self,
         command: &Command,
@@ -32,7 +33,7 @@ impl Session {
         self.relay_in_transaction(&begun).await
     }
 
-    /// The same of a large command whose first frame is announced but not read yet.
+    /// Like [`Self::run_in_transaction`], for a large command whose first frame has not been read yet.
     pub async fn run_large_in_transaction(&mut self, first: usize) -> Result<(Relayed, Packet, bool), End> {
         self.server.restore_multi_statements(relay::LARGE).await?;
         self.server.packets.write(&self.server.frames_of(&BEGINS)).await?;
@@ -48,7 +49,7 @@ impl Session {
         let begun = begun.iter().any(|result| matches!(result, QueryResult::Ok(..)));
         let run = relay::reply_but_end(&mut self.client, &mut self.server, Expect::Results, true).await;
         let (relayed, end) = run?;
-        // A BEGIN that was killed may have opened one all the same.
+        // A killed BEGIN may still have opened a transaction.
         let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
         let passed = !begun
             && status_of(&end.payload, deprecate_eof)
@@ -59,17 +60,17 @@ impl Session {
         Ok((relayed, end, passed))
     }
 
-    /// Says that a write could not be kept from committing by itself.
+    /// Logs that a write autocommitted before its lock check.
     pub fn log_unchecked_commit(&self) {
         tracing::error!(
             resource = self.resource.backend.name(),
-            "a write was committed before it was known whether its rows are locked globally: KILL QUERY hit all that keeps it from \
-             that"
+            "a local write autocommitted without a lock check: KILL QUERY interrupted every \
+                 statement that prevents this"
         );
     }
 }
 
-/// What the last packet of an answer says of the session; an error says nothing.
+/// The status flags in a reply's last packet. An error has none.
 fn status_of(end: &[u8], deprecate_eof: bool) -> Option<u16> {
     match end.first()? {
         0xff => None,

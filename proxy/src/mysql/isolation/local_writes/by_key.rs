@@ -1,8 +1,7 @@
-//! Writes outside global transactions that name their one row by its key: what they wrote is known from their text and
-//! parameters, so that nothing is read before them.
+//! Local writes that name one row by its key. The key comes from the statement, so nothing is read first.
 //!
-//! Of an UPDATE that touches neither unique columns nor foreign keys the row's own key is all that must be free. Who holds
-//! another value of the row's holds the row too, or the value came to it by a write that was asked about.
+//! If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
+//! of its other values also holds the row, unless the value came from a write that was itself checked.
 
 use super::write_set::{WriteEntry, described};
 use crate::{
@@ -11,7 +10,7 @@ use crate::{
 };
 use atone_undo_log::mysql::{analyze::Verb, capture};
 
-/// What was written if the statement met its row. None: it must be read before.
+/// What the statement writes if its row exists. `None`: the row must be read first.
 pub fn known(plan: &Plan) -> Option<WriteEntry> {
     let (named, table) = (plan.named.as_ref()?, described(&plan.entry)?);
     let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);
@@ -24,7 +23,7 @@ pub fn known(plan: &Plan) -> Option<WriteEntry> {
     Some(WriteEntry::Keys(Locks { exclusive, ..Locks::default() }))
 }
 
-/// Does an UPDATE leave all that a row is found by, or referred to by, or refers to?
+/// Whether an UPDATE leaves all key, unique, referenced and foreign-key columns alone.
 pub fn keeps_links(plan: &Plan) -> bool {
     let assigned = &plan.write.assigned;
     plan.key_change.is_none()

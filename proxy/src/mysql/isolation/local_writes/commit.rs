@@ -1,4 +1,4 @@
-//! The end of a guarded local transaction: the keys that are still to be read, the question to the coordinator, the COMMIT.
+//! The commit of a local write: read the missing keys, run the lock check, then COMMIT.
 
 use super::write_set::{WriteEntry, WriteSet, described};
 use crate::{
@@ -17,19 +17,22 @@ use atone_undo_log::{mysql::capture, table::Captured};
 use bytes::Bytes;
 use std::{collections::BTreeMap, time::Duration};
 
-/// What commits a statement that stood alone.
+/// Commits an autocommit statement's transaction, whatever `completion_type` says.
 pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
-/// Errors of an account that may write rows, and neither read nor lock them; and of values that INSERT IGNORE takes, and no comparison.
+/// Errors that prevent reading the keys: the account may write but not read or lock, or INSERT IGNORE
+/// accepted a value that a comparison rejects.
 const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 
 impl Session {
-    /// Waits until nobody holds a global lock on what was written. Err: the local transaction must end.
+    /// Waits until the written rows have no global lock. After the inner `Err`, the local transaction must be
+    /// rolled back.
     pub async fn check(&mut self, local_writes: &WriteSet) -> Result<Result<(), ClientError>, End> {
         self.check_leaving(local_writes, &mut PendingDiagnostics::none()).await
     }
 
-    /// The same before a statement that may commit. Err: the local transaction was rolled back.
+    /// Checks the writes so far, before a statement that may commit. After the inner `Err`, they have been
+    /// rolled back.
     pub async fn check_so_far(&mut self) -> Result<Result<(), ClientError>, End> {
         let local_writes = std::mem::take(&mut self.local_writes);
         let Err(failure) = self.check(&local_writes).await? else { return Ok(Ok(())) };
@@ -37,7 +40,7 @@ impl Session {
         Ok(Err(failure.for_whole_transaction()))
     }
 
-    /// An XA transaction takes no ROLLBACK: what it has written is asked about again at its end.
+    /// Rolls back. An XA transaction rejects ROLLBACK, so its writes are kept for another check at its end.
     pub async fn abandon_writes(&mut self, local_writes: WriteSet) -> Result<(), End> {
         self.roll_back_local().await?;
         if self.state.in_transaction() {
@@ -73,7 +76,7 @@ impl Session {
         Ok(self.await_free(wanted, wait).await)
     }
 
-    /// Before the keys of rows are read that are not known yet: mostly nobody holds a lock on any row of their tables.
+    /// A quick check by table before unknown keys are read. Usually no row of these tables is locked.
     async fn tables_are_free(&mut self, local_writes: &WriteSet) -> bool {
         let mut wanted = LockRequest::default();
         for write_entry in local_writes.entries() {
@@ -81,7 +84,7 @@ impl Session {
                 WriteEntry::Rows { entry, again: true, .. } | WriteEntry::Inserted { entry, .. } => {
                     wanted.tables.whole(entry);
                 }
-                // What is known needs no second question.
+                // If any keys are known, one exact check is cheaper.
                 _ => return false,
             }
         }
@@ -89,7 +92,7 @@ impl Session {
             && self.lock_check().await_free(wanted, Duration::ZERO).await.is_ok()
     }
 
-    /// A planted bug: what is asked before the statement runs, when its rows are not known yet.
+    /// A planted bug: checks before the statement has locked its rows.
     pub async fn check_early(&mut self, table: &str) -> Result<(), ClientError> {
         let wanted = LockRequest::tables(Tables::only([table.to_owned()].into()));
         let wait = self.lock_wait();
@@ -114,8 +117,8 @@ impl Session {
         ClientError::lock_check(self.binding.xid(), error)
     }
 
-    /// The keys; those that statements gave to rows are read now, of rows that they hold locked. Unless those of
-    /// `upserted` rows are read too, their tables stand for them.
+    /// Builds the lock request, reading the new keys of rows that the session has locked. Upserts are checked
+    /// by table unless `upserted` is set.
     async fn wanted(
         &mut self,
         local_writes: &WriteSet,
@@ -136,7 +139,7 @@ impl Session {
                     continue;
                 }
                 WriteEntry::Rows { entry, rows, linked, again, .. } => {
-                    // Of those that are read again it is seen what they refer to now.
+                    // A row that is read again shows its current references itself.
                     let gone = *linked && !*again;
                     rows.iter().for_each(|row| wanted.row(&entry.name, row, gone));
                     let (true, Some(table)) = (*again, described(entry)) else { continue };
@@ -152,7 +155,7 @@ impl Session {
                     (entry, Some(capture::image_of_inserts(table, keys)), (keys.len(), true, &[][..]))
                 }
             };
-            // Where they cannot be asked for, all of the table is.
+            // If the keys cannot be read, check the whole table.
             match more {
                 Some(more) if !wanted.tables.written.contains(&entry.name) => {
                     asked.push((entry, more.len(), expected));
@@ -196,7 +199,7 @@ impl Session {
                 }
             }
             before.values().for_each(|was| wanted.locks.references(&entry.name, was));
-            // Stored in another way than it was given, or gone since: which rows these were is not known.
+            // A key was stored differently than given, or its row is gone, so the rows cannot be identified.
             if found < expected {
                 wanted.tables.whole(entry);
             }
@@ -204,8 +207,7 @@ impl Session {
         Ok(Ok(wanted))
     }
 
-    /// Reads all keys now. An error there may have ended the local transaction, so that the next statement would stand
-    /// alone: then all of it is rolled back, and why.
+    /// Reads all missing keys now. An error may have ended the transaction, so it causes a full rollback.
     pub async fn resolve_keys(&mut self) -> Result<Result<(), ClientError>, End> {
         let local_writes = std::mem::take(&mut self.local_writes);
         let wanted = match self.wanted(&local_writes, &mut PendingDiagnostics::none(), true).await? {
@@ -225,7 +227,8 @@ impl Session {
         Ok(Ok(()))
     }
 
-    /// A statement that commits what is open, or may. After `chain` nothing of it is left, even if another one is open.
+    /// Runs a statement that commits or may commit. With `chain`, the old transaction is over even if a new
+    /// one is open.
     pub async fn commits(&mut self, command: Command, chain: bool, xa: Option<String>) -> Result<(), End> {
         self.state.last_relayed = false;
         let local_writes = std::mem::take(&mut self.local_writes);
@@ -249,7 +252,8 @@ impl Session {
         Ok(())
     }
 
-    /// A statement that stood alone is committed if it may be; what the client is told of it then, and can ask about.
+    /// Checks and commits an autocommit statement. Returns the client's OK payload or ERR payload, and saves
+    /// its diagnostics.
     pub async fn check_and_commit(
         &mut self,
         local_writes: &WriteSet,
@@ -262,12 +266,12 @@ impl Session {
             self.roll_back_local().await?;
             return Ok(Err(failure.payload()));
         }
-        // It may have changed the settings, which the next one is read by.
+        // The statement may have changed the settings that the next one is parsed with.
         let unsettled = self.server.identity.is_some() && self.settings.may_have_changed();
         let queries = [COMMIT, settings::QUERY];
         let mut results = left.query(&mut self.server, &queries[..1 + usize::from(unsettled)]).await?;
         if let Some(result) = results.pop_if(|_| unsettled) {
-            // The question may have been killed.
+            // The settings query may have been killed.
             self.settings.take_effect();
             if let Ok(settings) = Settings::parse(result) {
                 self.settings.confirm(settings, &self.frontend.settings_cache);
@@ -276,7 +280,7 @@ impl Session {
         self.committed(results.pop(), reply, left).await
     }
 
-    /// What the client is told, by the answer to our COMMIT.
+    /// The client's reply, given the result of the proxy's COMMIT.
     pub async fn committed(
         &mut self,
         result: Option<QueryResult>,
@@ -299,18 +303,18 @@ impl Session {
     }
 }
 
-/// The status of a statement that our COMMIT followed.
+/// A statement's status flags as they would be after it autocommitted.
 pub fn outside(status: u16) -> u16 {
     status & !(IN_TRANS | IN_TRANS_READONLY | STATE_CHANGED)
 }
 
-/// The statement's own OK, as if it had committed by itself: with what it has changed of the session, and the name that the COMMIT
-/// got.
+/// A statement's OK packet as if it had autocommitted: its own session state changes plus the GTID of the
+/// COMMIT.
 pub fn combined(ok: &OkPacket, own: &[u8], commit: Option<&[u8]>) -> Vec<u8> {
     let reply =
         |payload: &[u8]| OkPacket::read(payload).map(|ok| changes::of(payload, &ok)).unwrap_or_default();
     let mut all = changes::of(own, ok);
-    // Variables, schema, and whether anything else is new; not what our BEGIN did.
+    // Keep variables, schema and the state-changed flag. Drop what the proxy's BEGIN caused.
     all.retain(|(kind, _)| *kind < COMMIT_NAME);
     all.extend(commit.map(reply).unwrap_or_default().into_iter().filter(|(kind, _)| *kind == COMMIT_NAME));
     changes::replaced(own, &OkPacket { status: outside(ok.status), ..ok.clone() }, &all)

@@ -1,8 +1,8 @@
-//! Statements outside global transactions that empty tables, take them away or give them another shape: an undo would not find its
-//! rows there. They commit by themselves, so that nothing can be asked at their end. Instead the tables are locked before, by LOCK
-//! TABLES on the client's connection: all who have written to them have committed then, and nobody can come to write. The
-//! coordinator is asked whether a global transaction holds a row of theirs, the statement is run, and they are unlocked. Where they
-//! cannot be locked it runs behind a fence.
+//! DDL that truncates, drops or alters tables, after which an undo would not find its rows.
+//!
+//! DDL commits implicitly, so it cannot be checked afterwards. Instead LOCK TABLES on the client's connection
+//! waits for all writers and blocks new ones. The proxy then checks the tables for global locks, runs the
+//! statement and unlocks. If the tables cannot be locked, the statement runs behind a fence.
 
 use super::LOCKED;
 use crate::{
@@ -18,11 +18,11 @@ use atone_undo_log::mysql::{
 };
 use std::collections::BTreeSet;
 
-/// Errors of a statement that LOCK TABLES keeps from what it would do without: a table that is not locked, or only for reading, and
-/// statements that do not run under it at all.
+/// Errors that LOCK TABLES itself causes: a table that is not locked, is locked only for reading, or a
+/// statement that is not allowed under it.
 const LOCKED_OUT: [u16; 3] = [1100, 1099, 1192];
 
-/// MariaDB: a statement that says how long it waits is not kept waiting by a lock of ours.
+/// False if the statement has MariaDB's WAIT or NOWAIT, which the proxy's LOCK TABLES would not honour.
 fn waits(text: &[u8]) -> bool {
     !text
         .split(|b| !b.is_ascii_alphanumeric())
@@ -30,9 +30,9 @@ fn waits(text: &[u8]) -> bool {
 }
 
 impl Session {
-    /// Runs such a statement.
+    /// Runs a DDL statement that affects `taken`.
     pub async fn run_ddl(&mut self, taken: Taken, command: Command) -> Result<(), End> {
-        // What is open is committed by it.
+        // DDL commits the open transaction.
         if let Err(failure) = self.check_so_far().await? {
             return self.fail(&failure).await;
         }
@@ -85,7 +85,7 @@ impl Session {
         }
     }
 
-    /// The base tables among what it takes, each as SQL names it and as its rows are locked; and are these all of it?
+    /// The affected base tables, each with its SQL name and its lock name, and whether the list is complete.
     async fn known_tables(&mut self, taken: Taken) -> Result<(BTreeSet<(String, String)>, bool), End> {
         let mut known = BTreeSet::new();
         let schema = self.settings().await?.schema.clone();
@@ -99,7 +99,7 @@ impl Session {
             match self.frontend.mysql.table(&schema, &name).await {
                 Ok(Some(entry)) => drop(known.insert((in_sql, entry.name.clone()))),
                 Ok(None) => lockable = false,
-                // Our own account cannot be asked: the name as it stands here is mostly its own.
+                // The catalog is unreachable. The name as written is usually the canonical one.
                 Err(_) => drop(known.insert((in_sql, format!("{schema}.{name}")))),
             }
         }
@@ -115,7 +115,8 @@ impl Session {
         Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())
     }
 
-    /// False without the right to do so. Err: it would have waited in vain as well.
+    /// `Ok(false)` if the account lacks the privilege. `Err`: a lock wait failed, as the DDL's own would
+    /// have.
     async fn lock_tables(
         &mut self,
         known: &BTreeSet<(String, String)>,

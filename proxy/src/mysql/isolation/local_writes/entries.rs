@@ -1,4 +1,4 @@
-//! What a statement outside global transactions wrote, from what was asked before it, and behind it, and from its answer.
+//! Derives a local write's write-set entries from the queries around it and from its OK packet.
 
 use super::{
     trailing::Trailing,
@@ -18,28 +18,28 @@ use atone_undo_log::{
 };
 use std::collections::BTreeMap;
 
-/// Rows of one statement whose keys are kept; of more, all of the table is asked for.
+/// The most keys kept per statement. With more rows the whole table is checked.
 pub const ROWS: usize = 10_000;
 
-/// What was seen of the keys that it wrote.
+/// The results of the queries around a write.
 pub struct Seen {
-    /// What the keys' questions answered.
+    /// The values of its key expressions.
     pub key_queries: Vec<QueryResult>,
-    /// The rows that it was about to change.
+    /// The rows that matched before it ran.
     pub image: Option<QueryResult>,
-    /// What was asked right behind it.
+    /// The results of the queries after it.
     pub behind: Option<Trailing>,
 }
 
 impl Session {
-    /// To MySQL rows that were updated are found.
+    /// On MySQL an UPDATE sets FOUND_ROWS().
     pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
         if verb == Verb::Update && !self.frontend.mysql.is_mariadb() {
             self.server.found = Some(self.matched(ok).cast_signed());
         }
     }
 
-    /// How many rows an UPDATE found.
+    /// The number of rows that an UPDATE matched.
     fn matched(&self, ok: &OkPacket) -> u64 {
         match self.server.capabilities & COUNTS_FOUND {
             0 => ok.matched().unwrap_or(ok.affected),
@@ -47,7 +47,7 @@ impl Session {
         }
     }
 
-    /// What it wrote.
+    /// The entries for one write.
     pub fn entries(&self, plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Vec<WriteEntry> {
         let entries = match plan.write.verb {
             Verb::Insert => inserted(plan, settings, ok, seen),
@@ -57,7 +57,7 @@ impl Session {
         entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
     }
 
-    /// The same of one that could meet only one row, whose mark this is.
+    /// The entries for a write that can match only the row of `write_entry`.
     pub fn entry_of_one_row(&self, plan: &Plan, ok: &OkPacket, write_entry: WriteEntry) -> Vec<WriteEntry> {
         let written = if plan.write.verb == Verb::Update { self.matched(ok) } else { ok.affected };
         match written {
@@ -68,7 +68,7 @@ impl Session {
     }
 }
 
-/// The rows of an INSERT; None: it is not known which they are.
+/// The entries for an INSERT. `None`: its rows cannot be identified.
 fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
@@ -97,7 +97,7 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
     }])
 }
 
-/// The rows that an UPDATE or DELETE met, so many; None: it is not known which they are.
+/// The entries for an UPDATE or DELETE of `written` rows. `None`: they cannot be identified.
 fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
     let Some(QueryResult::Rows(images)) = seen.image else { return None };
@@ -130,14 +130,14 @@ fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     }])
 }
 
-/// The rows as they are now, in the same order, if all of them were found among others.
+/// The current state of `rows` in the same order, if all of them are in `found`.
 fn as_left(rows: &[Captured], found: Vec<Captured>) -> Option<Vec<Captured>> {
     let mut found: BTreeMap<Vec<u8>, Captured> =
         found.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     rows.iter().map(|row| found.remove(&row.key.bytes)).collect()
 }
 
-/// The keys of rows that were changed, before and after.
+/// The locks of updated rows, before and after.
 pub fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
     let mut locks = Locks::default();
     for (was, now) in before.iter().zip(now) {
@@ -148,7 +148,7 @@ pub fn changed(table: &str, before: &[Captured], now: &[Captured]) -> Locks {
     locks
 }
 
-/// The rows that were read behind a statement.
+/// Decodes the rows read after a statement.
 fn read_behind(table: &Table, behind: Trailing) -> Option<Vec<Captured>> {
     let mut found = Vec::new();
     for result in behind.results {

@@ -1,5 +1,5 @@
-//! Statements outside global transactions that may commit on their way: procedures, EXECUTE, texts that nobody can cut. What was
-//! written before them is asked about first, and they run behind a fence (`crate::isolation::fence`).
+//! Statements that may commit internally: procedures, EXECUTE, and multi-statements that cannot be split.
+//! Earlier writes are checked first, and the statement runs behind a fence (`crate::isolation::fence`).
 
 use super::kind;
 use crate::{
@@ -16,7 +16,7 @@ use atone_undo_log::mysql::{
 use bytes::Bytes;
 
 impl Session {
-    /// May it end the local transaction that it runs in?
+    /// Whether the statement may end the transaction that it runs in.
     pub async fn commits_by_itself(&self, text: &Bytes) -> bool {
         let settings = self.settings.current.clone().or_else(|| self.predicted());
         let mode = settings.as_ref().map_or_else(SqlMode::default, |settings| settings.mode);
@@ -37,14 +37,15 @@ impl Session {
             || self.frontend.mysql.calls_commit(&names, schema.as_deref()).await
     }
 
-    /// Is one statement a read or a write, or the EXECUTE of one? Its functions and triggers may neither commit nor prepare.
+    /// Whether this is one read or write, or the EXECUTE of one. Its functions and triggers can neither
+    /// commit nor prepare.
     pub fn stays_within(&self, text: &Bytes) -> bool {
         let word = first_word(self.named_by(text).map_or(text, |(_, prepared)| prepared));
         let verbs = "SELECT WITH INSERT UPDATE DELETE REPLACE LOAD DO SHOW EXPLAIN";
         verbs.split(' ').any(|verb| word.eq_ignore_ascii_case(verb.as_bytes()))
     }
 
-    /// Runs such a statement.
+    /// Runs a statement behind a fence.
     pub async fn run_fenced(&mut self, text: &Bytes, command: Command) -> Result<(), End> {
         let reach = self.reach_of(text, &command).await?;
         let fence = match self.check_and_fence(reach.clone()).await? {
@@ -52,16 +53,18 @@ impl Session {
             Err(failure) => return self.fail(&failure).await,
         };
         self.invalidate_prepared(text, &reach);
-        // It needs no BEGIN of ours, and what stays open holds the locks of its rows: nobody comes to hold their keys.
+        // It needs no BEGIN and no later check: anything left uncommitted keeps its row locks, so nobody can
+        // lock those rows globally.
         self.relay_fenced(fence, command).await?;
         if !self.state.last_relayed {
-            // An error does not tell whether it has left a local transaction open, which our next BEGIN would commit.
+            // An error does not show whether a transaction is still open, which the proxy's next BEGIN would
+            // commit.
             self.refresh_status(0).await?;
         }
         Ok(())
     }
 
-    /// Asks about what was written so far, and puts up a fence. If either fails the local transaction is over.
+    /// Checks the writes so far and raises a fence. If either fails, the local transaction is rolled back.
     pub async fn check_and_fence(&mut self, reach: Reach) -> Result<Result<Option<Fence>, ClientError>, End> {
         if let Err(failure) = self.check_so_far().await? {
             return Ok(Err(failure));
@@ -75,7 +78,7 @@ impl Session {
         }
     }
 
-    /// None: there is nothing to put it around.
+    /// Raises a fence. `None`: the statement reaches no table.
     pub async fn fence(&mut self, reach: Reach) -> Result<Option<Fence>, ClientError> {
         if reach.is_nothing() {
             return Ok(None);
@@ -85,17 +88,17 @@ impl Session {
         fenced.map(Some).map_err(|error| ClientError::local_write_check(&error))
     }
 
-    /// Passes a statement on as it came, and lifts its fence.
+    /// Relays a statement, then lifts its fence.
     pub async fn relay_fenced(&mut self, fence: Option<Fence>, command: Command) -> Result<(), End> {
         let relayed = self.relay_local(command).await;
         self.lift(fence, relayed.map(drop)).await
     }
 
-    /// When its statement is over, however that was `relayed`.
+    /// Lifts the fence once the statement has ended, whatever the result of relaying it.
     pub async fn lift(&mut self, fence: Option<Fence>, relayed: Result<(), End>) -> Result<(), End> {
         if let Some(fence) = fence {
             if relayed.is_err() {
-                // It goes on without its client.
+                // The statement keeps running without its client.
                 self.server.packets.outlast().await;
             }
             fence.lift().await;

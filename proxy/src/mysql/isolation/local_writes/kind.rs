@@ -1,4 +1,4 @@
-//! What a statement outside global transactions means for the guard, by its first words.
+//! Classifies statements outside global transactions by their first words.
 
 use crate::{
     mysql::multi_statement::{ROUTINES, may_be_multi_statement},
@@ -16,44 +16,41 @@ use atone_undo_log::{
 };
 use std::ops::Range;
 
-/// What to do with it.
+/// How a statement affects the lock check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// Passed on.
+    /// It is relayed.
     Pass,
-    /// A read, which may call something that writes.
+    /// A read, which may call a function that writes.
     Read,
-    /// INSERT, UPDATE or DELETE that may be captured.
+    /// An INSERT, UPDATE or DELETE whose keys may be captured.
     Write,
-    /// It may write, and how is not known.
+    /// It may write in ways that the proxy does not analyse.
     Unparsed,
-    /// It empties or reshapes tables, and commits what is open.
+    /// It truncates, drops or alters tables, and commits implicitly.
     Ddl(Taken),
-    /// It may commit what is open: checked before.
-    Commits { chain: bool },
-    /// ROLLBACK.
+    /// It may commit the open transaction, which is checked first.
+    Commits {
+        chain: bool,
+    },
     Rollback,
-    /// SAVEPOINT.
     Savepoint(String),
-    /// One of which it is not sure which other it replaces.
+    /// A SAVEPOINT whose name cannot be compared reliably.
     UnnamedSavepoint,
-    /// ROLLBACK TO.
     RollbackTo(String),
-    /// RELEASE SAVEPOINT.
     Release(String),
     /// LOCK TABLES.
     Lock,
-    /// It ends LOCK TABLES, and commits what is open.
+    /// It releases table locks and commits the open transaction.
     Unlock,
-    /// XA PREPARE, or XA COMMIT in one phase: of this transaction.
+    /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
     XaCommits(String),
-    /// XA ROLLBACK.
     XaRollback,
-    /// XA END: nothing can be read behind it.
+    /// XA END. No query can run after it, so keys must be read before.
     XaEnd,
 }
 
-/// First words of texts that write nothing, alone, unless something they call does.
+/// First words of statements that write only through what they call.
 const READS: [&[u8]; 11] = [
     b"SELECT",
     b"SHOW",
@@ -68,7 +65,7 @@ const READS: [&[u8]; 11] = [
     b"DEALLOCATE",
 ];
 
-/// First words of texts that concern only what is open, alone.
+/// First words of statements that matter only if the transaction has written.
 const QUIET: [&[u8]; 15] = [
     b"COMMIT",
     b"ROLLBACK",
@@ -87,39 +84,39 @@ const QUIET: [&[u8]; 15] = [
     b"HANDLER",
 ];
 
-/// First words of texts that may write rows in ways that are not captured.
+/// First words of statements that may write without capture.
 const UNREAD: [&str; 19] = [
     "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "CALL", "EXECUTE", "WITH", "BINLOG", "EXPLAIN", "DESC",
     "DESCRIBE", "BEGIN", "IF", "CASE", "LOOP", "WHILE", "FOR", "DECLARE",
 ];
 
-/// How much of a look a text needs.
+/// How closely a statement must be inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inspection {
-    /// None: it surely reads.
+    /// Not at all: it only reads.
     None,
-    /// Into what it calls.
+    /// For the functions that it calls.
     Calls,
-    /// A thorough one.
+    /// Completely.
     Full,
 }
 
-/// A DEFINER stands between CREATE and TRIGGER, in so many words at most.
+/// The most words between CREATE and TRIGGER, with a DEFINER clause.
 const DEFINER: usize = 9;
 
-/// Does it begin as a read does?
+/// Whether it starts like a read.
 pub fn is_read(text: &[u8]) -> bool {
     READS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word))
 }
 
-/// Does it begin as what changes rows does?
+/// Whether it starts like a write.
 pub fn writes(text: &[u8]) -> bool {
     ["INSERT", "UPDATE", "DELETE", "REPLACE"]
         .iter()
         .any(|w| first_word(text).eq_ignore_ascii_case(w.as_bytes()))
 }
 
-/// Does it begin as CREATE does, with a read in it?
+/// Whether it is a CREATE that contains a query.
 fn creates_by_read(text: &[u8]) -> bool {
     first_word(text).eq_ignore_ascii_case(b"CREATE") && has_read(text)
 }
@@ -128,7 +125,7 @@ fn has_read(text: &[u8]) -> bool {
     mentions(text, b"SELECT") || mentions(text, b"VALUES")
 }
 
-/// Does a statement that may commit run the reads and calls in it? Definitions do not, but to fill a table.
+/// Whether a statement evaluates the queries and calls in it. DDL does so only to fill a table.
 pub fn computes(text: &[u8], mode: SqlMode) -> bool {
     if !has_read(text) && !text.contains(&b'(') {
         return false;
@@ -141,7 +138,7 @@ pub fn computes(text: &[u8], mode: SqlMode) -> bool {
     }
 }
 
-/// A cheap look. `open`: something was written before, or is known of savepoints or locked tables.
+/// A quick first pass. `open`: the session has writes, savepoints or table locks.
 pub fn look(text: &[u8], open: bool) -> Inspection {
     let word = first_word(text);
     let is = |read_kind_of: &[&[u8]]| read_kind_of.iter().any(|w| word.eq_ignore_ascii_case(w));
@@ -152,7 +149,7 @@ pub fn look(text: &[u8], open: bool) -> Inspection {
         return if text.contains(&b'(') { Inspection::Calls } else { Inspection::None };
     }
     let begins = word.eq_ignore_ascii_case(b"BEGIN") && text.len() < 12;
-    // Most of what is created is new.
+    // Most CREATE statements touch no existing table.
     let replaces =
         |w: &[u8]| [&b"OR"[..], b"UNIQUE", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word));
     let may_replace = word.eq_ignore_ascii_case(b"CREATE")
@@ -168,7 +165,7 @@ pub fn look(text: &[u8], open: bool) -> Inspection {
     }
 }
 
-/// Does it define a routine, whose text may hold semicolons?
+/// Whether it defines a routine, whose body may contain semicolons.
 pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     let first = split(text, mode).unwrap_or_default().first().cloned().unwrap_or_default();
     let text = &text[first];
@@ -177,7 +174,7 @@ pub fn defines_routine(text: &[u8], mode: SqlMode) -> bool {
     begins && ROUTINES.iter().any(|word| all.iter().any(|t| t.is_word(text, word)))
 }
 
-/// Do other statements stand behind the routine that a text defines?
+/// Whether more statements follow a routine definition.
 pub fn goes_on(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [_, later @ ..] = parts.as_slice() else { return false };
@@ -185,7 +182,7 @@ pub fn goes_on(text: &[u8], mode: SqlMode) -> bool {
     !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
 }
 
-/// Is it one statement with nothing behind it but a semicolon?
+/// Whether it is one statement, followed by at most a semicolon.
 pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return false };
@@ -194,7 +191,7 @@ pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
         && end.iter().filter(|b| **b == b';').count() <= 1
 }
 
-/// What one statement means.
+/// Classifies one statement.
 pub fn kind(text: &[u8], mode: SqlMode) -> Kind {
     match classify(text, mode) {
         Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Pass,
@@ -215,7 +212,7 @@ pub fn kind(text: &[u8], mode: SqlMode) -> Kind {
 
 fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
     let Ok(all) = tokens(text, mode) else {
-        // The server does not read it either, or reads it in a way that we do not.
+        // The server either rejects it too, or lexes it differently.
         return Kind::Unparsed;
     };
     let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
@@ -233,20 +230,20 @@ fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
         {
             taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
         }
-        // A trigger with a body; nothing stands behind it.
+        // A trigger with a compound body and nothing after it.
         "CREATE"
             if ends_with_end(text, &all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
         {
             taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
         }
         "CREATE" | "ALTER" | "DROP" => Kind::Commits { chain: false },
-        // Several statements, or none that begins with a word.
+        // Several statements, or one that does not start with a word.
         _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
         "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
         "SAVEPOINT" => Kind::UnnamedSavepoint,
         "ROLLBACK" | "RELEASE" => Kind::Pass,
         _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
-        // A blank of another character set may stand within it.
+        // It may contain whitespace of another character set.
         other if UNREAD.contains(&other) || !other.is_ascii() => Kind::Unparsed,
         _ => Kind::Commits { chain: false },
     }
@@ -276,7 +273,7 @@ fn xa(text: &[u8], all: &[atone_undo_log::token::Token], second: &str) -> Kind {
     }
 }
 
-/// The name of a prepared statement, if it is surely compared as we do.
+/// A prepared statement's name, if the proxy compares it as the server does.
 fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
     let name = std::str::from_utf8(token.text(text)).ok().filter(|name| name.is_ascii())?.to_lowercase();
     match token.kind {
@@ -289,7 +286,7 @@ fn prepared_name(text: &[u8], token: &Token) -> Option<String> {
     }
 }
 
-/// Does a text surely prepare nothing?
+/// Whether the SQL definitely prepares no statement.
 pub fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     const PREPARE: &[u8] = b"PREPARE";
     if !mentions(text, PREPARE) {
@@ -302,7 +299,7 @@ pub fn prepares_nothing(text: &[u8], mode: SqlMode) -> bool {
     ends && one || !all.iter().any(|t| t.is_word(text, "PREPARE"))
 }
 
-/// Which name PREPARE gives, and to what, if that is one string; None: it is not known what is prepared.
+/// The name in a PREPARE, and the statement if it is one string literal. `None`: even the name is unknown.
 pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)> {
     let mut all = tokens(text, mode).ok()?;
     while all.last().is_some_and(|t| t.is_punct(text, b';')) {
@@ -313,7 +310,7 @@ pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)>
         return None;
     }
     let name = prepared_name(text, all.get(1)?)?;
-    // MariaDB takes any expression, of which a string may be the beginning.
+    // MariaDB accepts any expression, which may start with a string.
     let what = match &all[2..] {
         [from, what] if from.is_word(text, "FROM") && what.kind == TokenKind::String => {
             content(what.text(text), mode)
@@ -323,17 +320,17 @@ pub fn prepares(text: &[u8], mode: SqlMode) -> Option<(String, Option<Vec<u8>>)>
     Some((name, what))
 }
 
-/// Which name EXECUTE runs.
+/// The name in an EXECUTE.
 pub fn executes(text: &[u8], mode: SqlMode) -> Option<String> {
     prepared_name(text, tokens(text, mode).ok()?.get(1)?)
 }
 
-/// Is it one read that calls nothing?
+/// Whether it is one read without function calls.
 pub fn only_reads(text: &[u8], mode: SqlMode) -> bool {
     kind(text, mode) == Kind::Read && !calls(text, mode)
 }
 
-/// Does a read call anything that is not surely the server's own?
+/// Whether it calls anything that may not be a built-in function.
 pub fn calls(text: &[u8], mode: SqlMode) -> bool {
     names_in(text, mode).is_none_or(|names| !names.called.is_empty())
 }

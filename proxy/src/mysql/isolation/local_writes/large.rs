@@ -1,4 +1,4 @@
-//! Commands outside global transactions that are too large to be held without need.
+//! Large commands outside global transactions, which are buffered only if necessary.
 
 use super::write_set::{WriteEntry, WriteSet};
 use crate::{
@@ -13,25 +13,25 @@ use crate::{
 use bytes::Bytes;
 use std::io;
 
-/// Of a large command so much is looked at first.
+/// How much of a large command is inspected first.
 const PREFIX_LENGTH: usize = 256;
-/// The most that `max_allowed_packet` can be.
+/// The maximum of `max_allowed_packet`.
 const MAX_LENGTH: usize = 1 << 30;
 
-/// What becomes of a large command.
+/// How a large command is handled.
 pub enum Large {
-    /// It is passed on as it arrives.
+    /// Streamed.
     Passed,
-    /// It is held in one piece, as smaller ones are.
+    /// Buffered and analysed like a small one.
     Held,
-    /// It is passed on as it arrives, and may have written anything.
+    /// Streamed, and assumed to write any table.
     Guarded,
-    /// It is held but not read, and may write and commit anything.
+    /// Buffered but not analysed, and assumed to write and commit anything.
     Fenced,
 }
 
 impl Session {
-    /// Its first bytes tell.
+    /// Classifies a large command by its first bytes.
     pub async fn classify_large(&mut self, length: usize) -> Result<Large, End> {
         if !self.checks_local_writes() {
             return Ok(Large::Passed);
@@ -59,7 +59,8 @@ impl Session {
         })
     }
 
-    /// Until all of a command has come, so that no fence stands while a client dawdles: its bytes, and the number of its last frame.
+    /// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
+    /// sequence id.
     async fn await_whole(&mut self) -> Result<(usize, u8), End> {
         let mut bytes = 0;
         while bytes <= MAX_LENGTH {
@@ -71,17 +72,17 @@ impl Session {
                 return Ok((bytes, sequence));
             }
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "a text larger than any server takes").into())
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the query exceeds 1 GiB").into())
     }
 
-    /// A text that nobody has read runs behind a fence around the whole resource.
+    /// Runs an unanalysed query behind a fence around the whole database.
     pub async fn fence_large(&mut self, length: usize) -> Result<(), End> {
         match self.check_and_fence(Reach::Everything).await? {
             Ok(fence) => {
                 self.state.tables_locked = false;
                 let relayed = self.relay_large(length).await;
                 self.lift(fence, relayed).await?;
-                // It may have left a local transaction open, and ended in an error.
+                // It may have failed and left a transaction open.
                 self.refresh_status(0).await
             }
             Err(failure) => {
@@ -93,12 +94,12 @@ impl Session {
         }
     }
 
-    /// No key of the resource may be locked.
+    /// Streams a command that may write anything. No key in the database may be locked.
     pub async fn run_large_checked(&mut self, length: usize) -> Result<(), End> {
         let mut local_writes = WriteSet::default();
         local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
         if self.state.tables_locked {
-            // It has to be read before it can be refused: that would take as much memory as it is long.
+            // A check before the statement would have to buffer it in order to refuse it.
             self.state.tables_locked = false;
         }
         if !self.state.autocommits() {

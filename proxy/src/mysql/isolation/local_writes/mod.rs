@@ -1,8 +1,10 @@
-//! Local transactions outside global ones that write: before they commit, the coordinator is asked whether somebody holds a
-//! global lock on a row of theirs, while they hold its row lock in the database. So nobody can come to hold one afterwards.
+//! Local writes: transactions that write outside any global transaction.
 //!
-//! Their rows are captured as those of a branch are, but only by their keys, and nothing is registered. What cannot be
-//! captured is never refused here: then no key of the tables that it may reach may be locked.
+//! Before such a transaction commits, the coordinator is asked whether one of its rows has a global lock. The
+//! session holds the row locks during the check, so no global transaction can lock the rows afterwards.
+//!
+//! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: every
+//! table that it may reach is checked instead.
 
 pub mod begin;
 pub mod by_key;
@@ -48,10 +50,10 @@ use bytes::Bytes;
 use kind::{Inspection, Kind};
 use std::ops::Range;
 
-/// The setting by which a client is told of every step of its local transactions.
+/// The variable that makes the server report each change of transaction state.
 const TRACKING: &[u8] = b"session_track_transaction_info";
 
-/// What a read may do by the functions and views that it names.
+/// What a read may do through the functions and views that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SideEffect {
     Nothing,
@@ -60,12 +62,12 @@ enum SideEffect {
 }
 
 impl Session {
-    /// In no global transaction, and what it writes is checked.
+    /// Whether the session is outside a global transaction and its writes are checked.
     pub fn checks_local_writes(&self) -> bool {
         self.resource.checks_writes && !self.binding.is_bound()
     }
 
-    /// A statement outside global transactions, or what it became: None when it is answered.
+    /// Handles a statement outside a global transaction. Returns the command if it only needs relaying.
     pub async fn run_local(
         &mut self,
         text: &Bytes,
@@ -113,7 +115,7 @@ impl Session {
                     return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
                 }
                 let kind = match kind::kind(text, mode) {
-                    // A trigger.
+                    // A trigger definition.
                     defines @ Kind::Ddl(_) => defines,
                     _ => Kind::Commits { chain: false },
                 };
@@ -207,7 +209,7 @@ impl Session {
         Ok(None)
     }
 
-    /// The execution of a prepared statement outside global transactions.
+    /// Like [`Self::run_local`], for a prepared statement.
     pub async fn run_local_prepared(
         &mut self,
         text: Option<Bytes>,
@@ -215,7 +217,8 @@ impl Session {
     ) -> Result<Option<Command>, End> {
         let attributes = self.server.capabilities & QUERY_ATTRIBUTES != 0;
         let Some(text) = text else {
-            // Perhaps one whose text was too large to be held; any other the server does not know either.
+            // It may be one that was too large to remember. Any other unknown id is unknown to the server
+            // too.
             if !self.statements.has_oversized {
                 return Ok(Some(command));
             }
@@ -239,7 +242,7 @@ impl Session {
         Ok(left)
     }
 
-    /// Several statements, or what the server may take for several, none of which writes or ends anything.
+    /// Whether this is a multi-statement in which nothing writes or ends a transaction.
     async fn only_read(&mut self, text: &[u8], parts: &[Range<usize>], mode: SqlMode) -> Result<bool, End> {
         let quiet = |part: &Range<usize>| {
             let part = &text[part.clone()];
@@ -248,12 +251,12 @@ impl Session {
                     || !self.state.tables_locked
                         && kind::look(part, !self.local_writes.is_clear()) == Inspection::None)
         };
-        // Behind a SET the rest may be read in another way.
+        // A SET may change how the rest is lexed.
         let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
         if ends.iter().any(|part| scan::effect(&text[part.clone()]) != scan::Effect::None) {
             return Ok(false);
         }
-        // A part of a version comment means another thing alone.
+        // A piece of a version comment means something else on its own.
         let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
         Ok(whole
             && !parts.is_empty()
@@ -261,10 +264,11 @@ impl Session {
             && self.side_effect(text).await? == SideEffect::Nothing)
     }
 
-    /// How this text is read. The settings are asked for only where they matter.
+    /// The lexer mode for this text. The settings are queried only if they matter.
     async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
         let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
-        // One that begins as a write is guarded however it is read, and has the settings confirmed.
+        // A statement that starts like a write is checked in any mode, and that confirms the predicted
+        // settings.
         let writes = kind::writes(text) && !may_be_multi_statement(text);
         let predicted = if writes { self.predicted() } else { None };
         let predicted = predicted.filter(|predicted| tokens(text, predicted.mode).is_ok());
@@ -276,7 +280,7 @@ impl Session {
         })
     }
 
-    /// Does a read call what may write?
+    /// Whether a read calls something that may write.
     pub async fn calls_writers(&mut self, text: &[u8]) -> Result<bool, End> {
         Ok(self.side_effect(text).await? == SideEffect::Writes)
     }
@@ -288,12 +292,13 @@ impl Session {
         if by_view && (names.all.is_empty() || !self.frontend.mysql.catalogue.had_writing_views()) {
             return Ok(SideEffect::Nothing);
         }
-        // While our own account reaches no server, reads go on; only a view could hide what writes in them.
+        // Reads continue while the service account is disconnected. Without a call, only a view could hide a
+        // write.
         let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
         let Ok(mut writers) = self.frontend.mysql.writers(&names, None, false).await else {
             return Ok(unknown);
         };
-        // Of functions only names are compared.
+        // Functions are compared by name first, and by schema only on a match.
         let mut schema = None;
         if writers.named(&names) {
             schema = self.settings().await?.schema.as_ref().map(|s| s.to_lowercase());
@@ -309,12 +314,12 @@ impl Session {
         })
     }
 
-    /// Passes on a statement that is understood; was it done?
+    /// Relays a statement. Returns true if it succeeded.
     async fn relay_local(&mut self, command: Command) -> Result<bool, End> {
         self.relay_local_with_settings(command, false).await
     }
 
-    /// The same, and in the same message the settings are asked for, if it `asks`.
+    /// Like [`Self::relay_local`]. With `asks`, the settings are queried in the same round trip.
     async fn relay_local_with_settings(&mut self, command: Command, asks: bool) -> Result<bool, End> {
         let text = self.text_of(&command).unwrap_or_default();
         let effect = scan::effect(&text);
@@ -333,7 +338,7 @@ impl Session {
         Ok(done)
     }
 
-    /// The text that a command runs.
+    /// The SQL text that a command runs.
     pub fn text_of(&self, command: &Command) -> Option<Bytes> {
         match command.code() {
             crate::wire::mysql::command::QUERY => self.text_at(command).map(|at| command.payload.slice(at..)),

@@ -1,6 +1,7 @@
-//! What a lone UPDATE gives to unique columns and foreign keys, asked before it together with its rows.
+//! Predicts the unique and foreign-key values of an autocommit UPDATE, in the query that locks its rows.
 //!
-//! So the coordinator can be asked at once. That it came so is proved in the message of the COMMIT, which is not run else.
+//! The lock check then needs no further read. Assertions in front of the COMMIT verify the prediction, and
+//! stop the COMMIT if it was wrong.
 
 use super::{
     commit::COMMIT,
@@ -16,18 +17,19 @@ use crate::{
 use atone_undo_log::mysql::capture;
 use bytes::Bytes;
 
-/// What the proof fails with, "value is out of range".
+/// "Value is out of range", which a failed assertion raises.
 const PREDICTION_FAILED: u16 = 1690;
 
-/// What is expected.
+/// The predicted effect of an UPDATE.
 pub struct Prediction {
-    /// What must be free if it comes so.
+    /// The locks that must be free if it is right.
     locks: Locks,
-    /// Statements of which one fails if it does not.
+    /// Assertions, one of which fails if it is wrong.
     proof: Vec<String>,
 }
 
-/// What is expected of the only thing written. None: nothing, or the proof would be longer than `most`.
+/// The prediction for a transaction's only write. `None` if there is none, or its assertions exceed `most`
+/// bytes.
 pub fn prediction(entries: &[WriteEntry], most: usize) -> Option<Prediction> {
     let [WriteEntry::Rows { entry, rows, foreseen, again: true, .. }] = entries else { return None };
     let table = described(entry).filter(|_| !rows.is_empty() && foreseen.len() == rows.len())?;
@@ -39,7 +41,7 @@ pub fn prediction(entries: &[WriteEntry], most: usize) -> Option<Prediction> {
 }
 
 impl Session {
-    /// Commits an UPDATE that stood alone; what the client is told of it then.
+    /// Checks and commits an autocommit UPDATE. Returns the client's OK payload or ERR payload.
     pub async fn commit_as_predicted(
         &mut self,
         prediction: Prediction,
@@ -64,7 +66,8 @@ impl Session {
             Some(QueryResult::Error(error)) if error.code == PREDICTION_FAILED => {
                 self.check_and_commit(local_writes, Some(reply), left).await
             }
-            // Of a deadlock, say: then the local transaction is over already, and another COMMIT would succeed.
+            // After a deadlock, for example, the transaction is already gone and another COMMIT would report
+            // success.
             Some(QueryResult::Error(error)) => {
                 self.roll_back_local().await?;
 

@@ -1,8 +1,8 @@
-//! A prepared write, in one message with what must be asked before it.
+//! A prepared local write, pipelined with the queries that must precede it.
 //!
-//! What is prepared cannot stand in one text with our questions, and a server runs a message whatever became of the one before it.
-//! Behind a BEGIN that was killed, or behind a deadlock, which ends the local transaction, the write would commit by itself,
-//! unasked. So there is a [`LATCH`] in between.
+//! An execution cannot join a multi-statement, and the server runs it even if the commands before it failed.
+//! After a killed BEGIN or a deadlock, the write would autocommit unchecked. A [`LATCH`] in between prevents
+//! that.
 
 use super::{
     begin::BEGIN,
@@ -22,23 +22,23 @@ use atone_undo_log::mysql::sql::hex;
 use std::{io, time::Duration};
 use tokio::time::timeout;
 
-/// In a local transaction the server refuses it (1568), and all stays as it is. Where none is open, the next statement, which would
-/// commit by itself, may not write (1792).
+/// In a transaction this fails (1568) without effect. Outside one it makes the next statement read-only
+/// (1792).
 const LATCH: &str = "SET TRANSACTION READ ONLY";
-/// So often it is said: on MariaDB a KILL QUERY can hit a BEGIN, and another the latch behind it.
+/// It is repeated because on MariaDB one KILL QUERY can hit the BEGIN and another the latch.
 const LATCHES: usize = 2;
 
-/// What a write is told behind a latch that was not refused.
+/// The write's error if a latch took effect.
 const READ_ONLY: u16 = 1792;
-/// A row lock was not free in time.
+/// Lock wait timeout.
 const TIMED_OUT: u16 = 1205;
-/// No longer a message can be signalled, in characters.
+/// The maximum length of a SIGNAL message, in characters.
 const SIGNALLED: usize = 128;
-/// How long an interruption may take.
+/// Timeout of an interrupt.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Planned by these settings. None: the client has been answered.
+    /// Runs a write that was planned with `settings`. `None`: the client already has its reply.
     pub async fn run_apart(
         &mut self,
         plan: &Plan,
@@ -54,7 +54,8 @@ impl Session {
         if ours.is_empty() {
             return self.run_whole(command, plan, autocommit).await.map(Some);
         }
-        // Without autocommit nothing commits by itself, and before its first statement no local transaction is open.
+        // Without autocommit nothing commits by itself, and no transaction is open before the first
+        // statement.
         let latches = if autocommit || self.state.in_transaction() { LATCHES } else { 0 };
         let look =
             look(plan, settings.auto_increment_increment).filter(|_| autocommit && !self.state.tracked);
@@ -73,7 +74,7 @@ impl Session {
             self.store_settings(results.remove(usize::from(autocommit)));
         }
         let failed = results.iter().find_map(error).cloned();
-        // It would wait for the same row for as long again.
+        // The write would wait for the same row a second time.
         let interrupted =
             failed.as_ref().is_some_and(|error| error.code == TIMED_OUT) && self.stop_waiting().await;
         let latched = self.server.results(latches).await?;
@@ -81,7 +82,7 @@ impl Session {
         if let QueryResult::Error(error) = &own
             && error.code == TOO_LARGE
         {
-            // The server has hung up.
+            // The server has closed the connection.
             return Ok(Some(Ran::Failed(error.clone(), None)));
         }
         let behind = match look {
@@ -89,12 +90,12 @@ impl Session {
             None => None,
         };
         if let Some(found) = found {
-            // What was asked behind the statement counts the rows of our own questions.
+            // The trailing FOUND_ROWS() query counted the rows of the proxy's own queries.
             self.server.found = None;
             self.server.note_found(found);
         }
         if interrupted {
-            // It may have come too late for the statement, and is not to hit the next.
+            // The interrupt may have missed the statement. A ping absorbs it.
             self.server.run_raw(&packet::frames(&[command::PING], 0).0).await?;
         }
         let barred = latched.iter().any(|result| matches!(result, QueryResult::Ok(..)));
@@ -110,17 +111,17 @@ impl Session {
                 let image = if plan.image.is_some() { key_queries.pop() } else { None };
                 Ok(Some(Ran::Done { ok, payload, seen: Seen { key_queries, image, behind } }))
             }
-            // The local transaction was over before.
+            // The transaction had already ended.
             (QueryResult::Error(error), None) if barred && error.code == READ_ONLY => {
                 self.roll_back_local().await?;
                 Ok(Some(Ran::Unreadable))
             }
-            // What failed was ours, and the client's statement would have met the same.
+            // The proxy's query failed, and the client's statement would have hit the same error.
             (QueryResult::Error(error), Some(first))
                 if barred && error.code == READ_ONLY || interrupted && error.code == INTERRUPTED =>
             {
                 if barred && !autocommit {
-                    // The latch would hold for the client's next statement too.
+                    // The latch would also apply to the client's next statement.
                     self.server.roll_back().await?;
                 }
                 self.leave(&first).await?;
@@ -133,20 +134,23 @@ impl Session {
         }
     }
 
-    /// Interrupts what runs now; was that sent?
+    /// Interrupts the running statement. Returns true if the interrupt may have been sent.
     async fn stop_waiting(&self) -> bool {
         let Some(server_identity) = &self.server.identity else { return false };
         match timeout(STOP_LIMIT, self.frontend.mysql.interrupt(self.server.id, server_identity)).await {
             Ok(Err(why)) => {
-                tracing::warn!(resource = self.resource.backend.name(), "a statement waits twice: {why}");
+                tracing::warn!(
+                    resource = self.resource.backend.name(),
+                    "cannot interrupt a statement, which will wait for its row lock again: {why}"
+                );
                 false
             }
-            // It may still be sent.
+            // After a timeout it may still arrive.
             Ok(Ok(())) | Err(_) => true,
         }
     }
 
-    /// Has the server tell of this error, and not of those behind it, when the client asks for warnings.
+    /// Raises `error` on the server again, so that SHOW WARNINGS returns it instead of later errors.
     pub async fn leave(&mut self, error: &ServerError) -> io::Result<()> {
         if error.message().chars().count() > SIGNALLED {
             return Ok(());

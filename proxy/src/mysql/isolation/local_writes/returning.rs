@@ -1,5 +1,5 @@
-//! INSERT … RETURNING outside global transactions, as Django and Rails send it to MariaDB: its rows are passed on as they come, and
-//! only the end of its answer waits.
+//! A local INSERT … RETURNING, as Django and Rails send it to MariaDB. Its rows are streamed, and only the
+//! final packet waits for the lock check.
 
 use super::{
     begin::BEGINS,
@@ -44,7 +44,7 @@ impl Session {
             }
         };
         if relayed.outcome.error == Some(TOO_LARGE) {
-            // The server has hung up.
+            // The server has closed the connection.
             self.client.send(&end.payload, end.sequence).await?;
             return Err(End::Done);
         }

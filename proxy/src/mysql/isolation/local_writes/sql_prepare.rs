@@ -1,4 +1,4 @@
-//! What EXECUTE runs: the texts to which PREPARE has given names, as far as they were seen.
+//! Follows the SQL commands PREPARE and EXECUTE, so that the proxy knows what an EXECUTE runs.
 
 use super::kind;
 use crate::{
@@ -8,11 +8,11 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// So many are remembered.
+/// The most statements that are remembered.
 const PREPARED: usize = 1000;
 
 impl Session {
-    /// What PREPARE gives a name to.
+    /// Records the statement if `text` is a PREPARE.
     pub async fn note_prepared(&mut self, text: &Bytes) -> Result<(), End> {
         let mode = self.settings.mode();
         if kind::prepares_nothing(text, mode) {
@@ -30,21 +30,22 @@ impl Session {
         Ok(())
     }
 
-    /// A statement runs that may call procedures, and these may prepare others. Behind an EXECUTE only such do as reach everywhere.
+    /// Forgets all names before a statement that may call a procedure, which may redefine them. An EXECUTE
+    /// can do so only if its reach is unbounded.
     pub fn invalidate_prepared(&mut self, text: &[u8], reach: &Reach) {
         if *reach == Reach::Everything || !first_word(text).eq_ignore_ascii_case(b"EXECUTE") {
             self.statements.by_name.clear();
         }
     }
 
-    /// The text that EXECUTE runs, if it was seen to be prepared as it would be now.
+    /// The text that an EXECUTE runs, if it was prepared under the current schema and `sql_mode`.
     pub fn executed(&self, text: &[u8]) -> Option<&Bytes> {
         let (then, text) = self.named_by(text).filter(|(_, text)| same_in_any_mode(text))?;
-        // In another schema or sql_mode it means what it meant then.
+        // A statement keeps the schema and `sql_mode` that it was prepared under.
         self.settings.is_current(*then).then_some(text)
     }
 
-    /// The same wherever it was prepared, and the default schema in which it runs.
+    /// The text that an EXECUTE runs, and the default schema that it was prepared in.
     pub fn executed_in<'a>(
         &'a self,
         text: &[u8],
@@ -57,7 +58,7 @@ impl Session {
         Some((text, &self.settings.context(*then)?.schema))
     }
 
-    /// When that was prepared, and its text.
+    /// The context epoch and text of the statement that an EXECUTE names.
     pub fn named_by(&self, text: &[u8]) -> Option<&(u64, Bytes)> {
         if !first_word(text).eq_ignore_ascii_case(b"EXECUTE") || may_be_multi_statement(text.trim_ascii_end())
         {
@@ -68,7 +69,7 @@ impl Session {
     }
 }
 
-/// Is it cut into the same tokens whatever sql_mode says?
+/// Whether it has the same tokens under every `sql_mode`.
 fn same_in_any_mode(text: &[u8]) -> bool {
     !text.iter().any(|b| matches!(b, b'\\' | b'"'))
 }

@@ -1,5 +1,4 @@
-//! What is asked in the message that runs a statement, behind it: what it leaves for the client to ask about, and the keys that it
-//! gave to rows.
+//! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 
 use super::{by_key::keeps_links, write_set::described};
 use crate::mysql::{
@@ -13,23 +12,23 @@ use atone_undo_log::{
 };
 use std::io;
 
-/// What was asked in the message that ran a statement, behind it.
+/// The results of those queries.
 pub struct Trailing {
-    /// What it left, until that is taken.
+    /// The diagnostics, until they are taken.
     pub reply: Option<DiagnosticsReplies>,
-    /// The other answers.
+    /// The results of the key queries.
     pub results: Vec<QueryResult>,
 }
 
 impl Session {
-    /// What is sent behind a statement.
+    /// The frames to send after the write.
     pub fn trailing_queries(&self, more: &[String]) -> Vec<u8> {
         let mut all = Diagnostics::queries(&self.server);
         all.extend(self.server.frames_of(more));
         all
     }
 
-    /// The answers to it.
+    /// Reads their results.
     pub async fn trailing_results(&mut self, more: usize) -> io::Result<Trailing> {
         let reply = Some(Diagnostics::results(&mut self.server).await?);
         let mut results = Vec::with_capacity(more);
@@ -40,8 +39,8 @@ impl Session {
     }
 }
 
-/// The queries for keys as a statement leaves them, where they must be read and it is known before which rows have them. They lock
-/// nothing: should the statement fail, these are rows of others. `step` is the distance of generated keys.
+/// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no
+/// locks, because after a failed write the rows belong to others. `step` is `auto_increment_increment`.
 pub fn look(plan: &Plan, step: u64) -> Option<Vec<String>> {
     let table = described(&plan.entry)?;
     let keys = match (plan.write.verb, &plan.named) {
@@ -56,12 +55,12 @@ pub fn look(plan: &Plan, step: u64) -> Option<Vec<String>> {
         (Verb::Insert | Verb::Update | Verb::Delete, _) => return None,
     };
     let queries = capture::image_of_inserts(table, &keys);
-    // Behind a statement that has failed, each might wait for rows of others at SERIALIZABLE.
+    // After a failed write, each query could wait for other sessions' rows at SERIALIZABLE.
     (queries.len() == 1).then_some(())?;
     Some(queries.into_iter().map(|query| query.trim_end_matches(" FOR UPDATE").to_owned()).collect())
 }
 
-/// Are the keys known without reading them, unless the server warns?
+/// Whether the keys are known without a read, unless the server warns.
 fn keys_are_numeric(table: &Table, keys: &[auto_increment::Key]) -> bool {
     let digits = |key: &auto_increment::Key| -> Vec<String> {
         key.iter().map(|part| part.clone().unwrap_or_else(|| "1".to_owned())).collect()

@@ -1,5 +1,5 @@
-//! Statements outside global transactions of which only names are known: no key of the tables that they may reach may be
-//! locked, nor any key at all where even these are not known.
+//! Local statements of which only the names are known. Every table that they may reach must be free of global
+//! locks, or the whole database if even that is unknown.
 
 use super::{
     SideEffect,
@@ -31,7 +31,7 @@ use crate::{
 use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
 use bytes::Bytes;
 
-/// Errors that tell nothing of what was read: a wait that ran out, a deadlock, KILL QUERY, NOWAIT.
+/// Errors that reveal no data: lock wait timeout, deadlock, KILL QUERY and NOWAIT.
 const STOPPED: [u16; 4] = [1205, 1213, 1317, 3572];
 
 impl Session {
@@ -45,13 +45,13 @@ impl Session {
             None => self.reach_of(text, &command).await?,
         };
         if predicted.is_some() && reach.is_nothing() {
-            // By the schema that the session really has it may reach some.
+            // With the session's real default schema it may reach some tables.
             reach = self.reach_of(text, &command).await?;
         }
         self.run_reaching(reach, predicted.as_deref(), text, command).await
     }
 
-    /// Does it give rows that it locks?
+    /// Whether it is a read that returns rows which it locks.
     pub async fn is_locking_read(&mut self, text: &Bytes) -> Result<bool, End> {
         let mode = self.settings.mode();
         let text = &self.executed(text).unwrap_or(text).clone();
@@ -60,7 +60,7 @@ impl Session {
             && (may_lock(text) && !surely_free(text) || self.side_effect(text).await? == SideEffect::Locks))
     }
 
-    /// What it may reach was found out by settings that are perhaps only `predicted`.
+    /// Runs a statement whose `reach` was computed from settings that may be only `predicted`.
     pub async fn run_reaching(
         &mut self,
         reach: Reach,
@@ -75,13 +75,13 @@ impl Session {
             self.invalidate_prepared(text, &reach);
         }
         if self.state.tables_locked {
-            // Among several there may be one that unlocks.
+            // A multi-statement may release the table locks.
             let says = |word: &[u8]| mentions(text, word);
             self.state.tables_locked =
                 !(may_be_multi_statement(text) && (says(b"UNLOCK") || says(b"BEGIN") || says(b"START")));
             return self.run_under_table_locks(&reach, command).await;
         }
-        // It may commit what was written before, by words that are not known here.
+        // It may commit the earlier writes with a statement that the proxy does not see.
         if (may_be_multi_statement(text) || executes && unclear)
             && let Err(failure) = self.check_so_far().await?
         {
@@ -93,10 +93,10 @@ impl Session {
         self.run_with_entry(WriteEntry::Reach(reach), predicted, text, command).await
     }
 
-    /// May it give what a locking read has found, in its own text or in a routine?
+    /// Whether it may return the result of a locking read, directly or from a routine.
     async fn returns_locked_rows(&self, text: &Bytes) -> bool {
         let text = self.named_by(text).map_or(text, |(_, prepared)| prepared);
-        // A file is asked for in between, and nothing can be held back.
+        // LOAD DATA requests a file midway, so its reply cannot be buffered.
         if kind::writes(text) || may_load(text) {
             return false;
         }
@@ -107,7 +107,7 @@ impl Session {
         }
     }
 
-    /// What such a statement has answered within a local transaction is given when nobody holds a row that it may reach.
+    /// Sends a buffered reply once no table that the statement may reach has a global lock.
     async fn send_when_free(&mut self, wanted: LockRequest, held: Option<Vec<u8>>) -> Result<(), End> {
         let Some(held) = held else {
             return self.fail_all(ClientError::result_too_large(Some(SETTING))).await;
@@ -123,14 +123,14 @@ impl Session {
         }
     }
 
-    /// The local transaction ends with the statement.
+    /// Fails the statement and rolls back the local transaction.
     async fn fail_all(&mut self, failure: ClientError) -> Result<(), End> {
         let local_writes = std::mem::take(&mut self.local_writes);
         self.abandon_writes(local_writes).await?;
         self.fail(&failure.for_whole_transaction()).await
     }
 
-    /// Runs a statement that writes no more than this says, if the settings are as `predicted`.
+    /// Runs a statement that writes at most `write_entry`, provided the settings are as `predicted`.
     pub async fn run_with_entry(
         &mut self,
         mut write_entry: WriteEntry,
@@ -145,7 +145,7 @@ impl Session {
             if let (WriteEntry::Reach(reach), true) = (&write_entry, locks) {
                 wanted.reach(reach);
             }
-            // Also where it fails: a procedure may have written before.
+            // Record it even if it fails: a procedure may have written before the error.
             self.local_writes.add(vec![write_entry]);
             if locks {
                 self.client.hold_up_to(BUFFER_LIMIT);
@@ -162,13 +162,13 @@ impl Session {
             let Some(held) = held else { return Ok(()) };
             return Box::pin(self.send_when_free(wanted, held)).await;
         }
-        // What failed half-way has written all the same, if it consists of several statements.
+        // A multi-statement that fails midway has still written.
         let one = ["INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "WITH"];
         let one = one.iter().any(|word| first_word(text).eq_ignore_ascii_case(word.as_bytes()));
         let more = self.server.multi_statements && may_be_multi_statement(text);
-        // A file is asked for in between, and what was said before cannot be held.
+        // LOAD DATA requests a file midway, so the earlier results cannot be buffered.
         let run_multi_statement = more && !may_load(text);
-        // Nothing is said of any of them before all are committed.
+        // No result is sent before all statements are committed.
         if run_multi_statement || locks {
             self.client.hold_up_to(if run_multi_statement { usize::MAX } else { BUFFER_LIMIT });
         }
@@ -192,7 +192,7 @@ impl Session {
         self.finish_relayed(&local_writes, held, end.sequence, &end.payload, failed).await
     }
 
-    /// After a statement whose answer was passed on but for its end.
+    /// Checks and commits a statement whose reply was relayed except for the last packet.
     pub async fn finish_relayed(
         &mut self,
         local_writes: &WriteSet,
@@ -217,7 +217,7 @@ impl Session {
         let reply = match self.check_and_commit(local_writes, ok.as_ref().map(|ok| (ok, end)), left).await? {
             Ok(reply) if ok.is_some() => reply,
             Ok(_) => ended_outside(end, failed, deprecate_eof),
-            // Nothing was said yet, or rows were, which end in an error.
+            // The error either replaces the buffered reply or ends the rows already sent.
             Err(failed) if !held.is_empty() => return self.send_reply(&failed).await,
             Err(failed) => failed,
         };
@@ -225,8 +225,8 @@ impl Session {
         self.send_last_packet(&reply, sequence).await
     }
 
-    /// LOCK TABLES is in force, which a BEGIN would end. Whoever wrote to these tables before has committed, and nobody can
-    /// come to write to them now: asked before is as good as asked after.
+    /// Runs a statement under LOCK TABLES, which a BEGIN would release. No other session can write these
+    /// tables, so a check before the statement is as good as one after it.
     async fn run_under_table_locks(&mut self, reach: &Reach, command: Command) -> Result<(), End> {
         let mut wanted = LockRequest::default();
         wanted.reach(reach);
@@ -238,7 +238,8 @@ impl Session {
         self.relay_local(command).await.map(drop)
     }
 
-    /// A table whose engine has no transactions is nobody's but the statement's, unless its triggers reach others.
+    /// A non-transactional table never has global locks, so it needs no check unless its triggers reach other
+    /// tables.
     pub async fn run_without_transactions(
         &mut self,
         text: &Bytes,
@@ -253,7 +254,7 @@ impl Session {
         }
     }
 
-    /// The same while nothing may be asked of the server, by the schema that is known already.
+    /// Like [`Self::reach_of`] when no query may be sent, using the schema that is already known.
     async fn reach_without_query(&self, text: &Bytes) -> Reach {
         let text = self.executed(text).unwrap_or(text);
         let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
@@ -267,7 +268,7 @@ impl Session {
         self.frontend.mysql.reach(&names, schema.as_deref(), only_deletes(text)).await
     }
 
-    /// What it may write.
+    /// The tables that a statement may write.
     pub async fn reach_of(&mut self, text: &Bytes, command: &Command) -> Result<Reach, End> {
         let settings = match &self.settings.current {
             Some(known) => known.clone(),
@@ -279,12 +280,12 @@ impl Session {
         Ok(self.reach_by(&settings, text, command).await)
     }
 
-    /// The same of a statement that ran, if the session's settings are not those by which it was planned.
+    /// The reach of a statement that has run, if the real settings differ from those it was `planned` with.
     pub async fn reach_unless(&self, planned: &Settings, text: &Bytes, command: &Command) -> Option<Reach> {
         match &self.settings.current {
             Some(now) if std::ptr::eq(&**now, planned) || now.fingerprint() == planned.fingerprint() => None,
             Some(now) => Some(self.reach_by(now, text, command).await),
-            // The question was killed.
+            // The settings query was killed.
             None => Some(Reach::Everything),
         }
     }
@@ -313,18 +314,18 @@ impl Session {
     }
 }
 
-/// Is it one DELETE, whatever its triggers do?
+/// Whether it is a single DELETE.
 fn only_deletes(text: &[u8]) -> bool {
     first_word(text).eq_ignore_ascii_case(b"DELETE") && !may_be_multi_statement(text)
 }
 
-/// Might a text read a file? A version comment's number may stand before the word.
+/// Whether it may be a LOAD statement. A version comment's number may directly precede the word.
 fn may_load(text: &[u8]) -> bool {
     let within = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphabetic() || *b == b'_');
     places(text, b"LOAD").any(|at| !within(text[..at].last()) && !within(text.get(at + 4)))
 }
 
-/// The end of a reply that is no OK, told behind our COMMIT.
+/// The final packet of a result set, as it would be after an autocommit.
 pub fn ended_outside(end: &[u8], failed: bool, deprecate_eof: bool) -> Vec<u8> {
     let mut reply = end.to_vec();
     if failed {

@@ -1,5 +1,5 @@
-//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions. They are asked about by their table, as all that is not
-//! captured; only when somebody holds a lock there are their rows read, so that they wait for no others.
+//! Local REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE. They are checked by table first. Only if that
+//! finds a global lock are their rows read, so that they do not wait for unrelated rows.
 
 use super::{entries::ROWS, kind, write_set::WriteEntry};
 use crate::mysql::{
@@ -13,7 +13,7 @@ use atone_undo_log::mysql::analyze::upsert;
 use bytes::Bytes;
 
 impl Session {
-    /// Runs a statement that is not captured, and may be one of these.
+    /// Runs a write that has no plan, and may be an upsert.
     pub async fn run_uncaptured(
         &mut self,
         text: &Bytes,

@@ -1,5 +1,5 @@
-//! One INSERT, UPDATE or DELETE outside global transactions: its rows are locked and their keys read in the message that
-//! runs it.
+//! One local INSERT, UPDATE or DELETE. Its rows are locked and their keys read in the round trip that runs
+//! it.
 
 use super::{
     begin::BEGIN,
@@ -28,26 +28,26 @@ use atone_undo_log::{Unsupported, mysql::analyze::analyze_write};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// A packet that is larger than the server takes.
+/// The packet exceeds `max_allowed_packet`.
 pub const TOO_LARGE: u16 = 1153;
 
-/// Errors of a locking read that the statement itself would have met as well: waits, deadlocks, kills, time limits; a row that was
-/// changed since the snapshot, and a full lock table, both of which undo the whole local transaction.
+/// Errors of a locking read that the write would hit as well: lock waits, deadlocks, kills and time limits.
+/// The last two, a row changed since the snapshot and a full lock table, roll back the whole transaction.
 pub const LOCKED: [u16; 9] = [1205, 1213, 1317, 1969, 3024, 1792, 3572, 1020, 1206];
 
-/// Errors of an INSERT, UPDATE or DELETE that undo what it did and nothing else: values that a column, a key or a trigger does not take.
+/// Errors that roll back only the statement: a column, key or trigger rejected a value.
 const UNDOES_ITSELF: [u16; 18] = [
     1048, 1062, 1136, 1216, 1217, 1264, 1265, 1292, 1364, 1365, 1366, 1406, 1451, 1452, 1644, 1690, 3819,
     4025,
 ];
 
-/// How the statement ran.
+/// The result of a local write.
 pub enum Ran {
-    /// To its end.
+    /// It succeeded.
     Done { ok: OkPacket, payload: Bytes, seen: Seen },
-    /// It failed, and this is what it left, if that was asked.
+    /// It failed, with its diagnostics if they were fetched.
     Failed(ServerError, Option<DiagnosticsReplies>),
-    /// It did not run, since its keys could not be read.
+    /// It did not run, because its keys could not be read.
     Unreadable,
 }
 
@@ -77,16 +77,16 @@ impl Session {
             (Some(Execution::Prepared(params)), true) => {
                 self.plan_keys(text, params, &settings, autocommit).await
             }
-            _ => Err(Unsupported::new("what cannot be read").into()),
+            _ => Err(Unsupported::new("a statement that cannot be parsed").into()),
         };
         let mut plan = match plan {
             Ok(plan) => plan,
-            // In the schema that the session really has there may be one.
+            // The table may exist in the session's real default schema.
             Err(NoPlan::NoTable(_)) if predicted.is_some() => {
                 self.settings().await?;
                 return Box::pin(self.run_local_write(text, command, execution)).await;
             }
-            // A temporary table, or none at all: nothing is written but by what it calls.
+            // A temporary or missing table, and no function that writes.
             Err(NoPlan::NoTable(_)) if !self.calls_writers(text).await? => {
                 return self.relay_local(command).await.map(drop);
             }
@@ -118,7 +118,7 @@ impl Session {
             true => self.run_apart(&plan, &command, &settings, autocommit).await?,
             false => self.run_text(&plan, text, &command, &settings, autocommit).await?,
         };
-        // Without, the client has been answered.
+        // `None`: the client already has its reply.
         let Some(ran) = ran else { return Ok(()) };
         match ran {
             Ran::Unreadable => {
@@ -126,7 +126,7 @@ impl Session {
                     self.roll_back_local().await?;
                 }
                 if self.settings.current.is_none() {
-                    // They are not as was presumed: once more, by what they are.
+                    // The predicted settings were wrong. Plan again with the real ones.
                     self.settings().await?;
                     return Box::pin(self.run_local_write(text, command, execution)).await;
                 }
@@ -180,9 +180,9 @@ impl Session {
         let text = &settings.in_utf8(text);
         let sql = std::str::from_utf8(text)
             .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
-        // What the session asks about itself would be asked behind our questions.
+        // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
         if text.windows(2).any(|w| w == b"@@") {
-            return Err(Unsupported::new("a variable of the server").into());
+            return Err(Unsupported::new("a system variable").into());
         }
         let analyze = || analyze_write(text, settings.mode).map(Arc::new);
         let write = self.frontend.analyses.get(text, settings.mode, analyze)?;
@@ -194,7 +194,7 @@ impl Session {
         planner.plan(Statement { sql, write, params }).await
     }
 
-    /// All in one message. A statement in it is run only if those before it succeeded.
+    /// Runs the queries and the write as one multi-statement, which stops at its first error.
     async fn run_text(
         &mut self,
         plan: &Plan,
@@ -233,7 +233,7 @@ impl Session {
         let own = if results.len() > ours.len() { results.pop() } else { None };
         if let Some(at) = found.filter(|at| matches!(results.get(*at), Some(QueryResult::Rows(_)))) {
             let found = results.remove(at);
-            // What was asked behind the statement counts the rows of our own questions.
+            // The trailing FOUND_ROWS() query counted the rows of the proxy's own queries.
             self.server.found = None;
             self.server.note_found(found);
         }
@@ -243,7 +243,7 @@ impl Session {
         self.ran(results, own, behind, plan, autocommit).map(Some)
     }
 
-    /// The command as it came, if nothing is to be asked before it.
+    /// Runs the command unchanged, when no query must precede it.
     pub async fn run_whole(&mut self, command: &Command, plan: &Plan, autocommit: bool) -> Result<Ran, End> {
         let own = self.server.run_raw(&command.frames).await?;
         self.ran(Vec::new(), Some(own), None, plan, autocommit)
@@ -287,12 +287,12 @@ impl Session {
         }
     }
 
-    /// The statement failed: so does the local transaction that was opened for it.
+    /// Reports a failed statement, and rolls back the transaction that the proxy opened for it.
     pub async fn failed(&mut self, error: ServerError, autocommit: bool) -> Result<(), End> {
         self.failed_leaving(error, None, autocommit).await
     }
 
-    /// The same where it is known what it left for the client to ask about.
+    /// Like [`Self::failed`], with the diagnostics if they were already fetched.
     async fn failed_leaving(
         &mut self,
         error: ServerError,
@@ -300,12 +300,12 @@ impl Session {
         autocommit: bool,
     ) -> Result<(), End> {
         if error.code == TOO_LARGE {
-            // The server has hung up.
+            // The server has closed the connection.
             self.send_reply(&error.payload).await?;
             return Err(End::Done);
         }
         if autocommit {
-            // What was asked behind it has made the server forget it, which MariaDB remembers for longer than one statement.
+            // The trailing queries cleared the error, which MariaDB would keep for more than one statement.
             let forgotten = reply.is_some() && self.frontend.mysql.is_mariadb();
             let diagnostics = match reply {
                 Some(reply) => reply.left(NO_ROWS, true),
@@ -325,7 +325,7 @@ impl Session {
     }
 }
 
-/// Did it close the connection behind its answer?
+/// Whether the server closed the connection after these results.
 fn hung_up(results: &[QueryResult]) -> bool {
     matches!(results.last(), Some(QueryResult::Error(error)) if error.code == TOO_LARGE)
 }

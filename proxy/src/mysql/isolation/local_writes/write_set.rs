@@ -1,4 +1,4 @@
-//! What a local transaction outside global ones has written so far, as far as its locks are concerned.
+//! The write set of a local transaction outside any global transaction: just enough for its lock check.
 
 use crate::{
     backend::{Entry, Reach, Tables},
@@ -11,34 +11,35 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// In order, with its savepoints.
+/// The entries in order, and the savepoints among them.
 #[derive(Debug, Default)]
 pub struct WriteSet {
     entries: Vec<WriteEntry>,
     savepoints: Vec<(String, usize)>,
 }
 
-/// One thing written.
+/// What one statement wrote.
 #[derive(Debug, Clone)]
 pub enum WriteEntry {
-    /// Rows, by the keys they had; they may have others now, and refer to others (`linked`). Their images may be `foreseen`.
+    /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
+    /// may have changed. `foreseen`: their predicted images.
     Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, foreseen: Vec<TextRow> },
-    /// Rows that were inserted, found by these key literals.
+    /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
-    /// Rows that may have been written, if these queries find so many; otherwise any of the table.
+    /// An upsert. If the queries return `expected` rows it wrote those, otherwise any row of the table.
     Upserted { entry: Arc<Entry>, queries: Vec<String>, expected: usize },
-    /// No key of these tables may be locked.
+    /// Any row of these tables.
     Reach(Reach),
-    /// None of these.
+    /// Exactly these keys.
     Keys(Locks),
 }
 
 impl WriteEntry {
-    /// All of a table, to which this was done.
+    /// An entry for a whole table.
     pub fn table(entry: &Entry, verb: Verb) -> Self {
         let mut tables = Tables::default();
         match verb {
-            // What is gone refers to nothing.
+            // Deleted rows reference nothing.
             Verb::Delete => drop(tables.written.insert(entry.name.clone())),
             Verb::Insert | Verb::Update => tables.whole(entry),
         }
@@ -46,13 +47,13 @@ impl WriteEntry {
     }
 }
 
-/// The description of a table of which only keys are known.
+/// The table's definition, if it has usable keys.
 pub fn described(entry: &Entry) -> Option<&Table> {
     entry.table.as_ref().ok()
 }
 
 impl WriteSet {
-    /// Nothing was written, and no savepoint is known.
+    /// Whether there are no entries and no savepoints.
     pub fn is_clear(&self) -> bool {
         self.entries.is_empty() && self.savepoints.is_empty()
     }
@@ -66,7 +67,7 @@ impl WriteSet {
         self.entries.extend(entries);
     }
 
-    /// All of it in another form; what is taken back later is kept too.
+    /// Replaces all entries. The savepoints are dropped, so a later ROLLBACK TO keeps everything.
     pub fn replace(&mut self, entries: Vec<WriteEntry>) {
         self.clear();
         self.entries = entries;
@@ -76,18 +77,18 @@ impl WriteSet {
         &self.entries
     }
 
-    /// SAVEPOINT: a later one of the same name replaces it.
+    /// SAVEPOINT. It replaces an earlier one with the same name.
     pub fn savepoint(&mut self, name: String) {
         self.savepoints.retain(|s| s.0 != name);
         self.savepoints.push((name, self.entries.len()));
     }
 
-    /// Any of them may have been set anew, unseen.
+    /// Drops the savepoints, because an uninspected statement may have redefined them.
     pub fn forget_savepoints(&mut self) {
         self.savepoints.clear();
     }
 
-    /// ROLLBACK TO. Of a savepoint that was not seen to be set nothing is known, and everything is kept.
+    /// ROLLBACK TO. For an unknown savepoint all entries are kept.
     pub fn rollback_to(&mut self, name: &str) {
         let Some(at) = self.savepoints.iter().position(|s| s.0 == name) else { return };
         self.entries.truncate(self.savepoints[at].1);
