@@ -242,9 +242,9 @@ impl Database {
 
     /// The tenant, checked against the proxy's certificate.
     pub fn tenant(&self, certificate: Option<&Certificate>) -> Result<String, String> {
-        let peer = certificate.map_or(Peer::Anybody, Certificate::peer);
+        let peer = certificate.map_or(Peer::Anonymous, Certificate::peer);
         let named = self.tenant.as_deref().unwrap_or_default();
-        peer.speaks_for(named).map_err(|why| format!("database '{}': tenant: {why}", self.name))
+        peer.effective_tenant(named).map_err(|why| format!("database '{}': tenant: {why}", self.name))
     }
 
     /// The account in the URL, with the password from the file if there is one.

@@ -21,14 +21,14 @@ struct Arguments {
     check: bool,
     /// The log format on standard error: text or json. RUST_LOG sets the level.
     #[arg(long, value_name = "FORM", default_value = "text", env = "ATONE_LOG")]
-    log: log::Form,
+    log: log::Format,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    log::begin(arguments.log, "info,openraft=warn");
-    socket::allow_many();
+    log::init(arguments.log, "info,openraft=warn");
+    socket::raise_open_file_limit();
     if arguments.check {
         return if atone_proxy::doctor(&arguments.config).await {
             ExitCode::SUCCESS

@@ -55,7 +55,7 @@ async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + 
     client
         .register(Register { xid, branch, resource, lineage, keys, shared, wait: Duration::ZERO, session: 0 })
         .await?;
-    client.settled(xid, branch, "orders", "p1");
+    client.report_committed(xid, branch, "orders", "p1");
     client.commit(xid).await?;
     Ok(())
 }

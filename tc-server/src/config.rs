@@ -31,7 +31,7 @@ pub struct Config {
     /// The coordinator is embedded in a proxy, its only gRPC client, which connects over loopback without
     /// TLS. Not a configuration key.
     #[serde(skip)]
-    pub inside: bool,
+    pub embedded: bool,
     /// Bytes of log after which a snapshot is taken. Not a configuration key; tests lower it.
     #[serde(skip)]
     pub snapshot_after: u64,
@@ -49,7 +49,7 @@ impl Default for Config {
             tls: None,
             tokens_file: None,
             insecure: false,
-            inside: false,
+            embedded: false,
             snapshot_after: 16 << 20,
         }
     }
@@ -80,7 +80,7 @@ pub enum ConfigError {
 impl Config {
     /// The prefix of these keys in messages. An embedded coordinator's keys are in the proxy's file.
     pub(crate) fn prefix(&self) -> &'static str {
-        if self.inside { "coordinator_" } else { "" }
+        if self.embedded { "coordinator_" } else { "" }
     }
 
     /// Reads a file.

@@ -36,7 +36,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
         );
     }
     // The gRPC address of an embedded coordinator is not configurable.
-    found.extend((!config.inside).then(|| grpc.map(|(_, text)| text)));
+    found.extend((!config.embedded).then(|| grpc.map(|(_, text)| text)));
     found.extend([http.map(|(_, text)| text), directory(&config.data_dir, used)]);
     found
 }

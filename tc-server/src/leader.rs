@@ -30,7 +30,7 @@ use crate::clock::Clock;
 use crate::raft::Environment;
 use crate::raft::{Node, Proposer};
 use crate::state::{Effects, State};
-use atone_protocol::client::Reached;
+use atone_protocol::client::LogPosition;
 use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
@@ -112,9 +112,9 @@ impl Leader {
     }
 
     /// The log position to report to proxies.
-    pub fn reached(&self) -> Reached {
+    pub fn reached(&self) -> LogPosition {
         let (cluster, run) = (self.node.cluster().to_string(), format!("{:016x}", self.run));
-        Reached { cluster, entry: self.applied(), run, since: self.since, former: self.former.clone() }
+        LogPosition { cluster, entry: self.applied(), run, since: self.since, former: self.former.clone() }
     }
 
     /// The proposer for this term.

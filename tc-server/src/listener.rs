@@ -71,7 +71,7 @@ impl Acceptor {
             tokio::select! {
                 accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES => match accepted {
                     Ok((socket, from)) => {
-                        socket::set(&socket);
+                        socket::configure(&socket);
                         let Ok(slot) = Arc::clone(&self.slots).try_acquire_owned() else {
                             self.log_refusal(from, format!("too many connections (limit {MAX_HTTP_CONNECTIONS})"));
                             continue;
@@ -150,7 +150,7 @@ async fn negotiate(
     let stream = TlsAcceptor::from(config).accept(socket).await.map_err(|error| explain(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let peer = match (audience, shown) {
-        (Audience::Operators, _) => Peer::Anybody,
+        (Audience::Operators, _) => Peer::Anonymous,
         (Audience::Peers, Some(certificate)) => Peer::of_certificate(certificate)?,
         // Unreachable in practice: the handshake requires a certificate.
         (Audience::Peers, None) => return Err("the client sent no certificate".to_owned()),

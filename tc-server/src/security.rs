@@ -92,7 +92,7 @@ impl Security {
 
     /// TLS for the gRPC port. An embedded coordinator uses none.
     pub(crate) fn of_peers(&self, config: &Config) -> Option<Arc<Tls>> {
-        if config.inside { None } else { self.tls.clone() }
+        if config.embedded { None } else { self.tls.clone() }
     }
 }
 
@@ -116,7 +116,8 @@ mod tests {
         let error = refused(&open, here, there);
         assert!(error.starts_with("http = \"0.0.0.0:1\": ") && error.contains("add tokens_file"), "{error}");
         let tokens = tempfile::NamedTempFile::new().unwrap();
-        let with = Config { tokens_file: Some(tokens.path().to_owned()), inside: true, ..Config::default() };
+        let with =
+            Config { tokens_file: Some(tokens.path().to_owned()), embedded: true, ..Config::default() };
         let error = refused(&with, here, there);
         assert!(error.starts_with("coordinator_http") && error.contains("add [coordinator_tls]"), "{error}");
         assert_eq!(refused(&Config { insecure: true, ..open }, there, there), "");

@@ -83,7 +83,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         }
     });
     let acceptor = Acceptor::new(grpc_listener, Audience::Peers, security.of_peers(&config));
-    serve_grpc(&cluster, config.inside, acceptor, &spawner);
+    serve_grpc(&cluster, config.embedded, acceptor, &spawner);
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
@@ -102,13 +102,13 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, inside: bool, acceptor: Acceptor, spawner: &Spawner) {
+fn serve_grpc(cluster: &Arc<Cluster>, embedded: bool, acceptor: Acceptor, spawner: &Spawner) {
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
     // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer
     // service.
-    let peers = (!inside).then(|| {
+    let peers = (!embedded).then(|| {
         PeersServer::new(PeerService::new(Arc::clone(cluster)))
             .max_decoding_message_size(MAX_PEER_MESSAGE)
             .max_encoding_message_size(MAX_PEER_MESSAGE)

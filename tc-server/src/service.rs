@@ -116,7 +116,7 @@ impl Coordinator for Service {
         if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
             return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
         }
-        let tenant: Arc<str> = peer.speaks_for(&tenant).map_err(Status::permission_denied)?.into();
+        let tenant: Arc<str> = peer.effective_tenant(&tenant).map_err(Status::permission_denied)?.into();
         let (frames, outbound) = mpsc::channel(FRAMES);
         let (outbox, pushed) = mpsc::channel(OUTBOX);
         let names: Vec<_> = resources.iter().map(|resource| resource.name.as_str()).collect();
@@ -230,7 +230,7 @@ impl Session {
             Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
                 leader.report_committed(xid, branch, &resource, &primary);
             }
-            Ok(FromProxy::Stuck(stuck)) => leader.report_row_wait(self.connected.id, stuck),
+            Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),
             Ok(FromProxy::Bound(bound)) => leader.report_binding(self.connected.id, bound),
             Ok(FromProxy::GiveUp(request)) => {
                 if let Some(handle) = self.handles.remove(&request) {

@@ -9,7 +9,7 @@ use crate::{
 };
 use atone_protocol::{
     Client, ClientOptions, Resource as Announced,
-    client::{Witness, accepts},
+    client::{LogVerifier, accepts},
     tls::Tls,
 };
 use futures_util::future::try_join_all;
@@ -41,13 +41,13 @@ impl Coordinators {
     pub fn join(&mut self, tenant: &str, backends: Backends) -> Arc<TenantConnection> {
         if let Some(connection) = self.open.get(tenant) {
             connection.change(|served| served.extend(backends));
-            connection.client.doubt();
+            connection.client.reverify();
             return connection.clone();
         }
         let (client, phase_two, errands, driver) = Client::new(self.options(tenant, announced(&backends)));
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
-        client.ask_first(witness(now.clone()));
+        client.set_verifier(witness(now.clone()));
         tasks::spawn("coordinator connection", until(self.stop.clone(), driver));
         let runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
         tasks::spawn("phase two", until(self.stop.clone(), runner.run(phase_two)));
@@ -106,7 +106,7 @@ impl TenantConnection {
 }
 
 /// Checks a coordinator's log position against the one that each database has recorded.
-fn witness(served: watch::Receiver<Backends>) -> Witness {
+fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
     Box::new(move |log| {
         let backends = served.borrow().clone();
         Box::pin(async move {

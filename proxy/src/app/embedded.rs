@@ -46,7 +46,7 @@ fn settings(config: &Config) -> Option<atone_tc_server::Config> {
         tls: config.coordinator_tls.clone(),
         tokens_file: config.coordinator_tokens_file.clone(),
         insecure: config.coordinator_insecure,
-        inside: true,
+        embedded: true,
         ..atone_tc_server::Config::default()
     })
 }

@@ -45,7 +45,7 @@ pub async fn serve(listener: TcpListener, page: HttpState) {
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
         .route("/metrics", get(scrape))
         .with_state(page);
-    let listener = listener.tap_io(|socket_stream| socket::set(socket_stream));
+    let listener = listener.tap_io(|socket_stream| socket::configure(socket_stream));
     if let Err(error) = axum::serve(listener, router).await {
         tracing::error!(%error, "HTTP server stopped");
     }
@@ -111,7 +111,7 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         u64::from(connected),
     );
     let mut retries = BTreeMap::new();
-    for (reason, count) in status_view.coordinators.iter().flat_map(Client::repeated) {
+    for (reason, count) in status_view.coordinators.iter().flat_map(Client::retries) {
         *retries.entry(labels(&[("reason", reason)])).or_insert(0) += count;
     }
     scrape.counters(

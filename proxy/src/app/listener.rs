@@ -45,7 +45,7 @@ impl Listener {
     }
 
     async fn session(&self, client: TcpStream, stop: CancellationToken) {
-        socket::set(&client);
+        socket::configure(&client);
         let count = || (self.all_sessions.session(), self.sessions.session());
         match &self.frontend {
             Frontend::MySql(frontend) => {

@@ -37,7 +37,7 @@ pub async fn watch(backend: Arc<Backend>, coordinator: Client) {
         backend.metrics().reached(looked.is_ok());
         match looked {
             // A refused server is reported too: the previous server is no longer the primary either.
-            Ok(sight) => coordinator.sees(backend.name(), &sight.primary),
+            Ok(sight) => coordinator.report_primary(backend.name(), &sight.primary),
             Err(error) => {
                 tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
                 tokio::time::sleep(RETRY_PAUSE).await;

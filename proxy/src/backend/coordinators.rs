@@ -3,7 +3,7 @@
 //! is not the one that other proxies of the database ask.
 
 use super::{Backend, BackendError, Side};
-use atone_protocol::client::Reached;
+use atone_protocol::client::LogPosition;
 use std::{sync::atomic::Ordering, time::Duration};
 
 /// Proxies that have noted nothing for so long are gone. They note every few seconds.
@@ -31,12 +31,12 @@ pub(super) struct Known {
 
 impl Backend {
     /// May coordinators with this log decide about it? Err: why not. One that does not answer speaks against nobody.
-    pub async fn judge(&self, now: &Reached) -> Result<(), String> {
+    pub async fn judge(&self, now: &LogPosition) -> Result<(), String> {
         self.known(now, PATIENCE).await.map(drop)
     }
 
     /// What it knows, if nothing of it is in their way; None: it did not say.
-    async fn known(&self, now: &Reached, patience: Duration) -> Result<Option<Option<Known>>, String> {
+    async fn known(&self, now: &LogPosition, patience: Duration) -> Result<Option<Option<Known>>, String> {
         let known = async {
             match &self.side {
                 Side::MySql(mysql) => mysql.coordinators(&now.cluster).await,
@@ -58,12 +58,12 @@ impl Backend {
     }
 
     /// Has them decide about it from now on, if they may. Err: why not.
-    pub async fn trust(&self, now: &Reached) -> Result<(), String> {
+    pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
         // One that has just not answered is asked with the next note.
         if self.unasked.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, PATIENCE).await }
     }
 
-    async fn take(&self, now: &Reached, patience: Duration) -> Result<(), String> {
+    async fn take(&self, now: &LogPosition, patience: Duration) -> Result<(), String> {
         for _ in 0..TURNS {
             let Some(known) = self.known(now, patience).await? else { return Ok(()) };
             let before = known.map(|known| known.cluster);
@@ -91,7 +91,7 @@ impl Backend {
     }
 
     /// Notes how far they have come. False: they must not decide about it.
-    pub async fn note(&self, now: &Reached) -> Result<bool, BackendError> {
+    pub async fn note(&self, now: &LogPosition) -> Result<bool, BackendError> {
         if self.unasked.load(Ordering::Relaxed) {
             return Ok(self.take(now, NOTE).await.is_ok());
         }
@@ -107,7 +107,7 @@ impl Backend {
     }
 }
 
-fn objection(name: &str, now: &Reached, known: &Known) -> Option<String> {
+fn objection(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
     if now.cluster == *cluster {
         return now.lacks(*entry, run).then(|| {
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn who_may_decide() {
-        let log = |cluster: &str, run: &str, since| Reached {
+        let log = |cluster: &str, run: &str, since| LogPosition {
             cluster: cluster.into(),
             entry: since + 100,
             run: run.into(),

@@ -119,7 +119,7 @@ pub(super) trait Server: Sync {
             }
             if let Some(coordinator) = primary.coordinator.get() {
                 // A commit that somebody asks for because he knows of the new primary comes behind this.
-                coordinator.sees(name, &sight.primary);
+                coordinator.report_primary(name, &sight.primary);
             }
             let pools = self.pools(&sight.primary);
             let (_, old) = std::mem::replace(&mut *primary.now(), (sight.clone(), pools));

@@ -6,7 +6,7 @@
 
 use super::interrupt::{InterruptGate, InterruptOutcome};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
-use atone_protocol::{Bound, Client, Errand, Errands, Stuck, Xid, Yield};
+use atone_protocol::{Bound, Client, DeadlockRequest, DeadlockRequests, Interrupt, RowLockWait, Xid};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -198,11 +198,11 @@ impl DeadlockMonitor {
     }
 
     fn send_wait(&self, session: u64, xid: Option<Xid>, by: Vec<u64>) {
-        self.coordinator.stuck(Stuck { resource: self.resource.clone(), session, xid, by });
+        self.coordinator.report_row_wait(RowLockWait { resource: self.resource.clone(), session, xid, by });
     }
 
     fn send_binding(&self, session: u64, xid: Option<Xid>) {
-        self.coordinator.bound(Bound { resource: self.resource.clone(), session, xid });
+        self.coordinator.report_binding(Bound { resource: self.resource.clone(), session, xid });
     }
 
     /// Reports the global transactions of idle connections. A running statement is skipped: its waits are
@@ -220,8 +220,8 @@ impl DeadlockMonitor {
 
     /// Interrupts the victim, if the same statement is still running and still waits as the coordinator
     /// believes.
-    async fn interrupt_if_waiting(&self, reported: Yield, backend: &Backend) {
-        let Yield { xid, chain, circle: cycle, .. } = reported;
+    async fn interrupt_if_waiting(&self, reported: Interrupt, backend: &Backend) {
+        let Interrupt { xid, chain, cycle, .. } = reported;
         let Some(connection) = chain.first().copied() else { return };
         let gate = match self.state().running.get(&connection) {
             Some(statement) if statement.xid == xid => statement.gate.clone(),
@@ -258,17 +258,17 @@ impl DeadlockMonitor {
 pub type MonitoredDatabases = BTreeMap<String, (Arc<DeadlockMonitor>, Arc<Backend>)>;
 
 /// Handles the coordinator's deadlock requests until the connection ends.
-pub async fn serve_requests(mut requests: Errands, databases: watch::Receiver<MonitoredDatabases>) {
+pub async fn serve_requests(mut requests: DeadlockRequests, databases: watch::Receiver<MonitoredDatabases>) {
     let mut interruptions = JoinSet::new();
     while let Some(request) = requests.next().await {
         while interruptions.try_join_next().is_some() {}
         match request {
-            Errand::Whose { resource, sessions } => {
+            DeadlockRequest::QueryBindings { resource, sessions } => {
                 if let Some((statements, _)) = databases.borrow().get(&resource) {
                     statements.report_bindings(&sessions);
                 }
             }
-            Errand::Yield(reported) => {
+            DeadlockRequest::Interrupt(reported) => {
                 let report_bindings = databases.borrow().get(&reported.resource).cloned();
                 if let Some((statements, backend)) = report_bindings
                     && interruptions.len() < MAX_INTERRUPTS

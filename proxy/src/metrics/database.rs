@@ -77,7 +77,7 @@ fn kind(task: TaskKind) -> usize {
         TaskKind::Restore => 2,
         TaskKind::Keep => 3,
         TaskKind::Forget => 4,
-        TaskKind::Look { .. } => 5,
+        TaskKind::Inspect { .. } => 5,
     }
 }
 

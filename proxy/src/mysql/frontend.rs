@@ -51,7 +51,7 @@ impl Frontend {
                 Ok(Err(error)) => return refuse(client, name, &error.to_string()).await,
                 Err(_) => return refuse(client, name, "connection timed out").await,
             };
-        socket::set(&server);
+        socket::configure(&server);
         let handshake = Handshake {
             acceptor: self.acceptor.as_ref(),
             connector: &self.connector,

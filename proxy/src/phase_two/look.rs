@@ -3,7 +3,7 @@
 
 use super::restore::{decode, rows_of, same_table};
 use crate::backend::{Backend, BackendError, Tx};
-use atone_protocol::{BranchId, Looked, LookedColumn, LookedRow, Xid};
+use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Xid};
 use atone_undo_log::{
     record::UndoRecord,
     reverse::first_images,
@@ -28,7 +28,7 @@ pub(super) async fn look(
     backend: &Backend,
     (xid, branch): (Xid, BranchId),
     (rows, all): (u32, bool),
-) -> Result<(Looked, Arc<str>), BackendError> {
+) -> Result<(Inspection, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
     let looked = look_in(&mut tx, (xid, branch), rows.min(MOST_ROWS) as usize, all).await?;
@@ -41,17 +41,17 @@ async fn look_in(
     (xid, branch): (Xid, BranchId),
     rows: usize,
     all: bool,
-) -> Result<Looked, BackendError> {
+) -> Result<Inspection, BackendError> {
     let Some((status, parts)) = tx.look(xid, branch).await? else {
-        return Ok(Looked { record: "none".into(), ..Looked::default() });
+        return Ok(Inspection { record: "none".into(), ..Inspection::default() });
     };
-    let mut looked = Looked { record: status.to_lowercase(), ..Looked::default() };
+    let mut looked = Inspection { record: status.to_lowercase(), ..Inspection::default() };
     if status != "NORMAL" {
         return Ok(looked);
     }
     let record = match decode(parts) {
         Ok(record) => record,
-        Err(why) => return Ok(Looked { trouble: why, ..looked }),
+        Err(why) => return Ok(Inspection { trouble: why, ..looked }),
     };
     let mut current = vec![None; record.rows.len()];
     let mut known = Vec::with_capacity(record.tables.len());
@@ -76,7 +76,7 @@ async fn tell(
     record: &UndoRecord,
     current: &[Option<Row>],
     known: &[bool],
-    looked: &mut Looked,
+    looked: &mut Inspection,
     (most, all): (usize, bool),
 ) -> Result<(), BackendError> {
     let (mut asked, mut others) = (Vec::new(), Vec::new());
@@ -128,7 +128,7 @@ async fn told(
     at: usize,
     images: &Images<'_>,
     state: &str,
-) -> Result<LookedRow, BackendError> {
+) -> Result<InspectedRow, BackendError> {
     let touched = &record.rows[at];
     let shape = &record.tables[touched.table as usize];
     let all = [images.before, images.after, images.current];
@@ -146,9 +146,9 @@ async fn told(
             && images.current.is_some()
             && against.is_some()
             && image_value(images.current, at) != image_value(against, at);
-        columns.push(LookedColumn { name: column.name.clone(), before, after, current, differs });
+        columns.push(InspectedColumn { name: column.name.clone(), before, after, current, differs });
     }
-    Ok(LookedRow {
+    Ok(InspectedRow {
         table: format!("{}.{}", shape.schema, shape.name),
         key: touched.shown.clone(),
         state: state.to_owned(),
@@ -165,10 +165,10 @@ fn image_value(image: Option<&Row>, at: usize) -> Option<&[u8]> {
 }
 
 /// About how many bytes a row takes.
-fn size(row: &LookedRow) -> usize {
+fn size(row: &InspectedRow) -> usize {
     let word = |word: &Option<String>| word.as_ref().map_or(0, String::len);
-    let column = |c: &LookedColumn| {
-        size_of::<LookedColumn>() + c.name.len() + word(&c.before) + word(&c.after) + word(&c.current)
+    let column = |c: &InspectedColumn| {
+        size_of::<InspectedColumn>() + c.name.len() + word(&c.before) + word(&c.after) + word(&c.current)
     };
     row.table.len() + row.key.len() + row.columns.iter().map(column).sum::<usize>()
 }

@@ -81,7 +81,7 @@ impl Runner {
                 continue;
             }
             // Each look is answered for itself: two people may want to know.
-            if matches!(task.kind, TaskKind::Look { .. }) {
+            if matches!(task.kind, TaskKind::Inspect { .. }) {
                 let Ok(place) = looks.clone().try_acquire_owned() else {
                     let why = TaskOutcome::Retry("its proxy shows rows to others now".into());
                     self.coordinator.report(task.id, why, "");
@@ -143,9 +143,9 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         TaskKind::RollBack => undo(Mode::Careful).await,
         TaskKind::Restore => undo(Mode::Forced).await,
         TaskKind::Keep => undo(Mode::Keep).await,
-        TaskKind::Look { rows, all } => look::look(backend, (xid, branch), (rows, all))
+        TaskKind::Inspect { rows, all } => look::look(backend, (xid, branch), (rows, all))
             .await
-            .map(|(looked, primary)| (TaskOutcome::Looked(Box::new(looked)), primary)),
+            .map(|(looked, primary)| (TaskOutcome::Inspection(Box::new(looked)), primary)),
         TaskKind::Forget => {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }

@@ -91,11 +91,11 @@ async fn count_for_ever(backend: Arc<Backend>) {
 async fn note_for_ever(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
-        let Some(log) = coordinator.reached() else { continue };
+        let Some(log) = coordinator.log_position() else { continue };
         match backend.note(&log).await {
             Ok(true) => {}
             // The database says why, when it is asked with the next stream.
-            Ok(false) => coordinator.doubt(),
+            Ok(false) => coordinator.reverify(),
             Err(error) => {
                 tracing::debug!(resource = backend.name(), %error, "the coordinators' log is not noted");
             }

@@ -20,7 +20,7 @@ impl Connector {
     /// Connects. With `encrypt`, it uses TLS if the server offers it.
     pub async fn connect(&self, encrypt: bool) -> io::Result<Packets> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        socket::set(&stream);
+        socket::configure(&stream);
         let mut database = Packets::new(Stream::Plain(stream));
         if !encrypt {
             return Ok(database);

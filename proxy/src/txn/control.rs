@@ -74,7 +74,7 @@ pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), Cl
     if !resource.backend.is_primary(server).await.map_err(|error| ClientError::backend(&error))? {
         return Err(ClientError::not_primary());
     }
-    resource.coordinator.sees(resource.backend.name(), server);
+    resource.coordinator.report_primary(resource.backend.name(), server);
     Ok(())
 }
 

@@ -294,7 +294,7 @@ impl<L: Local> PhaseOne<'_, L> {
 
     /// The report is valid only for the server that acknowledged the COMMIT.
     fn report_committed(&self, id: BranchId, primary: &str) {
-        self.coordinator.settled(self.xid, id, self.backend.name(), primary);
+        self.coordinator.report_committed(self.xid, id, self.backend.name(), primary);
     }
 
     /// The reply to COMMIT was lost. The guard insert reveals the outcome, or decides it.
@@ -305,7 +305,7 @@ impl<L: Local> PhaseOne<'_, L> {
             // After a failover the old server must not be asked, even if it still replies.
             let resolved = async {
                 let sight = self.backend.look().await?;
-                self.coordinator.sees(self.backend.name(), &sight.primary);
+                self.coordinator.report_primary(self.backend.name(), &sight.primary);
                 resolve(self.backend, xid, id).await
             };
             match tokio::time::timeout(IN_DOUBT_LIMIT, resolved).await {

@@ -11,14 +11,14 @@ mod probe;
 
 use crate::convert::{proxy_to_wire, request_to_wire};
 use crate::messages::{
-    Answer, Bound, Check, CheckRead, Errand, FromProxy, Register, Request, Resource, Stuck, Task, TaskId,
-    TaskOutcome, UndoMark,
+    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
+    Task, TaskId, TaskOutcome, UndoMark,
 };
 use crate::tls::Tls;
 use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
 use connection::{Connection, Outgoing};
-pub use log_position::{Reached, Witness};
+pub use log_position::{LogPosition, LogVerifier};
 use primaries::Primaries;
 pub use probe::{Probed, accepts, probe};
 use std::future::Future;
@@ -89,11 +89,11 @@ impl Tasks {
 }
 
 /// The coordinator's requests to this proxy for deadlock detection.
-pub struct Errands(mpsc::Receiver<Errand>);
+pub struct DeadlockRequests(mpsc::Receiver<DeadlockRequest>);
 
-impl Errands {
+impl DeadlockRequests {
     /// The next request; `None` when the connection's future has ended.
-    pub async fn next(&mut self) -> Option<Errand> {
+    pub async fn next(&mut self) -> Option<DeadlockRequest> {
         self.0.recv().await
     }
 }
@@ -109,8 +109,8 @@ struct Shared {
     /// Signalled when the stream must be reopened with a new hello.
     reconnect: Notify,
     /// The latest log position that the coordinators reported.
-    log: Mutex<Option<Reached>>,
-    verifier: OnceLock<Witness>,
+    log: Mutex<Option<LogPosition>>,
+    verifier: OnceLock<LogVerifier>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
     repeated: [AtomicU64; RETRY_REASONS.len()],
@@ -131,7 +131,7 @@ impl Shared {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn log(&self) -> MutexGuard<'_, Option<Reached>> {
+    fn log(&self) -> MutexGuard<'_, Option<LogPosition>> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -143,7 +143,9 @@ impl Shared {
 impl Client {
     /// Returns a client, its two inbound queues, and the future that drives the connection while any clone of
     /// the client lives.
-    pub fn new(options: ClientOptions) -> (Self, Tasks, Errands, impl Future<Output = ()> + Send + 'static) {
+    pub fn new(
+        options: ClientOptions,
+    ) -> (Self, Tasks, DeadlockRequests, impl Future<Output = ()> + Send + 'static) {
         let shared = Arc::new(Shared {
             addresses: options.coordinators.join(", "),
             connected: AtomicBool::new(false),
@@ -161,7 +163,7 @@ impl Client {
         let (tasks, received) = mpsc::channel(TASKS);
         let (deadlock_requests, requested) = mpsc::channel(DEADLOCK_REQUESTS);
         let connection = Connection::new(options, Arc::clone(&shared), outgoing, (tasks, deadlock_requests));
-        (Self { shared, queue }, Tasks(received), Errands(requested), connection.run())
+        (Self { shared, queue }, Tasks(received), DeadlockRequests(requested), connection.run())
     }
 
     /// Begins a global transaction under an xid that the caller generated.
@@ -212,7 +214,7 @@ impl Client {
 
     /// Reports that a branch is locally committed. The report is not awaited and is dropped while
     /// disconnected: the coordinator resolves an unreported branch through its database.
-    pub fn settled(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
+    pub fn report_committed(&self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
         if self.connected() {
             let (resource, primary) = (resource.to_owned(), primary.to_owned());
             let report = FromProxy::BranchReport { xid, branch, resource, primary };
@@ -249,7 +251,7 @@ impl Client {
 
     /// Reports the primary that a probe has just found. The coordinator handles the report before any later
     /// call. While disconnected, it is kept for the next hello.
-    pub fn sees(&self, resource: &str, primary: &str) {
+    pub fn report_primary(&self, resource: &str, primary: &str) {
         if self.shared.primaries.seen(Instant::now(), resource, primary) && self.connected() {
             let (name, primary) = (resource.to_owned(), primary.to_owned());
             let seen = Resource { name, primary, lineage: None, address: String::new() };
@@ -266,37 +268,37 @@ impl Client {
 
     /// Sets the check that a leader's log must pass before its stream is used. Call it before the connection
     /// starts.
-    pub fn ask_first(&self, verifier: Witness) {
+    pub fn set_verifier(&self, verifier: LogVerifier) {
         let _ = self.shared.verifier.set(verifier);
     }
 
     /// Reopens the stream and repeats the check of the leader's log.
-    pub fn doubt(&self) {
+    pub fn reverify(&self) {
         self.shared.verified.store(false, Ordering::Release);
         self.shared.reconnect.notify_one();
     }
 
     /// The latest log position that the coordinators reported; `None` before the first connection.
-    pub fn reached(&self) -> Option<Reached> {
+    pub fn log_position(&self) -> Option<LogPosition> {
         self.shared.log().clone()
     }
 
     /// The number of requests that were sent again, by reason.
-    pub fn repeated(&self) -> [(&'static str, u64); RETRY_REASONS.len()] {
+    pub fn retries(&self) -> [(&'static str, u64); RETRY_REASONS.len()] {
         std::array::from_fn(|at| (RETRY_REASONS[at], self.shared.repeated[at].load(Ordering::Relaxed)))
     }
 
     /// Reports that a statement starts or stops waiting for row locks in its database. Dropped while
     /// disconnected: the proxy repeats such reports.
-    pub fn stuck(&self, stuck: Stuck) {
+    pub fn report_row_wait(&self, stuck: RowLockWait) {
         if self.connected() {
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Stuck(stuck))));
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::RowLockWait(stuck))));
         }
     }
 
     /// Reports which global transaction a connection is bound to, if any. Dropped while disconnected: the
     /// coordinator asks again if it needs to know.
-    pub fn bound(&self, bound: Bound) {
+    pub fn report_binding(&self, bound: Bound) {
         if self.connected() {
             let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Bound(bound))));
         }

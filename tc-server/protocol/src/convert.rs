@@ -2,11 +2,11 @@
 //! need not validate them.
 
 use crate::messages::{
-    Answer, Bound, Check, CheckRead, Errand, FromProxy, Register, Request, Resource, Stuck, Task, TaskId,
-    TaskKind, TaskOutcome, ToProxy, UndoMark, Yield,
+    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, Resource,
+    RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
-use crate::{BranchId, Lineage, LockKey, Looked, Refusal, TxStatus, VERSION, Xid};
+use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, VERSION, Xid};
 use std::time::Duration;
 
 /// A malformed message.
@@ -169,8 +169,8 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         FromProxy::Bound(Bound { resource, session, xid }) => {
             (0, Body::Bound(wire::Bound { resource, session, xid: shown(xid) }))
         }
-        FromProxy::Stuck(Stuck { resource, session, xid, by }) => {
-            (0, Body::Stuck(wire::Stuck { resource, session, xid: shown(xid), by }))
+        FromProxy::RowLockWait(RowLockWait { resource, session, xid, by }) => {
+            (0, Body::RowLockWait(wire::RowLockWait { resource, session, xid: shown(xid), by }))
         }
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
@@ -188,7 +188,7 @@ fn outcome_to_wire(outcome: TaskOutcome) -> task_report::Outcome {
         TaskOutcome::Guarded => task_report::Outcome::Guarded(wire::Done {}),
         TaskOutcome::Blocked(why) => task_report::Outcome::Blocked(why),
         TaskOutcome::Retry(why) => task_report::Outcome::Retry(why),
-        TaskOutcome::Looked(looked) => task_report::Outcome::Looked((*looked).into()),
+        TaskOutcome::Inspection(looked) => task_report::Outcome::Inspection((*looked).into()),
     }
 }
 
@@ -212,9 +212,9 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             let xid = some_xid(&b.xid)?;
             return Ok(FromProxy::Bound(Bound { resource: b.resource, session: b.session, xid }));
         }
-        Body::Stuck(s) => {
+        Body::RowLockWait(s) => {
             let (resource, xid) = (s.resource, some_xid(&s.xid)?);
-            return Ok(FromProxy::Stuck(Stuck { resource, session: s.session, xid, by: s.by }));
+            return Ok(FromProxy::RowLockWait(RowLockWait { resource, session: s.session, xid, by: s.by }));
         }
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
@@ -225,7 +225,9 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
                 task_report::Outcome::Guarded(_) => TaskOutcome::Guarded,
                 task_report::Outcome::Blocked(why) => TaskOutcome::Blocked(why),
                 task_report::Outcome::Retry(why) => TaskOutcome::Retry(why),
-                task_report::Outcome::Looked(looked) => TaskOutcome::Looked(Box::new(Looked::from(looked))),
+                task_report::Outcome::Inspection(looked) => {
+                    TaskOutcome::Inspection(Box::new(Inspection::from(looked)))
+                }
             };
             return Ok(FromProxy::Report { task: TaskId(r.task), outcome, primary: r.primary });
         }
@@ -350,25 +352,30 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
-        ToProxy::Errand(Errand::Whose { resource, sessions }) => {
-            coordinator_message::Body::Whose(wire::Whose { resource, sessions })
+        ToProxy::DeadlockRequest(DeadlockRequest::QueryBindings { resource, sessions }) => {
+            coordinator_message::Body::QueryBindings(wire::QueryBindings { resource, sessions })
         }
-        ToProxy::Errand(Errand::Yield(Yield { resource, xid, chain, circle })) => {
-            coordinator_message::Body::Yield(wire::Yield { resource, xid: xid.to_string(), chain, circle })
+        ToProxy::DeadlockRequest(DeadlockRequest::Interrupt(Interrupt { resource, xid, chain, cycle })) => {
+            coordinator_message::Body::Interrupt(wire::Interrupt {
+                resource,
+                xid: xid.to_string(),
+                chain,
+                cycle,
+            })
         }
     };
     wire::CoordinatorMessage { id: 0, body: Some(body) }
 }
 
 /// Decodes a query for the bindings of connections.
-pub fn whose_from_wire(whose: wire::Whose) -> Errand {
-    Errand::Whose { resource: whose.resource, sessions: whose.sessions }
+pub fn query_from_wire(query: wire::QueryBindings) -> DeadlockRequest {
+    DeadlockRequest::QueryBindings { resource: query.resource, sessions: query.sessions }
 }
 
 /// Decodes a request to interrupt a deadlock victim.
-pub fn yield_from_wire(victim: wire::Yield) -> Result<Errand, WireError> {
-    let wire::Yield { resource, xid: text, chain, circle } = victim;
-    Ok(Errand::Yield(Yield { resource, xid: xid(&text)?, chain, circle }))
+pub fn interrupt_from_wire(victim: wire::Interrupt) -> Result<DeadlockRequest, WireError> {
+    let wire::Interrupt { resource, xid: text, chain, cycle } = victim;
+    Ok(DeadlockRequest::Interrupt(Interrupt { resource, xid: xid(&text)?, chain, cycle }))
 }
 
 /// Encodes a task.
@@ -379,9 +386,9 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
         TaskKind::Forget => wire::TaskKind::Forget,
         TaskKind::Restore => wire::TaskKind::Restore,
         TaskKind::Keep => wire::TaskKind::Keep,
-        TaskKind::Look { .. } => wire::TaskKind::Look,
+        TaskKind::Inspect { .. } => wire::TaskKind::Inspect,
     };
-    let (rows, all) = if let TaskKind::Look { rows, all } = task.kind { (rows, all) } else { (0, false) };
+    let (rows, all) = if let TaskKind::Inspect { rows, all } = task.kind { (rows, all) } else { (0, false) };
     let task = wire::Task {
         task: task.id.0,
         xid: task.xid.to_string(),
@@ -402,7 +409,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::Forget => TaskKind::Forget,
         wire::TaskKind::Restore => TaskKind::Restore,
         wire::TaskKind::Keep => TaskKind::Keep,
-        wire::TaskKind::Look => TaskKind::Look { rows: task.rows, all: task.all },
+        wire::TaskKind::Inspect => TaskKind::Inspect { rows: task.rows, all: task.all },
     };
     Ok(Task {
         id: TaskId(task.task),

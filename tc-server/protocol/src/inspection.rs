@@ -3,11 +3,11 @@
 
 /// The before image, after image and current state of a branch's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Looked {
+pub struct Inspection {
     /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
     pub record: String,
     /// The returned rows.
-    pub rows: Vec<LookedRow>,
+    pub rows: Vec<InspectedRow>,
     /// The number of dirty rows, which match neither image.
     pub in_the_way: u64,
     /// The number of rows that match the after image.
@@ -24,7 +24,7 @@ pub struct Looked {
 
 /// One row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LookedRow {
+pub struct InspectedRow {
     /// `schema.table`.
     pub table: String,
     /// The row's key, for display.
@@ -38,12 +38,12 @@ pub struct LookedRow {
     /// The row exists now.
     pub current: bool,
     /// Its columns.
-    pub columns: Vec<LookedColumn>,
+    pub columns: Vec<InspectedColumn>,
 }
 
 /// One column. Values are formatted for display and truncated when long. `None` means NULL or no row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LookedColumn {
+pub struct InspectedColumn {
     /// Its name.
     pub name: String,
     /// The value in the before image.

@@ -2,7 +2,7 @@
 //! client.
 //!
 //! Row images and SQL are deliberately absent: the coordinator never sees them. The one exception is rows
-//! formatted for an operator ([`Looked`]), which it forwards without storing.
+//! formatted for an operator ([`Inspection`]), which it forwards without storing.
 
 pub mod client;
 pub mod convert;
@@ -18,13 +18,13 @@ pub mod socket;
 mod status;
 pub mod tls;
 
-pub use client::{CallError, Client, ClientOptions, Errands, Tasks};
+pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
 pub use ids::{BranchId, Lineage, ParseIdError, Xid};
-pub use inspection::{Looked, LookedColumn, LookedRow};
+pub use inspection::{InspectedColumn, InspectedRow, Inspection};
 pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
 pub use messages::{
-    Bound, Check, CheckRead, Errand, Register, Resource, Stuck, Task, TaskId, TaskKind, TaskOutcome,
-    UndoMark, Yield,
+    Bound, Check, CheckRead, DeadlockRequest, Interrupt, Register, Resource, RowLockWait, Task, TaskId,
+    TaskKind, TaskOutcome, UndoMark,
 };
 pub use status::{Refusal, TxStatus};
 

@@ -6,14 +6,14 @@ use tracing_subscriber::EnvFilter;
 
 /// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum Format {
     /// Plain text, colored on a terminal.
     Text,
     /// One JSON object per line, with fields such as `xid` and `resource` beside `message`.
     Json,
 }
 
-impl FromStr for Form {
+impl FromStr for Format {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -26,11 +26,11 @@ impl FromStr for Form {
 }
 
 /// Installs the logger. `default_filter` applies when `RUST_LOG` is not set.
-pub fn begin(form: Form, default_filter: &str) {
+pub fn init(format: Format, default_filter: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    match form {
-        Form::Text => log.with_ansi(std::io::stderr().is_terminal()).init(),
-        Form::Json => log.json().flatten_event(true).init(),
+    match format {
+        Format::Text => log.with_ansi(std::io::stderr().is_terminal()).init(),
+        Format::Json => log.json().flatten_event(true).init(),
     }
 }

@@ -1,6 +1,6 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
-use crate::{BranchId, Lineage, LockKey, Looked, Refusal, TxStatus, Xid};
+use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, Xid};
 use std::time::Duration;
 
 /// A database as a proxy currently sees it.
@@ -94,7 +94,7 @@ pub struct UndoMark {
 
 /// A statement waits in its database for row locks of other connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stuck {
+pub struct RowLockWait {
     /// The resource name.
     pub resource: String,
     /// The database's id of the waiting connection.
@@ -118,21 +118,21 @@ pub struct Bound {
 
 /// A request to a proxy about deadlocks that involve row locks in a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Errand {
+pub enum DeadlockRequest {
     /// Asks for the bindings of connections. The proxy replies with [`Bound`] for each bound one.
-    Whose {
+    QueryBindings {
         /// The resource name.
         resource: String,
         /// The database's ids of the connections.
         sessions: Vec<u64>,
     },
     /// Interrupts a statement if it still waits.
-    Yield(Yield),
+    Interrupt(Interrupt),
 }
 
 /// Names a deadlock victim: a statement that waits in its database.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Yield {
+pub struct Interrupt {
     /// The resource name.
     pub resource: String,
     /// The victim's global transaction.
@@ -140,7 +140,7 @@ pub struct Yield {
     /// Connection ids: the victim, the connection it waits for, and so on.
     pub chain: Vec<u64>,
     /// The wait-for cycle for display, starting with the victim.
-    pub circle: Vec<String>,
+    pub cycle: Vec<String>,
 }
 
 /// A message that the coordinator initiates.
@@ -149,7 +149,7 @@ pub enum ToProxy {
     /// A phase-two task.
     Task(Task),
     /// A request for deadlock detection.
-    Errand(Errand),
+    DeadlockRequest(DeadlockRequest),
 }
 
 impl From<Task> for ToProxy {
@@ -234,7 +234,7 @@ pub enum FromProxy {
     /// The primary that a probe has just found.
     Primary(Resource),
     /// A statement starts or stops waiting for row locks.
-    Stuck(Stuck),
+    RowLockWait(RowLockWait),
     /// The binding of a connection that the coordinator asked about.
     Bound(Bound),
     /// Cancels the request with this id.
@@ -292,7 +292,7 @@ pub enum TaskKind {
     /// Runs the guard insert and marks the record undone without changing rows. Chosen by an operator.
     Keep,
     /// Reads the branch's rows for an operator. Sent once, and changes nothing.
-    Look {
+    Inspect {
         /// The maximum number of rows to return.
         rows: u32,
         /// Includes rows that are not dirty.
@@ -329,5 +329,5 @@ pub enum TaskOutcome {
     /// A temporary failure and its reason.
     Retry(String),
     /// The inspected rows.
-    Looked(Box<Looked>),
+    Inspection(Box<Inspection>),
 }

@@ -48,7 +48,9 @@ impl Tls {
         let tls = Self::load(files)?;
         match tls.peer() {
             Peer::Node => Ok(tls),
-            Peer::Proxy { .. } | Peer::Anybody => Err(files.role("a proxy certificate", "atone certs node")),
+            Peer::Proxy { .. } | Peer::Anonymous => {
+                Err(files.role("a proxy certificate", "atone certs node"))
+            }
         }
     }
 
@@ -57,7 +59,7 @@ impl Tls {
         let tls = Self::load(files)?;
         match tls.peer() {
             Peer::Proxy { .. } => Ok(tls),
-            Peer::Node | Peer::Anybody => Err(files.role("a node certificate", "atone certs proxy")),
+            Peer::Node | Peer::Anonymous => Err(files.role("a node certificate", "atone certs proxy")),
         }
     }
 

@@ -7,7 +7,7 @@ use super::{ApiError, SharedAdmin, api_error, limit, parameters};
 use crate::leader::{LeaderRef, Resolved, TaskTarget};
 use crate::state::{Branch, BranchStatus, Resolution, Transaction};
 use atone_protocol::messages::Answer;
-use atone_protocol::{BranchId, Looked, LookedColumn, LookedRow, Refusal, Xid};
+use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Refusal, Xid};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -71,7 +71,7 @@ pub(super) async fn rows(
     Ok(Json(page(xid, id, &branch, &inspection)))
 }
 
-fn page(xid: Xid, id: BranchId, branch: &Branch, inspection: &Looked) -> Value {
+fn page(xid: Xid, id: BranchId, branch: &Branch, inspection: &Inspection) -> Value {
     json!({
         "xid": xid.to_string(),
         "branch": id.to_string(),
@@ -90,8 +90,8 @@ fn page(xid: Xid, id: BranchId, branch: &Branch, inspection: &Looked) -> Value {
 }
 
 /// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
-fn row(row: &LookedRow) -> Value {
-    let column = |column: &LookedColumn| {
+fn row(row: &InspectedRow) -> Value {
+    let column = |column: &InspectedColumn| {
         let mut line = Map::new();
         line.insert("column".to_owned(), json!(column.name));
         for (name, there, value) in [

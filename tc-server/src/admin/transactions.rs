@@ -60,7 +60,7 @@ pub(super) async fn begin(
     if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
         return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
     }
-    let tenant = Peer::Anybody.speaks_for(&tenant).map_err(ApiError::bad)?;
+    let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
     let xid = Xid::new(wall_ms(), rand::random());
     let timeout = Duration::from_millis(timeout_ms);
     let act = async {

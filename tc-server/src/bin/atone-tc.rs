@@ -24,15 +24,15 @@ struct Arguments {
     check: bool,
     /// The format of the log on standard error: text or json.
     #[arg(long, value_name = "FORMAT", default_value = "text", env = "ATONE_LOG")]
-    log: log::Form,
+    log: log::Format,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     // openraft logs every failed message to a dead node. Atone logs the changes that matter itself.
-    log::begin(arguments.log, "info,openraft=off");
-    socket::allow_many();
+    log::init(arguments.log, "info,openraft=off");
+    socket::raise_open_file_limit();
     if let Some(file) = arguments.config.as_ref().filter(|_| arguments.check) {
         let found = doctor::check(file);
         for found in &found {

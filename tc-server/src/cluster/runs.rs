@@ -6,7 +6,7 @@
 //! list must have no gaps: a run is stored before any proxy sees it, and the file is deleted once other nodes
 //! may lead.
 
-use atone_protocol::client::Reached;
+use atone_protocol::client::LogPosition;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -28,7 +28,7 @@ pub(super) fn load(directory: &Path) -> Vec<(String, u64)> {
 }
 
 /// Durably stores this run and its predecessors.
-pub(super) fn store(directory: &Path, now: Reached) -> io::Result<()> {
+pub(super) fn store(directory: &Path, now: LogPosition) -> io::Result<()> {
     let mut runs = now.former;
     runs.push((now.run, now.since));
     runs.drain(..runs.len().saturating_sub(KEPT));
@@ -61,7 +61,7 @@ mod tests {
         let path = directory.path();
         let former: Vec<_> = (0..KEPT as u64).map(|at| (format!("r{at}"), at)).collect();
         let expected = [&former[1..], &[("now".to_owned(), 500)]].concat();
-        store(path, Reached { cluster: "c".into(), entry: 501, run: "now".into(), since: 500, former })
+        store(path, LogPosition { cluster: "c".into(), entry: 501, run: "now".into(), since: 500, former })
             .unwrap();
         assert_eq!(load(path), expected);
         forget(path).and_then(|()| forget(path)).unwrap();

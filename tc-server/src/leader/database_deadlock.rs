@@ -6,7 +6,7 @@ use super::memory::Memory;
 use super::proxies::SessionId;
 use super::wait::{Connection, Party};
 use atone_protocol::messages::ToProxy;
-use atone_protocol::{Bound, Errand, Xid, Yield};
+use atone_protocol::{Bound, DeadlockRequest, Interrupt, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The recipients of a request.
@@ -23,7 +23,7 @@ pub(super) enum Recipient {
 pub(super) struct ProxyQueries {
     bound: BTreeMap<Connection, (Xid, SessionId)>,
     /// Sent after each search for cycles, before the memory's lock is released.
-    pub to_send: Vec<(Recipient, Errand)>,
+    pub to_send: Vec<(Recipient, DeadlockRequest)>,
 }
 
 impl ProxyQueries {
@@ -54,7 +54,8 @@ impl Graph {
                 unknown.entry(connection.resource.clone()).or_default().push(connection.number);
             }
         }
-        let query = |(resource, sessions)| (Recipient::All, Errand::Whose { resource, sessions });
+        let query =
+            |(resource, sessions)| (Recipient::All, DeadlockRequest::QueryBindings { resource, sessions });
         self.queries.to_send.extend(unknown.into_iter().map(query));
     }
 
@@ -88,8 +89,8 @@ impl Graph {
         let resource = chain[0].resource.clone();
         let cycle = cycle.iter().map(Party::to_string).collect();
         let chain = chain.into_iter().map(|connection| connection.number).collect();
-        let victim = Yield { resource, xid, chain, circle: cycle };
-        self.queries.to_send.push((Recipient::Proxy(reporter), Errand::Yield(victim)));
+        let victim = Interrupt { resource, xid, chain, cycle };
+        self.queries.to_send.push((Recipient::Proxy(reporter), DeadlockRequest::Interrupt(victim)));
         true
     }
 
@@ -130,8 +131,8 @@ impl Memory {
     pub fn send_queries(&mut self) {
         for (to, request) in std::mem::take(&mut self.waiters.graph.queries.to_send) {
             let resource = match &request {
-                Errand::Whose { resource, .. } => resource,
-                Errand::Yield(victim) => &victim.resource,
+                DeadlockRequest::QueryBindings { resource, .. } => resource,
+                DeadlockRequest::Interrupt(victim) => &victim.resource,
             };
             let meant = |id: &SessionId| match &to {
                 Recipient::Proxy(proxy) => proxy == id,
@@ -139,7 +140,7 @@ impl Memory {
             };
             let sessions = self.proxies.sessions.iter().filter(|(id, _)| meant(id));
             for (_, session) in sessions.filter(|(_, session)| session.resources.contains_key(resource)) {
-                let _ = session.outbox.try_send(ToProxy::Errand(request.clone()));
+                let _ = session.outbox.try_send(ToProxy::DeadlockRequest(request.clone()));
             }
         }
     }

@@ -9,7 +9,7 @@ use super::database_deadlock::ProxyQueries;
 use super::proxies::SessionId;
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use super::waiters::Waiters;
-use atone_protocol::{Refusal, Stuck, Xid};
+use atone_protocol::{Refusal, RowLockWait, Xid};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Graph {
 
     /// Records a proxy's report of a row-lock wait. If the statement waits, returns the node from which to
     /// search for a cycle.
-    pub fn report_row_wait(&mut self, reporter: SessionId, stuck: Stuck) -> Option<Party> {
+    pub fn report_row_wait(&mut self, reporter: SessionId, stuck: RowLockWait) -> Option<Party> {
         let connection = Connection::new(&stuck.resource, stuck.session)?;
         // Another proxy may see the same wait without knowing its transaction.
         let known = self.stuck.get(&connection);

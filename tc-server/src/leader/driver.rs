@@ -10,7 +10,7 @@ use crate::metrics::RetryReason;
 use crate::state::{Decision, Effects, Entry, Lock, State};
 use atone_protocol::messages::ToProxy;
 use atone_protocol::{
-    Bound, BranchId, Refusal, Resource, Stuck, TaskId, TaskKind, TaskOutcome, Xid, failpoint,
+    Bound, BranchId, Refusal, Resource, RowLockWait, TaskId, TaskKind, TaskOutcome, Xid, failpoint,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,7 +111,7 @@ impl Leader {
     }
 
     /// Handles a report of a row-lock wait, and breaks any deadlock it completes.
-    pub fn report_row_wait(&self, id: SessionId, stuck: Stuck) {
+    pub fn report_row_wait(&self, id: SessionId, stuck: RowLockWait) {
         self.with(|state, memory| {
             if let Some(who) = memory.waiters.graph.report_row_wait(id, stuck) {
                 memory.waiters.break_cycles_of(&who, state);
@@ -203,12 +203,12 @@ fn handle_outcome(
             | TaskKind::Forget
             | TaskKind::Restore
             | TaskKind::Keep
-            | TaskKind::Look { .. }),
+            | TaskKind::Inspect { .. }),
             outcome @ (TaskOutcome::Done
             | TaskOutcome::Committed
             | TaskOutcome::Guarded
             | TaskOutcome::Blocked(_)
-            | TaskOutcome::Looked(_)),
+            | TaskOutcome::Inspection(_)),
         ) => {
             tracing::warn!(%xid, %branch, resource, "task {kind:?} has unexpected outcome {outcome:?}; retrying");
             memory.jobs.postpone(key, format!("unexpected outcome {outcome:?}"), Instant::now());

@@ -4,7 +4,7 @@
 use super::Leader;
 use super::proxies::SessionId;
 use super::proxies::TaskTarget;
-use atone_protocol::{BranchId, Looked, Task, TaskId, TaskKind, TaskOutcome, Xid};
+use atone_protocol::{BranchId, Inspection, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -40,7 +40,7 @@ impl Inspections {
     ) -> Option<TaskOutcome> {
         let Some(inspection) = self.0.remove(&task) else { return Some(outcome) };
         let outcome = match outcome {
-            TaskOutcome::Looked(_) if !is_primary(&inspection.resource) => {
+            TaskOutcome::Inspection(_) if !is_primary(&inspection.resource) => {
                 TaskOutcome::Retry("the database's primary has changed".to_owned())
             }
             outcome => outcome,
@@ -71,18 +71,18 @@ impl Leader {
         (xid, branch): (Xid, BranchId),
         target: TaskTarget,
         (rows, all): (u32, bool),
-    ) -> Result<Looked, InspectError> {
+    ) -> Result<Inspection, InspectError> {
         let resource = &target.resource;
         let (reply, answer) = oneshot::channel();
         let id = TaskId(rand::random());
         self.assign_inspection(
-            Task { id, xid, branch, resource: resource.to_owned(), kind: TaskKind::Look { rows, all } },
+            Task { id, xid, branch, resource: resource.to_owned(), kind: TaskKind::Inspect { rows, all } },
             &target,
             reply,
         )?;
         let _guard = InspectionGuard(self, id);
         match tokio::time::timeout(TIMEOUT, answer).await {
-            Ok(Ok(TaskOutcome::Looked(looked))) => Ok(*looked),
+            Ok(Ok(TaskOutcome::Inspection(looked))) => Ok(*looked),
             Ok(Ok(TaskOutcome::Retry(why))) => Err(InspectError(format!(
                 "cannot read the rows of branch {branch} on {resource}: {why}; try again"
             ))),

@@ -51,7 +51,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
     match message {
         FromProxy::Request(_, request) => xid_of_request(request),
         FromProxy::BranchReport { xid, .. } => Some(*xid),
-        FromProxy::Stuck(stuck) => stuck.xid,
+        FromProxy::RowLockWait(stuck) => stuck.xid,
         FromProxy::Bound(bound) => bound.xid,
         FromProxy::Hello { .. } | FromProxy::GiveUp(_) | FromProxy::Primary(_) | FromProxy::Report { .. } => {
             None

@@ -31,7 +31,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(super) fn plain(socket: TcpStream, slot: OwnedSemaphorePermit) -> Self {
-        Self { stream: Either::Left(socket), peer: Peer::Anybody, _slot: slot, idle: None }
+        Self { stream: Either::Left(socket), peer: Peer::Anonymous, _slot: slot, idle: None }
     }
 
     pub(super) fn encrypted(stream: TlsStream<TcpStream>, peer: Peer, slot: OwnedSemaphorePermit) -> Self {

@@ -4,7 +4,7 @@
 use crate::common;
 use crate::common::*;
 use atone_protocol::{
-    BranchId, Client, Looked, LookedColumn, LookedRow, Task, TaskKind, TaskOutcome, TxStatus, Xid,
+    BranchId, Client, InspectedColumn, InspectedRow, Inspection, Task, TaskKind, TaskOutcome, TxStatus, Xid,
 };
 use atone_tc_server::Running;
 use serde_json::{Value, json};
@@ -171,15 +171,15 @@ async fn invalid_resolutions_change_nothing() {
 }
 
 fn looked(task: &Task) -> TaskOutcome {
-    let TaskKind::Look { rows, all } = task.kind else { return is_blocked(task) };
-    let column = |name: &str, current: Option<&str>, differs| LookedColumn {
+    let TaskKind::Inspect { rows, all } = task.kind else { return is_blocked(task) };
+    let column = |name: &str, current: Option<&str>, differs| InspectedColumn {
         name: name.into(),
         before: Some("10".into()),
         after: None,
         current: current.map(str::to_owned),
         differs,
     };
-    let row = LookedRow {
+    let row = InspectedRow {
         table: "shop.item".into(),
         key: "41".into(),
         state: "changed".into(),
@@ -190,12 +190,12 @@ fn looked(task: &Task) -> TaskOutcome {
     };
     let (in_the_way, more) = (u64::from(rows), u64::from(all));
     let rows = vec![row];
-    TaskOutcome::Looked(Box::new(Looked {
+    TaskOutcome::Inspection(Box::new(Inspection {
         record: "normal".into(),
         rows,
         in_the_way,
         more,
-        ..Looked::default()
+        ..Inspection::default()
     }))
 }
 

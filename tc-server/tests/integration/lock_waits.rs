@@ -2,8 +2,8 @@
 
 use crate::common::*;
 use atone_protocol::{
-    Bound, CallError, Check, Client, EXISTENCE, Errand, LockKey, Refusal, Register, Stuck, TaskOutcome,
-    TxStatus, Xid, Yield,
+    Bound, CallError, Check, Client, DeadlockRequest, EXISTENCE, Interrupt, LockKey, Refusal, Register,
+    RowLockWait, TaskOutcome, TxStatus, Xid,
 };
 use atone_tc_server::Running;
 use std::time::Duration;
@@ -287,7 +287,7 @@ async fn a_queued_request_is_the_victim_of_a_cycle_through_a_database() {
     let holder = begin(&client).await;
     client.register(register(holder, branch(), &[1], WAIT)).await.unwrap();
     let (resource, xid) = ("orders".to_owned(), Some(holder));
-    let stuck = Stuck { resource, session: 5, xid, by: vec![17] };
+    let stuck = RowLockWait { resource, session: 5, xid, by: vec![17] };
     let mut check = checking(None, vec![key(1)], Vec::new());
     check.session = 17;
     let local = tokio::spawn({
@@ -295,7 +295,7 @@ async fn a_queued_request_is_the_victim_of_a_cycle_through_a_database() {
         async move { client.check(check).await }
     });
     waiting(&running, 1, 1).await;
-    client.stuck(stuck);
+    client.report_row_wait(stuck);
     let refused = local.await.unwrap();
     let Err(CallError::Refused(Refusal::Conflict { deadlock, .. })) = &refused else { panic!("{refused:?}") };
     assert_eq!(*deadlock, ["connection 17 of orders".to_owned(), holder.to_string()]);
@@ -314,35 +314,37 @@ async fn a_cycle_in_two_databases_interrupts_the_youngest() {
     let mut xids = [begin(&one.client).await, begin(&two.client).await];
     xids.sort();
     let [elder, younger] = xids;
-    let stuck = |resource: &str, session, xid, by| Stuck {
+    let stuck = |resource: &str, session, xid, by| RowLockWait {
         resource: resource.to_owned(),
         session,
         xid: Some(xid),
         by: vec![by],
     };
-    one.client.stuck(stuck("orders", 10, elder, 20));
-    let whose =
-        |resource: &str, session| Errand::Whose { resource: resource.to_owned(), sessions: vec![session] };
+    one.client.report_row_wait(stuck("orders", 10, elder, 20));
+    let whose = |resource: &str, session| DeadlockRequest::QueryBindings {
+        resource: resource.to_owned(),
+        sessions: vec![session],
+    };
     // All proxies of the database are asked.
     for proxy in [&mut one, &mut two] {
         assert_eq!(proxy.errands.next().await, Some(whose("orders", 20)));
     }
-    two.client.bound(Bound { resource: "orders".to_owned(), session: 20, xid: Some(younger) });
-    two.client.stuck(stuck("accounts", 21, younger, 11));
+    two.client.report_binding(Bound { resource: "orders".to_owned(), session: 20, xid: Some(younger) });
+    two.client.report_row_wait(stuck("accounts", 21, younger, 11));
     for proxy in [&mut one, &mut two] {
         assert_eq!(proxy.errands.next().await, Some(whose("accounts", 11)));
     }
-    one.client.bound(Bound { resource: "accounts".to_owned(), session: 11, xid: Some(elder) });
-    let told = Yield {
+    one.client.report_binding(Bound { resource: "accounts".to_owned(), session: 11, xid: Some(elder) });
+    let told = Interrupt {
         resource: "accounts".to_owned(),
         xid: younger,
         chain: vec![21, 11],
-        circle: vec![younger.to_string(), elder.to_string()],
+        cycle: vec![younger.to_string(), elder.to_string()],
     };
-    assert_eq!(two.errands.next().await, Some(Errand::Yield(told.clone())));
+    assert_eq!(two.errands.next().await, Some(DeadlockRequest::Interrupt(told.clone())));
     // The statement was not interrupted and is reported again, so the request is repeated.
-    two.client.stuck(stuck("accounts", 21, younger, 11));
-    assert_eq!(two.errands.next().await, Some(Errand::Yield(told)));
+    two.client.report_row_wait(stuck("accounts", 21, younger, 11));
+    assert_eq!(two.errands.next().await, Some(DeadlockRequest::Interrupt(told)));
     running.stop().await;
 }
 

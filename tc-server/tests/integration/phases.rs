@@ -20,7 +20,7 @@ async fn commit_frees_the_locks_and_then_forgets_the_undo_record() {
         panic!("{refused:?}")
     };
     assert_eq!((k, holder, holder_status), (key(2), one, TxStatus::Active));
-    client.settled(one, b, "orders", "p1");
+    client.report_committed(one, b, "orders", "p1");
     assert_eq!(client.commit(one).await, Ok(TxStatus::Committed));
     assert_eq!(client.register(register(two, branch(), &[3, 2], NOW)).await, Ok(1));
     let task = proxy.task().await;
@@ -138,7 +138,7 @@ async fn a_commit_resolves_a_branch_without_a_valid_report() {
     };
     assert!(reason.contains(&b2.to_string()) && reason.contains("orders"), "{reason}");
     // A report from another primary is ignored.
-    client.settled(stale, b3, "orders", "p0");
+    client.report_committed(stale, b3, "orders", "p0");
     let ended = commit(stale);
     let task = proxy.task().await;
     assert_eq!((task.xid, task.kind), (stale, TaskKind::Resolve));
@@ -236,7 +236,7 @@ async fn a_new_primary_invalidates_branch_reports() {
     let proxy = Proxy::new(&address, &["orders"], "p1");
     let (xid, b) = (begin(&proxy.client).await, branch());
     proxy.client.register(register(xid, b, &[1], NOW)).await.unwrap();
-    proxy.client.settled(xid, b, "orders", "p1");
+    proxy.client.report_committed(xid, b, "orders", "p1");
     // The report has arrived once a later call is answered.
     proxy.client.status(xid).await.unwrap();
     proxy.kill();
@@ -262,11 +262,11 @@ async fn a_failback_revives_no_branch_report() {
     let client = proxy.client.clone();
     let (xid, b) = (begin(&client).await, branch());
     client.register(register(xid, b, &[1], NOW)).await.unwrap();
-    client.settled(xid, b, "orders", "p1");
-    client.sees("orders", "p2");
+    client.report_committed(xid, b, "orders", "p1");
+    client.report_primary("orders", "p2");
     // A late report.
-    client.settled(xid, b, "orders", "p1");
-    client.sees("orders", "p1");
+    client.report_committed(xid, b, "orders", "p1");
+    client.report_primary("orders", "p1");
     let ended = tokio::spawn({
         let client = client.clone();
         async move { client.commit(xid).await }
@@ -294,7 +294,7 @@ async fn a_task_on_a_former_primary_is_repeated() {
     for (place, outcome) in [("p1", TaskOutcome::Committed), ("p2", TaskOutcome::Guarded)] {
         let task = proxy.task().await;
         assert_eq!((task.branch, task.kind), (b, TaskKind::Resolve));
-        client.sees("orders", "p2");
+        client.report_primary("orders", "p2");
         client.report(task.id, outcome, place);
     }
     for (place, outcome) in [

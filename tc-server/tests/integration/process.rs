@@ -38,7 +38,7 @@ async fn survives(failpoint: &str) {
     let work = tokio::spawn(async move {
         let (xid, b) = (begin(&client).await, branch());
         assert_eq!(client.register(register(xid, b, &[1], Duration::ZERO)).await, Ok(1));
-        client.settled(xid, b, "orders", "p1");
+        client.report_committed(xid, b, "orders", "p1");
         assert_eq!(client.commit(xid).await, Ok(TxStatus::Committed));
     });
     // The process aborts itself, and the calls continue with its successor.

@@ -130,7 +130,7 @@ async fn an_answer_tells_that_the_log_has_come_as_far_as_its_entry() {
     let mut before = 0;
     for _ in 0..2000 {
         begin(&proxy.client).await;
-        let now = proxy.client.reached().unwrap().entry;
+        let now = proxy.client.log_position().unwrap().entry;
         assert!(now > before, "{now} behind {before}");
         before = now;
     }

@@ -112,7 +112,7 @@ async fn an_embedded_coordinator_authenticates_only_http() {
     let place = Place::new();
     let tokens = place.path("tokens");
     std::fs::write(&tokens, "").unwrap();
-    let inside = Config { inside: true, tokens_file: Some(tokens), ..config(&place.path("data")) };
+    let inside = Config { embedded: true, tokens_file: Some(tokens), ..config(&place.path("data")) };
     let running = atone_tc_server::start(Config { tls: Some(place.files("tc1")), ..inside }).await.unwrap();
     begin(&Proxy::with(&running.grpc.to_string(), None).client).await;
     let url = format!("https://{}", running.http);

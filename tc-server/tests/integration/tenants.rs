@@ -25,7 +25,7 @@ async fn a_transaction_is_there_for_its_own_tenant_alone() {
         assert_eq!(other.commit(xid).await, Err(unknown.clone()), "{tenant}");
         assert_eq!(other.rollback(xid, "", Duration::ZERO).await, Err(unknown.clone()), "{tenant}");
         // A false branch report would allow an incomplete commit.
-        other.settled(xid, branch, "orders", "p1");
+        other.report_committed(xid, branch, "orders", "p1");
     }
     assert_eq!(acme.status(xid).await.unwrap().unwrap().0, TxStatus::Active);
     let (_, page) = get(&running, &format!("/v1/transactions/{xid}")).await;

@@ -105,7 +105,7 @@ impl CoordinatorClient {
                             break;
                         }
                     }
-                    Some(ToProxy::Errand(_)) => {}
+                    Some(ToProxy::DeadlockRequest(_)) => {}
                     None => break,
                 },
                 () = sleep(Duration::from_millis(200)) => {

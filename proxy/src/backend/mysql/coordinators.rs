@@ -5,7 +5,7 @@ use crate::backend::{
     BackendError, UNDO_LOG,
     coordinators::{GONE, Known},
 };
-use atone_protocol::client::Reached;
+use atone_protocol::client::LogPosition;
 use mysql_async::prelude::Queryable;
 
 impl MySql {
@@ -22,8 +22,8 @@ impl MySql {
     }
 
     /// Unless others than `before` have been noted meanwhile, or these again.
-    pub async fn trust(&self, now: &Reached, before: Option<&str>) -> Result<bool, BackendError> {
-        let Reached { cluster, entry, run, .. } = now;
+    pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
+        let LogPosition { cluster, entry, run, .. } = now;
         let (mut conn, _) = self.question().await?;
         let done = match before {
             None => {
@@ -43,8 +43,8 @@ impl MySql {
         Ok(conn.affected_rows() > 0)
     }
 
-    pub async fn note(&self, now: &Reached) -> Result<bool, BackendError> {
-        let Reached { cluster, entry, run, since, .. } = now;
+    pub async fn note(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        let LogPosition { cluster, entry, run, since, .. } = now;
         // Each assignment sees those before it. What a leader of before had come to is not put over what a later one has.
         let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
             seen = NOW(6) WHERE one = 1 AND cluster = ?";

@@ -5,7 +5,7 @@ use crate::backend::{
     BackendError, UNDO_LOG,
     coordinators::{GONE, Known},
 };
-use atone_protocol::client::Reached;
+use atone_protocol::client::LogPosition;
 use tokio_postgres::{Error, Row, types::Type};
 
 impl Postgres {
@@ -26,7 +26,7 @@ impl Postgres {
     }
 
     /// Unless others than `before` have been noted meanwhile, or these again.
-    pub async fn trust(&self, now: &Reached, before: Option<&str>) -> Result<bool, BackendError> {
+    pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let insert = format!(
             "INSERT INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, $1, $2, $3, now()) \
              ON CONFLICT (one) DO UPDATE SET cluster = excluded.cluster, run = excluded.run, entry = excluded.entry, \
@@ -44,7 +44,7 @@ impl Postgres {
         Ok(session.execute(&insert, &params).await? > 0)
     }
 
-    pub async fn note(&self, now: &Reached) -> Result<bool, BackendError> {
+    pub async fn note(&self, now: &LogPosition) -> Result<bool, BackendError> {
         // What a leader of before had come to is not put over what a later one has.
         let update = "UPDATE atone.coordinators SET run = CASE WHEN entry <= $2 THEN $3 ELSE run END, \
             entry = CASE WHEN entry <= $2 OR run = $3 THEN greatest(entry, $4) ELSE entry END, seen = now() WHERE cluster = $1";
@@ -60,6 +60,6 @@ impl Postgres {
     }
 }
 
-fn entry(log: &Reached) -> i64 {
+fn entry(log: &LogPosition) -> i64 {
     i64::try_from(log.entry).unwrap_or(i64::MAX)
 }

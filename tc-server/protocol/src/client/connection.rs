@@ -3,9 +3,9 @@
 //! A call stays in `waiting` until it is answered. The next stream sends it again, under the same id and in
 //! the same order. Reports are sent once.
 
-use super::{ClientOptions, MAX_REQUEST, Reached, RetryReason, Shared};
-use crate::convert::{answer_from_wire, proxy_to_wire, task_from_wire, whose_from_wire, yield_from_wire};
-use crate::messages::{Answer, Errand, FromProxy, Resource, Task, TaskOutcome};
+use super::{ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
+use crate::convert::{answer_from_wire, interrupt_from_wire, proxy_to_wire, query_from_wire, task_from_wire};
+use crate::messages::{Answer, DeadlockRequest, FromProxy, Resource, Task, TaskOutcome};
 use crate::tls;
 use crate::wire::coordinator_client::CoordinatorClient;
 use crate::wire::{self, coordinator_message, proxy_message::Body};
@@ -74,7 +74,7 @@ struct Waiting {
 }
 
 /// Queues for the messages that the coordinator initiates: tasks and deadlock requests.
-type Inbound = (mpsc::Sender<Task>, mpsc::Sender<Errand>);
+type Inbound = (mpsc::Sender<Task>, mpsc::Sender<DeadlockRequest>);
 
 type Calls = Mutex<BTreeMap<u64, Waiting>>;
 
@@ -264,8 +264,8 @@ impl Connection {
     /// Why this coordinator must not be used: its log contradicts a position that this proxy or a database
     /// has recorded.
     async fn verify_log(&self, metadata: &MetadataMap) -> Option<String> {
-        let now = Reached::read(metadata.get(LOG)?.to_str().ok()?)?;
-        let contradicts = |before: &Reached| now.contradicts(before);
+        let now = LogPosition::read(metadata.get(LOG)?.to_str().ok()?)?;
+        let contradicts = |before: &LogPosition| now.contradicts(before);
         if let Some(why) = self.shared.log().as_ref().and_then(contradicts) {
             return Some(why);
         }
@@ -388,11 +388,11 @@ async fn read(
                 Some(coordinator_message::Body::Task(task)) => {
                     task_from_wire(task).map(|task| queue_task(task, tasks, frames))
                 }
-                Some(coordinator_message::Body::Whose(whose)) => {
-                    ask(whose_from_wire(whose));
+                Some(coordinator_message::Body::QueryBindings(query)) => {
+                    ask(query_from_wire(query));
                     Ok(())
                 }
-                Some(coordinator_message::Body::Yield(victim)) => yield_from_wire(victim).map(ask),
+                Some(coordinator_message::Body::Interrupt(victim)) => interrupt_from_wire(victim).map(ask),
                 None => Ok(()),
             };
             if let Err(error) = handled {

@@ -8,7 +8,7 @@ use std::pin::Pin;
 
 /// The position of a cluster's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reached {
+pub struct LogPosition {
     /// The cluster id.
     pub cluster: String,
     /// The index of the last entry that the leader had applied.
@@ -25,17 +25,17 @@ pub struct Reached {
 
 /// Checks a position against records that outlive this process. The error says why the coordinator must not
 /// be used.
-pub type Witness =
-    Box<dyn Fn(Reached) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
+pub type LogVerifier =
+    Box<dyn Fn(LogPosition) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 
-impl fmt::Display for Reached {
+impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {} {}", self.cluster, self.entry, self.run, self.since)?;
         self.former.iter().try_for_each(|(run, since)| write!(f, " {run}:{since}"))
     }
 }
 
-impl Reached {
+impl LogPosition {
     /// Parses the output of [`fmt::Display`].
     pub(super) fn read(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_log_that_was_restored_does_not_catch_up() {
-        let log = |text: &str| Reached::read(text).unwrap();
+        let log = |text: &str| LogPosition::read(text).unwrap();
         let before = log("c 100 a 7 z:1");
         assert_eq!(log(&before.to_string()), before);
         for (now, rejected) in [

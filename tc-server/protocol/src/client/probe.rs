@@ -1,7 +1,7 @@
 //! One-off connections that check whether a coordinator would accept a proxy.
 
 use super::connection::{endpoint, hello};
-use super::{ClientOptions, Reached};
+use super::{ClientOptions, LogPosition};
 use crate::tls::{self, Tls};
 use crate::wire::coordinator_client::CoordinatorClient;
 use crate::{LEADER, LOG, wire};
@@ -21,7 +21,7 @@ pub struct Probed {
     /// Seconds by which its clock is ahead of ours, if it sent the time.
     pub ahead: Option<i64>,
     /// Its log position, if it is the leader.
-    pub log: Option<Reached>,
+    pub log: Option<LogPosition>,
 }
 
 /// Sends a hello without databases and disconnects. The error says why a proxy would be refused.
@@ -34,7 +34,7 @@ pub async fn probe(address: &str, tls: Option<Arc<Tls>>, tenant: &str) -> Result
 
 /// Checks whether the leader would accept a proxy with these databases, and returns its log position. Returns
 /// `Ok(None)` if no leader answers.
-pub async fn accepts(options: &ClientOptions) -> Result<Option<Reached>, String> {
+pub async fn accepts(options: &ClientOptions) -> Result<Option<LogPosition>, String> {
     let mut rest = options.coordinators.clone();
     let mut requested = BTreeSet::new();
     while let Some(address) = rest.pop() {
@@ -71,7 +71,7 @@ async fn send_hello(
     match tokio::time::timeout(TIMEOUT, client.session(tokio_stream::once(hello))).await {
         Ok(Ok(response)) => {
             let metadata = response.metadata();
-            let log = metadata.get(LOG).and_then(|log| Reached::read(log.to_str().ok()?));
+            let log = metadata.get(LOG).and_then(|log| LogPosition::read(log.to_str().ok()?));
             Ok(Probed { leader: None, ahead: ahead(metadata), log })
         }
         Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {

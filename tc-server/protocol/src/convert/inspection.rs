@@ -1,10 +1,10 @@
 //! Conversion of inspected rows to and from protobuf.
 
 use crate::wire;
-use crate::{Looked, LookedColumn, LookedRow};
+use crate::{InspectedColumn, InspectedRow, Inspection};
 
-impl From<Looked> for wire::Looked {
-    fn from(l: Looked) -> Self {
+impl From<Inspection> for wire::Inspection {
+    fn from(l: Inspection) -> Self {
         Self {
             record: l.record,
             in_the_way: l.in_the_way,
@@ -18,8 +18,8 @@ impl From<Looked> for wire::Looked {
     }
 }
 
-impl From<wire::Looked> for Looked {
-    fn from(l: wire::Looked) -> Self {
+impl From<wire::Inspection> for Inspection {
+    fn from(l: wire::Inspection) -> Self {
         Self {
             record: l.record,
             in_the_way: l.in_the_way,
@@ -33,8 +33,8 @@ impl From<wire::Looked> for Looked {
     }
 }
 
-impl From<LookedRow> for wire::LookedRow {
-    fn from(l: LookedRow) -> Self {
+impl From<InspectedRow> for wire::InspectedRow {
+    fn from(l: InspectedRow) -> Self {
         Self {
             table: l.table,
             key: l.key,
@@ -47,8 +47,8 @@ impl From<LookedRow> for wire::LookedRow {
     }
 }
 
-impl From<wire::LookedRow> for LookedRow {
-    fn from(l: wire::LookedRow) -> Self {
+impl From<wire::InspectedRow> for InspectedRow {
+    fn from(l: wire::InspectedRow) -> Self {
         Self {
             table: l.table,
             key: l.key,
@@ -61,14 +61,14 @@ impl From<wire::LookedRow> for LookedRow {
     }
 }
 
-impl From<LookedColumn> for wire::LookedColumn {
-    fn from(l: LookedColumn) -> Self {
+impl From<InspectedColumn> for wire::InspectedColumn {
+    fn from(l: InspectedColumn) -> Self {
         Self { name: l.name, before: l.before, after: l.after, current: l.current, differs: l.differs }
     }
 }
 
-impl From<wire::LookedColumn> for LookedColumn {
-    fn from(l: wire::LookedColumn) -> Self {
+impl From<wire::InspectedColumn> for InspectedColumn {
+    fn from(l: wire::InspectedColumn) -> Self {
         Self { name: l.name, before: l.before, after: l.after, current: l.current, differs: l.differs }
     }
 }

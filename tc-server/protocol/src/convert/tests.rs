@@ -1,7 +1,7 @@
 //! Every message survives encoding and decoding.
 
 use super::*;
-use crate::{LookedColumn, LookedRow};
+use crate::{InspectedColumn, InspectedRow};
 use proptest::prelude::*;
 
 fn ids() -> impl Strategy<Value = (Xid, BranchId)> {
@@ -40,10 +40,10 @@ fn message() -> impl Strategy<Value = FromProxy> {
         ".*".prop_map(TaskOutcome::Retry),
         (".*", any::<u64>(), prop::option::of(".*"), prop::option::of(".*")).prop_map(
             |(record, more, before, current)| {
-                let column = LookedColumn { name: "v".into(), before, current, ..Default::default() };
-                let row = LookedRow { table: "t".into(), columns: vec![column], ..Default::default() };
+                let column = InspectedColumn { name: "v".into(), before, current, ..Default::default() };
+                let row = InspectedRow { table: "t".into(), columns: vec![column], ..Default::default() };
                 let rows = vec![row];
-                TaskOutcome::Looked(Box::new(Looked { record, more, rows, ..Default::default() }))
+                TaskOutcome::Inspection(Box::new(Inspection { record, more, rows, ..Default::default() }))
             }
         ),
     ];
@@ -125,7 +125,7 @@ fn message() -> impl Strategy<Value = FromProxy> {
         (".*", any::<u64>(), prop::option::of(ids()), prop::collection::vec(any::<u64>(), 0..3)).prop_map(
             |(resource, session, ids, by)| {
                 let xid = ids.map(|(xid, _)| xid);
-                FromProxy::Stuck(Stuck { resource, session, xid, by })
+                FromProxy::RowLockWait(RowLockWait { resource, session, xid, by })
             }
         ),
         (".*", any::<u64>(), prop::option::of(ids())).prop_map(|(resource, session, ids)| {
@@ -186,20 +186,23 @@ proptest! {
 #[test]
 fn deadlock_requests_round_trip() {
     let resource = "orders".to_owned();
-    let whose = Errand::Whose { resource: resource.clone(), sessions: vec![1, 2] };
-    let Some(coordinator_message::Body::Whose(wire)) = push_to_wire(ToProxy::Errand(whose.clone())).body
+    let query = DeadlockRequest::QueryBindings { resource: resource.clone(), sessions: vec![1, 2] };
+    let Some(coordinator_message::Body::QueryBindings(wire)) =
+        push_to_wire(ToProxy::DeadlockRequest(query.clone())).body
     else {
         panic!("no question")
     };
-    assert_eq!(whose_from_wire(wire), whose);
-    let circle = vec!["a".to_owned(), "b".to_owned()];
-    let victim = Errand::Yield(Yield { resource, xid: Xid::from_u128(8), chain: vec![3, 4], circle });
-    let Some(coordinator_message::Body::Yield(wire)) = push_to_wire(ToProxy::Errand(victim.clone())).body
+    assert_eq!(query_from_wire(wire), query);
+    let cycle = vec!["a".to_owned(), "b".to_owned()];
+    let victim =
+        DeadlockRequest::Interrupt(Interrupt { resource, xid: Xid::from_u128(8), chain: vec![3, 4], cycle });
+    let Some(coordinator_message::Body::Interrupt(wire)) =
+        push_to_wire(ToProxy::DeadlockRequest(victim.clone())).body
     else {
-        panic!("nobody yields")
+        panic!("no interrupt")
     };
-    assert_eq!(yield_from_wire(wire.clone()), Ok(victim));
-    assert!(yield_from_wire(wire::Yield { xid: "x".to_owned(), ..wire }).is_err());
+    assert_eq!(interrupt_from_wire(wire.clone()), Ok(victim));
+    assert!(interrupt_from_wire(wire::Interrupt { xid: "x".to_owned(), ..wire }).is_err());
 }
 
 #[test]
@@ -218,7 +221,7 @@ fn tasks_round_trip() {
         TaskKind::Forget,
         TaskKind::Restore,
         TaskKind::Keep,
-        TaskKind::Look { rows: 20, all: true },
+        TaskKind::Inspect { rows: 20, all: true },
     ] {
         let (id, xid, branch) = (TaskId(7), Xid::from_u128(8), BranchId::new(9));
         let task = Task { id, xid, branch, resource: "orders".into(), kind };

@@ -27,7 +27,7 @@ async fn connect(tls: &Tls, uri: &Uri) -> Result<TlsStream<TcpStream>, String> {
     let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("invalid host name '{host}'"))?;
     let socket =
         TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await.map_err(|e| e.to_string())?;
-    socket::set(&socket);
+    socket::configure(&socket);
     let connector = TlsConnector::from(tls.for_nodes());
     let mut stream = connector.connect(name, socket).await.map_err(|error| explain(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());

@@ -14,7 +14,7 @@ const SCHEME: &str = "atone://";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
     /// An unauthenticated client on a port without TLS. Such a port is on loopback unless `insecure` is set.
-    Anybody,
+    Anonymous,
     /// A coordinator node.
     Node,
     /// A proxy.
@@ -37,7 +37,7 @@ impl Peer {
 
     /// The tenant whose transactions this proxy sees. A tenant in the certificate takes precedence; without
     /// one, the tenant named in the proxy's configuration applies.
-    pub fn speaks_for(&self, named: &str) -> Result<String, String> {
+    pub fn effective_tenant(&self, named: &str) -> Result<String, String> {
         match self {
             Self::Proxy { tenant: own } if !own.is_empty() && !named.is_empty() && own != named => {
                 Err(format!(
@@ -46,8 +46,8 @@ impl Peer {
                 ))
             }
             Self::Proxy { tenant: own } if !own.is_empty() => Ok(own.clone()),
-            Self::Proxy { .. } | Self::Anybody if named.is_empty() => Ok(String::new()),
-            Self::Proxy { .. } | Self::Anybody => tenant(named),
+            Self::Proxy { .. } | Self::Anonymous if named.is_empty() => Ok(String::new()),
+            Self::Proxy { .. } | Self::Anonymous => tenant(named),
             Self::Node => Err("a node certificate has no tenant".to_owned()),
         }
     }
@@ -55,7 +55,7 @@ impl Peer {
     /// The URI that represents this role in a certificate.
     pub fn uri(&self) -> String {
         match self {
-            Self::Anybody => String::new(),
+            Self::Anonymous => String::new(),
             Self::Node => format!("{SCHEME}node"),
             Self::Proxy { tenant } if tenant.is_empty() => format!("{SCHEME}proxy"),
             Self::Proxy { tenant } => format!("{SCHEME}proxy/{tenant}"),
@@ -86,7 +86,7 @@ pub fn tenant(name: &str) -> Result<String, String> {
 /// A gRPC interceptor that rejects proxies.
 pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anybody | Peer::Node) => Ok(request),
+        Some(Peer::Anonymous | Peer::Node) => Ok(request),
         Some(Peer::Proxy { .. }) | None => Err(Status::permission_denied(
             "a node certificate is required, but this is a proxy certificate: use `atone certs node`",
         )),
@@ -96,7 +96,7 @@ pub fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
 /// A gRPC interceptor that rejects nodes.
 pub fn only_proxies(request: Request<()>) -> Result<Request<()>, Status> {
     match Peer::of(&request) {
-        Some(Peer::Anybody | Peer::Proxy { .. }) => Ok(request),
+        Some(Peer::Anonymous | Peer::Proxy { .. }) => Ok(request),
         Some(Peer::Node) | None => Err(Status::permission_denied(
             "a proxy certificate is required, but this is a node certificate: use `atone certs proxy`",
         )),
@@ -169,9 +169,9 @@ mod tests {
     #[test]
     fn the_certificates_tenant_takes_precedence() {
         let proxy = |tenant: &str| Peer::Proxy { tenant: tenant.to_owned() };
-        for (peer, named, speaks_for) in [
-            (Peer::Anybody, "", Some("")),
-            (Peer::Anybody, "acme", Some("acme")),
+        for (peer, named, effective_tenant) in [
+            (Peer::Anonymous, "", Some("")),
+            (Peer::Anonymous, "acme", Some("acme")),
             (proxy(""), "acme", Some("acme")),
             (proxy("acme"), "", Some("acme")),
             (proxy("acme"), "acme", Some("acme")),
@@ -179,7 +179,7 @@ mod tests {
             (proxy(""), "a b", None),
             (Peer::Node, "", None),
         ] {
-            assert_eq!(peer.speaks_for(named).ok().as_deref(), speaks_for, "{peer:?} {named}");
+            assert_eq!(peer.effective_tenant(named).ok().as_deref(), effective_tenant, "{peer:?} {named}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::super::{database_deadlock::Recipient, proxies::SessionId, wait::LockTable};
 use super::*;
-use atone_protocol::{Bound, Errand, Stuck};
+use atone_protocol::{Bound, DeadlockRequest, RowLockWait};
 use futures_util::FutureExt;
 use proptest::prelude::*;
 
@@ -188,8 +188,8 @@ fn connection(number: u64) -> Connection {
     Connection::new("orders", number).unwrap()
 }
 
-fn stuck(session: u64, xid: Option<Xid>, by: &[u64]) -> Stuck {
-    Stuck { resource: "orders".into(), session, xid, by: by.to_vec() }
+fn stuck(session: u64, xid: Option<Xid>, by: &[u64]) -> RowLockWait {
+    RowLockWait { resource: "orders".into(), session, xid, by: by.to_vec() }
 }
 
 fn verdict(wakeup: &Wakeup) -> Option<Vec<String>> {
@@ -291,10 +291,10 @@ fn a_reported_wait_ends_with_its_statement_or_proxy() {
 fn interruptions(fixture: &mut Fixture) -> Vec<(u64, Vec<u64>, Vec<String>)> {
     let sent = std::mem::take(&mut fixture.waiters.graph.queries.to_send).into_iter();
     sent.filter_map(|(to, request)| match (to, request) {
-        (Recipient::Proxy(SessionId(proxy)), Errand::Yield(report)) => {
-            Some((proxy, report.chain, report.circle))
+        (Recipient::Proxy(SessionId(proxy)), DeadlockRequest::Interrupt(report)) => {
+            Some((proxy, report.chain, report.cycle))
         }
-        (Recipient::All, Errand::Whose { .. }) => None,
+        (Recipient::All, DeadlockRequest::QueryBindings { .. }) => None,
         other => panic!("{other:?}"),
     })
     .collect()
@@ -308,7 +308,7 @@ fn report_wait(
     xid: Option<Xid>,
     by: &[u64],
 ) {
-    let stuck = Stuck { resource: resource.into(), session, xid, by: by.to_vec() };
+    let stuck = RowLockWait { resource: resource.into(), session, xid, by: by.to_vec() };
     if let Some(who) = fixture.waiters.graph.report_row_wait(SessionId(proxy), stuck) {
         fixture.waiters.break_cycles_of(&who, &fixture.held);
     }

@@ -43,7 +43,7 @@ impl Load {
         let looking = client.clone();
         writers.push(tokio::spawn(async move {
             loop {
-                looking.sees("orders", "p1");
+                looking.report_primary("orders", "p1");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }));
@@ -80,7 +80,7 @@ async fn one(client: &Client, n: u64, told: &Mutex<Told>) {
     if client.register(register(xid, b, &[n], Duration::ZERO)).await.is_ok() {
         note("registered");
     }
-    client.settled(xid, b, "orders", "p1");
+    client.report_committed(xid, b, "orders", "p1");
     match n % 3 {
         0 if client.commit(xid).await == Ok(TxStatus::Committed) => note("committed"),
         1 if client.rollback(xid, "asked", LONG).await == Ok(TxStatus::RolledBack) => note("rolled_back"),

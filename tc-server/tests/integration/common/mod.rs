@@ -6,8 +6,8 @@ pub mod process;
 
 use atone_protocol::tls::Tls;
 use atone_protocol::{
-    BranchId, Client, ClientOptions, Errands, Lineage, LockKey, Register, Resource, Task, TaskOutcome, Tasks,
-    Xid,
+    BranchId, Client, ClientOptions, DeadlockRequests, Lineage, LockKey, Register, Resource, Task,
+    TaskOutcome, Tasks, Xid,
 };
 use atone_tc_server::{Config, Running};
 use std::path::Path;
@@ -56,7 +56,7 @@ pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Reg
 pub struct Proxy {
     pub client: Client,
     pub tasks: Tasks,
-    pub errands: Errands,
+    pub errands: DeadlockRequests,
     primary: String,
     connection: JoinHandle<()>,
 }
