@@ -198,7 +198,22 @@ fn only_the_configuration_and_the_backend_match_on_the_dialect() {
 }
 
 /// The top-level modules of each crate, from the top layer down. Modules in one string share a layer and do not import each other.
-const LAYERS: [(&str, &[&str]); 2] = [
+const LAYERS: [(&str, &[&str]); 3] = [
+    (
+        "tc-server/src",
+        &[
+            "bin",
+            "lib",
+            "server",
+            "cli doctor",
+            "admin service",
+            "cluster",
+            "leader",
+            "raft",
+            "metrics security audit",
+            "state listener tokens drain config clock",
+        ],
+    ),
     (
         "proxy/src",
         &[
@@ -328,4 +343,16 @@ fn units_and_images_start_what_is_built() {
         );
         assert!(image.contains(&format!("ENTRYPOINT [\"{program}\"]")), "{program}: it runs something else");
     }
+}
+
+#[test]
+fn the_architecture_page_names_only_files_that_exist() {
+    let page = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
+    let paths: Vec<&str> =
+        page.split('`').filter(|text| text.contains('/') && text.ends_with(".rs")).collect();
+    assert!(!paths.is_empty(), "the page names no files");
+    none(
+        paths.into_iter().filter(|path| !root().join(path).is_file()).map(str::to_owned).collect(),
+        "missing files",
+    );
 }
