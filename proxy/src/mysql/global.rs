@@ -125,7 +125,7 @@ impl Session {
                 let planner = Planner { mysql: &mysql, settings: &settings, keys_only_mode: None };
                 match planner.refuse_writers(&text).await {
                     Ok(()) => self.run_global_locking_read(&text, command, execution, &settings).await,
-                    Err(no) => self.fail(&super::capture::write::failure(no)).await,
+                    Err(no) => self.fail(&super::capture::write_error::failure(no)).await,
                 }
             }
             Class::Read => self.read(&text, &settings, command).await,
@@ -258,7 +258,7 @@ impl Session {
         let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
         match planner.refuse_writers(text).await {
             Ok(()) => self.relay(command).await.map(drop),
-            Err(no) => self.fail(&super::capture::write::failure(no)).await,
+            Err(no) => self.fail(&super::capture::write_error::failure(no)).await,
         }
     }
 

@@ -5,7 +5,7 @@
 
 use crate::wire::mysql::{
     changes::{self, TRANSACTION},
-    reported::OkPacket,
+    reply::OkPacket,
 };
 use std::borrow::Cow;
 
@@ -100,7 +100,7 @@ mod tests {
     use super::{NONE, StateTracker};
     use crate::wire::mysql::{
         changes::{TRANSACTION, replaced, transaction},
-        reported::OkPacket,
+        reply::OkPacket,
     };
 
     const OK: &[u8] = b"\x00\x01\x00\x02\x00\x00\x00";

@@ -6,7 +6,8 @@ use super::{
     auto_increment::{self, Key},
     images,
     plan::Plan,
-    write::{Ran, StatementError, WriteError, write_error},
+    write::Ran,
+    write_error::{StatementError, WriteError, write_error},
 };
 use crate::{
     mysql::{Diagnostics, QueryResult, Session, diagnostics::NO_ROWS},

@@ -13,3 +13,4 @@ pub mod plan;
 pub mod returning;
 pub mod upsert;
 pub mod write;
+pub mod write_error;

@@ -3,7 +3,10 @@
 //! Its reply has no insert id and no affected-row count. The rows are buffered until the write is captured
 //! and, in autocommit, committed.
 
-use super::write::{Ran, StatementError, WriteError};
+use super::{
+    write::Ran,
+    write_error::{StatementError, WriteError},
+};
 use crate::{
     mysql::{
         Command, End, QueryResult, Session,

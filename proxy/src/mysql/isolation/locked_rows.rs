@@ -1,6 +1,9 @@
 //! Runs a locking read after its rows were locked and checked, and verifies that it returned no others.
 
-use super::locking_reads::{LockFailure, Read, Taken};
+use super::{
+    locking_reads::Read,
+    row_locks::{LockFailure, Taken},
+};
 use crate::{
     backend::Entry,
     mysql::{Command, End, Session, diagnostics::buffer_reply, relay},

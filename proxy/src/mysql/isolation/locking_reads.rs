@@ -8,6 +8,7 @@
 use super::{
     local_writes::{LOCKED, WriteEntry, WriteSet, ended_outside, outside},
     read_kind::{reads_more, surely_free},
+    row_locks::{LockFailure, Taken, wanted},
 };
 use crate::{
     backend::{Entry, Reach, Tables},
@@ -74,26 +75,6 @@ pub struct Read<'a> {
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
     /// Tables without a key, whose rows are never locked globally.
     keyless: BTreeSet<String>,
-}
-
-/// The rows that the key query locked.
-#[derive(Default)]
-pub struct Taken {
-    pub rows: Vec<(Arc<Entry>, Captured)>,
-    /// For each result row and each table, an index into `rows`.
-    pub matches: Vec<Vec<Option<usize>>>,
-    /// The number of result rows.
-    pub count: u64,
-    /// Tables whose rows are too many or cannot be identified.
-    pub whole: BTreeSet<String>,
-}
-
-/// Why the rows could not be locked.
-pub enum LockFailure {
-    Server(crate::txn::ServerError),
-    Unreadable(String),
-    /// They were locked, but the read must fail.
-    Refused(ClientError),
 }
 
 impl Session {
@@ -368,105 +349,6 @@ impl Session {
         }
         Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
     }
-
-    /// Locks the rows, and waits until no other global transaction holds them.
-    async fn lock_and_wait(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        most: usize,
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        if read.locking.skips {
-            return Box::pin(self.skip_locked(read, autocommit, most)).await;
-        }
-        Ok(match self.lock_bounded(read, autocommit, most, &[]).await? {
-            Ok(taken) => {
-                let free = self.await_free(wanted(read, &taken), read.wait_limit(self.lock_wait())).await;
-                free.map(|()| taken).map_err(LockFailure::Refused)
-            }
-            not => not,
-        })
-    }
-
-    /// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.
-    pub async fn lock_bounded(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        most: usize,
-        passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        let taken = self.take(read, autocommit, passed).await?;
-        let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
-        Ok(match taken {
-            Ok(taken) if !few(&taken) => {
-                let most = self.resource.max_rows;
-                let what = format!("the read would lock over {most} rows (max_rows)");
-                Err(LockFailure::Refused(ClientError::too_large(&what)))
-            }
-            taken => taken,
-        })
-    }
-
-    /// Locks the rows except those in `passed`, and reads their keys. In autocommit it begins a transaction
-    /// first.
-    pub async fn take(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        let tables = read.tables.as_deref().unwrap_or_default();
-        let Some(query) = read.keys(passed) else {
-            return Ok(Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())));
-        };
-        let mut queries = vec![query];
-        if autocommit {
-            queries.insert(0, "BEGIN".into());
-        }
-        let mut results = self.server.query(&queries).await?;
-        let keys = results.pop();
-        match results.pop() {
-            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Server(error))),
-            Some(QueryResult::Ok(ok, _)) => self.state.status = ok.status,
-            _ => {}
-        }
-        let mut taken = Taken::default();
-        let rows = match keys {
-            Some(QueryResult::Rows(rows)) => rows,
-            Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
-                return Ok(Err(LockFailure::Server(error)));
-            }
-            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Unreadable(error.message()))),
-            Some(QueryResult::TooMany) => {
-                taken.whole = read.names();
-                taken.count = u64::MAX;
-                return Ok(Ok(taken));
-            }
-            Some(QueryResult::Ok(..)) | None => return Err(End::Done),
-        };
-        taken.count = rows.len() as u64;
-        for mut row in rows {
-            let mut places = vec![None; tables.len()];
-            for ((entry, table), place) in tables.iter().zip(&mut places) {
-                let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
-                let own = std::mem::replace(&mut row, behind);
-                // An outer join found no row in this table.
-                if own.iter().all(Option::is_none) {
-                    continue;
-                }
-                match capture::decode(table, own) {
-                    Some(captured) => {
-                        *place = Some(taken.rows.len());
-                        taken.rows.push((entry.clone(), captured));
-                    }
-                    None => drop(taken.whole.insert(entry.name.clone())),
-                }
-            }
-            taken.matches.push(places);
-        }
-        Ok(Ok(taken))
-    }
 }
 
 /// Whether a reply's final packet reports warnings.
@@ -478,7 +360,7 @@ fn has_warnings(end: &[u8], deprecate_eof: bool) -> bool {
 }
 
 impl Read<'_> {
-    fn names(&self) -> BTreeSet<String> {
+    pub fn names(&self) -> BTreeSet<String> {
         self.tables.iter().flatten().map(|(entry, _)| entry.name.clone()).collect()
     }
 
@@ -486,17 +368,7 @@ impl Read<'_> {
         self.names().into_iter().next().unwrap_or_default()
     }
 
-    fn wait_limit(&self, wait: Duration) -> Duration {
+    pub fn wait_limit(&self, wait: Duration) -> Duration {
         if self.locking.waits { wait } else { Duration::ZERO }
     }
-}
-
-pub fn wanted(read: &Read<'_>, taken: &Taken) -> LockRequest {
-    let keys = taken.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
-    let mut wanted = LockRequest::tables(Tables::only(taken.whole.clone()));
-    *(match read.locking.exclusive {
-        true => &mut wanted.locks.exclusive,
-        false => &mut wanted.locks.shared,
-    }) = keys;
-    wanted
 }

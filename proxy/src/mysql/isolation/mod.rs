@@ -5,4 +5,5 @@ pub mod locked_rows;
 pub mod locking_reads;
 pub mod read_committed;
 pub mod read_kind;
+pub mod row_locks;
 pub mod skip_locked;

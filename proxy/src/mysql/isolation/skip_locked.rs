@@ -8,7 +8,10 @@
 //! transaction. Otherwise the rows stay locked and are excluded by key. Their holder's undo must then wait
 //! for this transaction to end.
 
-use super::locking_reads::{LockFailure, Read, Taken, wanted};
+use super::{
+    locking_reads::Read,
+    row_locks::{LockFailure, Taken, wanted},
+};
 use crate::{
     backend::{Entry, Hold},
     isolation::{lock_check::HELD_ROWS_PER_ATTEMPT, locks::lock_key, skip_locked::SkipAttempts},

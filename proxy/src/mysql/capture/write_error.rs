@@ -1,0 +1,96 @@
+//! The ways in which a captured write fails, and what each means for the local transaction.
+
+use super::{
+    auto_increment::{self, Key},
+    computed_keys::resolved_keys,
+    images,
+    plan::{NoPlan, Plan, Planner, Statement},
+    returning::Given,
+};
+use crate::{
+    mysql::{
+        Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
+        isolation::local_writes::outside,
+    },
+    txn::{self, BRANCH_BYTES, Branch, ClientError, ServerError},
+    wire::mysql::{
+        capability::{DEPRECATE_EOF, FOUND_ROWS},
+        params::Param,
+        reply::OkPacket,
+    },
+};
+use atone_undo_log::{
+    Unsupported,
+    mysql::{
+        analyze::{TableName, Verb, analyze_write},
+        capture::{self, Computed},
+        sql::identifier,
+    },
+    table::Captured,
+};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Why a write did not complete.
+pub enum StatementError {
+    /// The proxy refused it, and it had no effect.
+    Refused(ClientError),
+    /// The server returned an error.
+    Server(ServerError),
+    /// The whole local transaction must be rolled back.
+    Aborted(ClientError),
+}
+
+/// An error that ends either the session or the statement.
+pub enum WriteError {
+    End(End),
+    StatementError(StatementError),
+}
+
+impl From<std::io::Error> for WriteError {
+    fn from(error: std::io::Error) -> Self {
+        Self::End(End::Broken(error))
+    }
+}
+
+impl From<StatementError> for WriteError {
+    fn from(stopped: StatementError) -> Self {
+        Self::StatementError(stopped)
+    }
+}
+
+/// The client's error for a write that cannot be planned.
+pub fn failure(no: NoPlan) -> ClientError {
+    match no {
+        NoPlan::Unsupported(what) => ClientError::unsupported(&what),
+        NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),
+        NoPlan::NoTable(table) => ClientError::no_table(&table.to_string()),
+        NoPlan::Backend(error) => ClientError::backend(&error),
+    }
+}
+
+pub fn write_error(error: txn::CommitError) -> WriteError {
+    use txn::CommitError;
+    match error {
+        CommitError::Database(error) => StatementError::Server(error).into(),
+        CommitError::NotFound(table, inserted, found) => {
+            StatementError::Aborted(ClientError::inserted_rows_not_found(&table, inserted, found)).into()
+        }
+        CommitError::TooLarge => {
+            StatementError::Refused(ClientError::too_large("the local transaction changed too many rows"))
+                .into()
+        }
+        CommitError::Malformed(what) => StatementError::Aborted(ClientError::rolled_back(what)).into(),
+        CommitError::NotPrimary => StatementError::Aborted(ClientError::not_primary()).into(),
+        CommitError::Backend(error) => StatementError::Aborted(ClientError::backend(&error)).into(),
+        CommitError::Unsupported(table, why) | CommitError::Unsearchable(table, why) => {
+            StatementError::Aborted(ClientError::table(&table, &why)).into()
+        }
+        CommitError::Changed(_) => {
+            StatementError::Aborted(ClientError::rolled_back("its table changed")).into()
+        }
+        CommitError::Call(_) | CommitError::Lost | CommitError::LostUncommitted | CommitError::InDoubt => {
+            WriteError::End(End::Broken(std::io::ErrorKind::UnexpectedEof.into()))
+        }
+    }
+}
