@@ -14,7 +14,7 @@ use crate::{
         Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
         isolation::local_writes::outside,
     },
-    txn::{self, BRANCH_BYTES, Branch, ClientError, ServerError},
+    txn::{BRANCH_BYTES, Branch, ClientError},
     wire::mysql::{
         capability::{DEPRECATE_EOF, FOUND_ROWS},
         params::Param,

@@ -1,35 +1,10 @@
 //! The ways in which a captured write fails, and what each means for the local transaction.
 
-use super::{
-    auto_increment::{self, Key},
-    computed_keys::resolved_keys,
-    images,
-    plan::{NoPlan, Plan, Planner, Statement},
-    returning::Given,
-};
+use super::plan::NoPlan;
 use crate::{
-    mysql::{
-        Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
-        isolation::local_writes::outside,
-    },
-    txn::{self, BRANCH_BYTES, Branch, ClientError, ServerError},
-    wire::mysql::{
-        capability::{DEPRECATE_EOF, FOUND_ROWS},
-        params::Param,
-        reply::OkPacket,
-    },
+    mysql::End,
+    txn::{self, ClientError, ServerError},
 };
-use atone_undo_log::{
-    Unsupported,
-    mysql::{
-        analyze::{TableName, Verb, analyze_write},
-        capture::{self, Computed},
-        sql::identifier,
-    },
-    table::Captured,
-};
-use bytes::Bytes;
-use std::sync::Arc;
 
 /// Why a write did not complete.
 pub enum StatementError {

@@ -6,15 +6,15 @@
 //! A key query takes the same row locks first. The rows that the read then returns are counted against it.
 
 use super::{
-    local_writes::{LOCKED, WriteEntry, WriteSet, ended_outside, outside},
+    local_writes::{WriteEntry, WriteSet, ended_outside, outside},
     read_kind::{reads_more, surely_free},
-    row_locks::{LockFailure, Taken, wanted},
+    row_locks::LockFailure,
 };
 use crate::{
     backend::{Entry, Reach, Tables},
-    isolation::{lock_check::LockRequest, locks::lock_key},
+    isolation::lock_check::LockRequest,
     mysql::{
-        Command, Diagnostics, End, QueryResult, Session, Settings,
+        Command, Diagnostics, End, Session, Settings,
         capture::{
             plan::{NoPlan, Planner},
             write::Execution,
@@ -30,11 +30,8 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    mysql::{
-        analyze::{Locking, Locks, locks},
-        capture,
-    },
-    table::{Captured, Table},
+    mysql::analyze::{Locking, Locks, locks},
+    table::Table,
 };
 use bytes::Bytes;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

@@ -1,38 +1,14 @@
 //! The key query of a locking read: takes its row locks and identifies the rows.
 
-use super::{
-    local_writes::{LOCKED, WriteEntry, WriteSet, ended_outside, outside},
-    locking_reads::Read,
-    read_kind::{reads_more, surely_free},
-};
+use super::{local_writes::LOCKED, locking_reads::Read};
 use crate::{
-    backend::{Entry, Reach, Tables},
+    backend::{Entry, Tables},
     isolation::{lock_check::LockRequest, locks::lock_key},
-    mysql::{
-        Command, Diagnostics, End, QueryResult, Session, Settings,
-        capture::{
-            plan::{NoPlan, Planner},
-            write::Execution,
-        },
-        diagnostics::NO_ROWS,
-        relay,
-    },
-    txn::{Branch, Change, ClientError},
-    wire::{
-        mysql::{capability::DEPRECATE_EOF, command, params, reply::OkPacket, scan::first_word},
-        text::places,
-    },
+    mysql::{End, QueryResult, Session},
+    txn::ClientError,
 };
-use atone_undo_log::{
-    Unsupported,
-    mysql::{
-        analyze::{Locking, Locks, locks},
-        capture,
-    },
-    table::{Captured, Table},
-};
-use bytes::Bytes;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use atone_undo_log::{mysql::capture, table::Captured};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// The rows that the key query locked.
 #[derive(Default)]
