@@ -20,6 +20,7 @@ use rows::{Form, Section};
 use servers::Servers;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "full tier"]
 async fn the_page_matches_the_servers() {
     let servers = Servers::start().await.expect("the servers start");
     let (mysql, postgres) = (rows::mysql(), rows::postgres());
@@ -86,7 +87,7 @@ fn compare(page: &str) {
     let differences = [other(&lines, &wanted, "-"), other(&wanted, &lines, "+")].concat();
     assert!(
         written == page,
-        "docs/supported-sql.md (-) differs from the results (+); `ATONE_WRITE=1 cargo test --test all_databases supported_sql` rewrites it:\n{}",
+        "docs/supported-sql.md (-) differs from the results (+); `ATONE_WRITE=1 cargo test --test all_databases supported_sql -- --include-ignored` rewrites it:\n{}",
         differences.join("\n")
     );
 }

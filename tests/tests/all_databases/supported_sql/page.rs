@@ -11,7 +11,7 @@ Inside a global transaction, Atone captures, relays or refuses each statement. O
 This page is generated. A test runs every row on real servers, and fails if the page differs from the results. To regenerate it:
 
 ```sh
-ATONE_WRITE=1 cargo test --test all_databases supported_sql
+ATONE_WRITE=1 cargo test --test all_databases supported_sql -- --include-ignored
 ```
 
 | outcome | meaning |
