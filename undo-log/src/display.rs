@@ -1,64 +1,64 @@
-//! Values of images as people read them: text in quotes, bytes in hexadecimal, everything short and on one line.
+//! Formats image values for operators: quoted text, hexadecimal bytes, always short and on one line.
 
 use crate::{mysql::sql::hex, table::ColumnKind};
 
-/// Characters of a text that are told.
-const CHARACTERS: usize = 120;
-/// Bytes that are told in hexadecimal.
-const BYTES: usize = 60;
-/// A value of more bytes is not given to the server to be printed.
-const ASKED: usize = 65_536;
+/// Longer text is truncated.
+const MAX_CHARACTERS: usize = 120;
+/// Longer binary values are truncated.
+const MAX_BYTES: usize = 60;
+/// Larger values are not sent to the server for formatting.
+const MAX_SERVER_BYTES: usize = 65_536;
 
-/// What is told of a value.
+/// A formatted value, or how to have the server format it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Word {
-    /// This.
-    Said(String),
-    /// MySQL: the text that the server gives for this expression, in quotes.
+pub enum Formatted {
+    /// The final text.
+    Ready(String),
+    /// MySQL: evaluate this expression and quote the result.
     Computed(String),
-    /// PostgreSQL: the text of the value cast to this type; in quotes or not.
+    /// PostgreSQL: cast the value to this type and then to text. The flag says whether to quote it.
     Printed(String, bool),
 }
 
-/// What is told of a value of a column of this kind.
-pub fn word(kind: &ColumnKind, value: &[u8]) -> Word {
+/// Formats a value of a column of this kind.
+pub fn formatted(kind: &ColumnKind, value: &[u8]) -> Formatted {
     match kind {
-        ColumnKind::Number | ColumnKind::Float | ColumnKind::Ordinal => Word::Said(bare(&lossy(value))),
+        ColumnKind::Number | ColumnKind::Float | ColumnKind::Ordinal => Formatted::Ready(bare(&lossy(value))),
         ColumnKind::Labels(full_type) => {
             let labels = labelled(full_type, value).map(|labels| text(&labels));
-            Word::Said(labels.unwrap_or_else(|| bare(&lossy(value))))
+            Formatted::Ready(labels.unwrap_or_else(|| bare(&lossy(value))))
         }
         ColumnKind::Char(charset) | ColumnKind::Text(charset) => match charset.as_str() {
-            "utf8mb4" | "utf8mb3" | "utf8" | "ascii" => Word::Said(text(&lossy(value))),
-            _ if value.len() > ASKED => Word::Said(bytes(value)),
-            _ => Word::Computed(format!("CONVERT(_{charset} {} USING utf8mb4)", hex(value))),
+            "utf8mb4" | "utf8mb3" | "utf8" | "ascii" => Formatted::Ready(text(&lossy(value))),
+            _ if value.len() > MAX_SERVER_BYTES => Formatted::Ready(bytes(value)),
+            _ => Formatted::Computed(format!("CONVERT(_{charset} {} USING utf8mb4)", hex(value))),
         },
-        ColumnKind::Temporal | ColumnKind::Name => Word::Said(text(&lossy(value))),
+        ColumnKind::Temporal | ColumnKind::Name => Formatted::Ready(text(&lossy(value))),
         ColumnKind::Timestamp => match kind.literal(value) {
-            Some(literal) => Word::Computed(format!("CAST({literal} AS CHAR)")),
-            None => Word::Said(bytes(value)),
+            Some(literal) => Formatted::Computed(format!("CAST({literal} AS CHAR)")),
+            None => Formatted::Ready(bytes(value)),
         },
-        ColumnKind::Json => Word::Said(text(&lossy(value.strip_prefix(&[0]).unwrap_or(value)))),
-        ColumnKind::Binary | ColumnKind::Geometry => Word::Said(bytes(value)),
+        ColumnKind::Json => Formatted::Ready(text(&lossy(value.strip_prefix(&[0]).unwrap_or(value)))),
+        ColumnKind::Binary | ColumnKind::Geometry => Formatted::Ready(bytes(value)),
         ColumnKind::Postgres(name) => match name.strip_prefix("pg_catalog.").unwrap_or_default() {
-            "bytea" => Word::Said(bytes(value)),
-            "text" | "varchar" | "bpchar" | "name" | "json" => Word::Said(text(&lossy(value))),
-            _ if value.len() > ASKED => Word::Said(bytes(value)),
+            "bytea" => Formatted::Ready(bytes(value)),
+            "text" | "varchar" | "bpchar" | "name" | "json" => Formatted::Ready(text(&lossy(value))),
+            _ if value.len() > MAX_SERVER_BYTES => Formatted::Ready(bytes(value)),
             "bool" | "int2" | "int4" | "int8" | "float4" | "float8" | "numeric" | "oid" => {
-                Word::Printed(name.clone(), false)
+                Formatted::Printed(name.clone(), false)
             }
-            _ => Word::Printed(name.clone(), true),
+            _ => Formatted::Printed(name.clone(), true),
         },
     }
 }
 
-/// The label behind the number of an ENUM, or the labels of a SET.
+/// The label of an ENUM number, or the labels of a SET.
 fn labelled(full_type: &str, value: &[u8]) -> Option<String> {
     let number: u64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     let (word, list) = full_type.split_once('(')?;
     let labels = labels(list)?;
     if word.eq_ignore_ascii_case("enum") {
-        // 0 is what was stored for a label that is none.
+        // The server stores 0 for an invalid label.
         let at = usize::try_from(number).ok()?.checked_sub(1);
         return at.map_or(Some(String::new()), |at| labels.get(at).cloned());
     }
@@ -68,7 +68,7 @@ fn labelled(full_type: &str, value: &[u8]) -> Option<String> {
     Some(set.join(","))
 }
 
-/// `'a','it''s'` as the catalogue writes it.
+/// Parses `'a','it''s'`, as the catalog writes it.
 fn labels(list: &str) -> Option<Vec<String>> {
     let mut labels = Vec::new();
     let mut rest = list.strip_prefix('\'')?.chars().peekable();
@@ -98,17 +98,17 @@ fn lossy(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }
 
-/// A text in quotes; a long one is cut, and its length told.
+/// Quoted text. Long text is truncated and followed by its length.
 pub fn text(value: &str) -> String {
     let shown: String =
-        value.chars().take(CHARACTERS).map(|c| if c.is_control() { ' ' } else { c }).collect();
+        value.chars().take(MAX_CHARACTERS).map(|c| if c.is_control() { ' ' } else { c }).collect();
     match value.chars().count() {
-        length if length > CHARACTERS => format!("'{shown}…' ({length} characters)"),
+        length if length > MAX_CHARACTERS => format!("'{shown}…' ({length} characters)"),
         _ => format!("'{shown}'"),
     }
 }
 
-/// A number, or what else needs no quotes.
+/// A value that needs no quotes, such as a number.
 pub fn bare(value: &str) -> String {
     let quoted = text(value);
     match quoted.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
@@ -117,11 +117,11 @@ pub fn bare(value: &str) -> String {
     }
 }
 
-/// Bytes in hexadecimal; many are cut, and their number told.
+/// Hexadecimal bytes. A long value is truncated and followed by its length.
 pub fn bytes(value: &[u8]) -> String {
-    let shown = hex(&value[..value.len().min(BYTES)]);
+    let shown = hex(&value[..value.len().min(MAX_BYTES)]);
     match value.len() {
-        length if length > BYTES => format!("{}…' ({length} bytes)", shown.trim_end_matches('\'')),
+        length if length > MAX_BYTES => format!("{}…' ({length} bytes)", shown.trim_end_matches('\'')),
         _ => shown,
     }
 }
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn text_is_text_and_bytes_are_bytes() {
-        let said = |kind: &ColumnKind, value: &[u8]| match word(kind, value) {
-            Word::Said(said) => said,
+        let said = |kind: &ColumnKind, value: &[u8]| match formatted(kind, value) {
+            Formatted::Ready(said) => said,
             other => panic!("{other:?}"),
         };
         let utf8 = ColumnKind::Text("utf8mb4".into());
@@ -150,12 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_told_instead_of_their_numbers() {
-        let said = |full_type: &str, value: &str| match word(
+    fn labels_are_shown_instead_of_numbers() {
+        let said = |full_type: &str, value: &str| match formatted(
             &ColumnKind::Labels(full_type.into()),
             value.as_bytes(),
         ) {
-            Word::Said(said) => said,
+            Formatted::Ready(said) => said,
             other => panic!("{other:?}"),
         };
         let full_type = "enum('new','it''s \\\\ paid','a,b')";
@@ -169,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn what_only_the_server_can_tell_is_asked_of_it() {
-        let latin = word(&ColumnKind::Char("latin1".into()), b"\xe9");
-        assert_eq!(latin, Word::Computed("CONVERT(_latin1 x'e9' USING utf8mb4)".into()));
-        let time = word(&ColumnKind::Timestamp, b"1.5");
-        assert_eq!(time, Word::Computed("CAST(FROM_UNIXTIME(1.5) AS CHAR)".into()));
+    fn some_types_are_formatted_by_the_server() {
+        let latin = formatted(&ColumnKind::Char("latin1".into()), b"\xe9");
+        assert_eq!(latin, Formatted::Computed("CONVERT(_latin1 x'e9' USING utf8mb4)".into()));
+        let time = formatted(&ColumnKind::Timestamp, b"1.5");
+        assert_eq!(time, Formatted::Computed("CAST(FROM_UNIXTIME(1.5) AS CHAR)".into()));
         let number = ColumnKind::Postgres("pg_catalog.int4".into());
-        assert_eq!(word(&number, &[0; 4]), Word::Printed("pg_catalog.int4".into(), false));
-        assert_eq!(word(&ColumnKind::Timestamp, b"1;2"), Word::Said("x'313b32'".into()));
+        assert_eq!(formatted(&number, &[0; 4]), Formatted::Printed("pg_catalog.int4".into(), false));
+        assert_eq!(formatted(&ColumnKind::Timestamp, b"1;2"), Formatted::Ready("x'313b32'".into()));
     }
 }

@@ -1,7 +1,8 @@
-//! The undo record: what a branch changed, row by row, in a stored form that outlives versions of this program.
+//! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Form: a version byte (1, 2 when rows moved to other keys, or 3 when a column has labels), a flag byte (1 = LZ4), the body's length, its CRC-32, the body. Numbers are
-//! little-endian; lengths and counts are 32 bit. Decoding is total: any bytes give a record or an error.
+//! Format: a version byte (1, 2 if keys changed, or 3 if a column has labels), a flag byte (1 = LZ4), the
+//! body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! Decoding never panics.
 
 mod codec;
 #[cfg(test)]
@@ -14,8 +15,8 @@ use crate::table::{Column, Row, Table};
 pub struct UndoRecord {
     /// The tables, as they were described when the rows were read.
     pub tables: Vec<Shape>,
-    /// Every row touched, once, in the order of first touch.
-    pub rows: Vec<Touched>,
+    /// Each written row once, in the order of its first change.
+    pub rows: Vec<RowEntry>,
     /// Every change in the order it was made; undone from the last to the first.
     pub changes: Vec<Change>,
 }
@@ -33,18 +34,18 @@ pub struct Shape {
     pub key: Vec<u32>,
 }
 
-/// A row that was touched.
+/// A row that the branch wrote.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Touched {
+pub struct RowEntry {
     /// Index into [`UndoRecord::tables`].
     pub table: u32,
     /// Its key's values.
     pub key: Vec<Vec<u8>>,
-    /// Its key in canonical form, by which it is found among the rows read.
+    /// Its canonical key, used to match it with the rows read.
     pub canonical: Vec<u8>,
-    /// Its key as a person would write it.
+    /// Its key, formatted for display.
     pub shown: String,
-    /// How the branch left it; None when it is gone.
+    /// Its after image. None if it was deleted.
     pub after: Option<Row>,
 }
 
@@ -53,19 +54,19 @@ pub struct Touched {
 pub struct Change {
     /// Index into [`UndoRecord::rows`].
     pub row: u32,
-    /// How it was before; None when it was not there.
+    /// Its before image. None if it did not exist.
     pub before: Option<Row>,
-    /// An UPDATE of the key took the row to this place: an index into [`UndoRecord::rows`], where nothing was then.
+    /// For an UPDATE of the key, the row's new entry in [`UndoRecord::rows`]. That key was free at the time.
     pub moved_to: Option<u32>,
 }
 
-/// The bytes are not a record.
+/// Why bytes are not a valid record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
     #[error("undo record of version {0}; this program reads versions 1 to 3 only")]
     Version(u8),
-    /// Changed since it was written.
+    /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]
     Damaged(&'static str),
 }
@@ -81,7 +82,7 @@ impl Shape {
         }
     }
 
-    /// What is different in the table as it is now, if anything matters.
+    /// Describes a relevant difference from the table's current definition, if any.
     pub fn difference(&self, now: &Table) -> Option<String> {
         let shape = Self::of(now);
         let same =
@@ -93,7 +94,7 @@ impl Shape {
             return Some(match (missing, added) {
                 (Some(c), _) => format!("column {} was changed or dropped", c.name),
                 (None, Some(c)) => format!("column {} was added", c.name),
-                (None, None) => "its columns were put into another order".into(),
+                (None, None) => "its columns were reordered".into(),
             });
         }
         (shape.key != self.key).then(|| "its key was changed".into())

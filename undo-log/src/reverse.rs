@@ -1,21 +1,21 @@
-//! Undoing a record: is every row as the branch left it, and which statements put it back?
+//! Plans an undo: the dirty-write check, and the reverse statements in order.
 
 #[cfg(test)]
 mod tests;
 
 use crate::{
     mysql, postgres,
-    record::{Touched, UndoRecord},
+    record::{RowEntry, UndoRecord},
     table::{Row, Table},
 };
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// What the rows, read under lock, allow.
+/// The result of checking the locked rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict<'r> {
-    /// Take these steps in this order; afterwards each row must read as [`first_images`] says.
+    /// Run these steps in order. Afterwards the rows must match [`first_images`].
     Undo(Vec<Step<'r>>),
-    /// A row was changed by someone else: a person must decide.
+    /// A dirty write, which an operator must resolve.
     Dirty(Vec<Dirty>),
     /// The record does not fit the table's columns.
     Damaged(String),
@@ -24,7 +24,7 @@ pub enum Verdict<'r> {
 /// One reverse statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step<'r> {
-    /// Indexes into [`UndoRecord::rows`], the place it writes first: steps that share one keep their order.
+    /// Indexes into [`UndoRecord::rows`], the written row first. Steps that share a row keep their order.
     pub rows: Vec<usize>,
     /// The statement.
     pub sql: String,
@@ -36,14 +36,14 @@ pub struct Step<'r> {
     pub to: Option<Cow<'r, Row>>,
 }
 
-/// A row that is neither as the branch left it nor as it was before.
+/// A row that matches neither its after image nor its before image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dirty {
     /// `schema.table`.
     pub table: String,
     /// The key.
     pub key: String,
-    /// The columns that differ from how the branch left them; empty when the whole row came or went.
+    /// The columns that differ from the after image. Empty if the row was inserted or deleted.
     pub columns: Vec<String>,
     /// What happened to it.
     pub what: &'static str,
@@ -56,7 +56,7 @@ impl std::fmt::Display for Dirty {
     }
 }
 
-/// How each row must read after the undo: as it was before the branch's first change.
+/// The expected state of each row after the undo: its first before image.
 pub fn first_images(record: &UndoRecord) -> Vec<Option<&Row>> {
     let mut first = vec![None; record.rows.len()];
     for change in record.changes.iter().rev() {
@@ -68,19 +68,19 @@ pub fn first_images(record: &UndoRecord) -> Vec<Option<&Row>> {
     record.rows.iter().zip(first).map(|(row, first)| first.unwrap_or(row.after.as_ref())).collect()
 }
 
-/// Compares the rows as they are now (in the order of the record's rows) and plans the undo. `tables` are the
-/// record's tables as the catalogue describes them now, of the same shape.
+/// Checks the current rows, given in the record's order, and plans the undo. `tables` are the current
+/// definitions of the record's tables, with the same shape.
 pub fn reverse<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>]) -> Verdict<'r> {
     plan(record, tables, current, false)
 }
 
-/// The record as if the branch had left every row as it is now, but for those that are as they were before it: undoing
-/// that brings back what was, whatever stands there.
+/// The record with each after image replaced by the current row, except for rows that are already restored.
+/// Undoing it overwrites dirty writes.
 pub fn as_found(record: &UndoRecord, current: &[Option<Row>]) -> UndoRecord {
     let mut found = record.clone();
-    for ((touched, current), first) in found.rows.iter_mut().zip(current).zip(first_images(record)) {
+    for ((row_entry, current), first) in found.rows.iter_mut().zip(current).zip(first_images(record)) {
         if current.as_ref() != first {
-            touched.after.clone_from(current);
+            row_entry.after.clone_from(current);
         }
     }
     found
@@ -91,16 +91,16 @@ pub fn force<'r>(found: &'r UndoRecord, tables: &[Table], current: &[Option<Row>
     plan(found, tables, current, true)
 }
 
-/// `forced`: rows that moved need not be where they went.
+/// With `forced`, a moved row need not be at its new key.
 fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], forced: bool) -> Verdict<'r> {
     let first = first_images(record);
     let mut dirty = Vec::new();
     let mut skip = Vec::with_capacity(record.rows.len());
-    for ((touched, current), first) in record.rows.iter().zip(current).zip(&first) {
-        let as_left = touched.after == *current;
+    for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {
+        let as_left = row_entry.after == *current;
         skip.push(!as_left);
         if !as_left && current.as_ref() != *first {
-            dirty.push(describe(&tables[touched.table as usize], touched, current.as_ref()));
+            dirty.push(describe(&tables[row_entry.table as usize], row_entry, current.as_ref()));
         }
     }
     if !forced {
@@ -115,9 +115,9 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
         let at = change.row as usize;
         let before = change.before.as_ref();
         let mut take = |row: usize, rows: Vec<usize>, from: Option<&'r Row>, to: Option<&'r Row>| {
-            let touched = &record.rows[row];
-            let table = &tables[touched.table as usize];
-            steps.extend(step(table, touched, rows, from.map(Cow::Borrowed), to.map(Cow::Borrowed))?);
+            let row_entry = &record.rows[row];
+            let table = &tables[row_entry.table as usize];
+            steps.extend(step(table, row_entry, rows, from.map(Cow::Borrowed), to.map(Cow::Borrowed))?);
             Ok(())
         };
         let taken = match change.moved_to.map(|to| to as usize) {
@@ -126,16 +126,20 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
             Some(to) => {
                 let moved = std::mem::take(&mut state[to]);
                 match (skip[at], skip[to]) {
-                    // The same row goes back, so that what points at it by another key stays with it.
+                    // Move the same row back, so that references to its other keys stay intact.
                     (false, false) if moved.is_some() && state[at].is_none() => {
                         take(to, vec![at, to], moved, before)
                     }
-                    // Neither is where the move left it: each becomes what it was.
+                    // Neither key is as the move left it, so each is restored separately.
                     (false, false) if forced => {
                         take(to, vec![to], moved, None).and_then(|()| take(at, vec![at], state[at], before))
                     }
-                    (false, false) => Err("a row that moved is not where it went".into()),
-                    // One end of the move is as it was already.
+                    (false, false) => Err(
+                        "the undo record is inconsistent: a row with a changed key is missing at its new \
+                         key"
+                        .into(),
+                    ),
+                    // One end of the move is already restored.
                     (false, true) => take(at, vec![at], state[at], before),
                     (true, false) => take(to, vec![to], moved, None),
                     (true, true) => Ok(()),
@@ -150,14 +154,15 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
     Verdict::Undo(steps)
 }
 
-/// Rows that moved and are neither where they went nor where they came from: somebody has deleted them, and they are not to come back.
+/// Moved rows that are at neither their old nor their new key. They were deleted by a dirty write, and must
+/// not be resurrected.
 fn vanished(
     record: &UndoRecord,
     tables: &[Table],
     current: &[Option<Row>],
     first: &[Option<&Row>],
 ) -> Vec<Dirty> {
-    // From where each place's row came in the end.
+    // The original key of each moved row, by its final key.
     let mut origin: BTreeMap<usize, usize> = BTreeMap::new();
     for change in &record.changes {
         if let Some(to) = change.moved_to {
@@ -167,32 +172,32 @@ fn vanished(
         }
     }
     let gone = |(to, from): (usize, usize)| {
-        let touched = &record.rows[to];
-        let left = touched.after.is_some() && record.rows[from].after.is_none() && first[from].is_some();
+        let row_entry = &record.rows[to];
+        let left = row_entry.after.is_some() && record.rows[from].after.is_none() && first[from].is_some();
         (left && current[to].is_none() && current[from].is_none())
-            .then(|| describe(&tables[touched.table as usize], touched, None))
+            .then(|| describe(&tables[row_entry.table as usize], row_entry, None))
     };
     origin.into_iter().filter_map(gone).collect()
 }
 
-/// Nothing when the row stays as it is.
+/// None if the row does not change.
 fn step<'r>(
     table: &Table,
-    touched: &Touched,
+    row_entry: &RowEntry,
     rows: Vec<usize>,
     from: Option<Cow<'r, Row>>,
     to: Option<Cow<'r, Row>>,
 ) -> Result<Option<Step<'r>>, String> {
     let statement = match postgres::reverse::is_postgres(table) {
-        true => postgres::reverse::statement(table, touched, from.as_deref(), to.as_deref())?,
-        false => mysql::reverse::statement(table, touched, from.as_deref(), to.as_deref())?
+        true => postgres::reverse::statement(table, row_entry, from.as_deref(), to.as_deref())?,
+        false => mysql::reverse::statement(table, row_entry, from.as_deref(), to.as_deref())?
             .map(|sql| (sql, Vec::new())),
     };
     Ok(statement.map(|(sql, params)| Step { rows, sql, params, from, to }))
 }
 
-/// A step that changes a row in its place, in two: between them the row has NULL for the unique values that it is to get, since rows may
-/// have taken them from each other. None where that is not so, or no column of these takes NULL.
+/// Splits an in-place update in two, with NULL in the changing unique columns in between. This resolves rows
+/// that swapped unique values. None if no such column is nullable, or the step is of another kind.
 pub fn apart<'r>(
     record: &UndoRecord,
     tables: &[Table],
@@ -200,8 +205,8 @@ pub fn apart<'r>(
     nullable: &[bool],
 ) -> Option<[Step<'r>; 2]> {
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
-    let touched = &record.rows[at];
-    let table = &tables[touched.table as usize];
+    let row_entry = &record.rows[at];
+    let table = &tables[row_entry.table as usize];
     let unique = table.uniques.iter().flat_map(|key| &key.parts).map(|part| part.column);
     let derived = table.derived.iter().filter(|index| !index.links()).flat_map(|index| &index.parts);
     let derived = derived.filter_map(|p| table.column(&p.value));
@@ -212,12 +217,12 @@ pub fn apart<'r>(
             between.0[column] = None;
         }
     }
-    let part = |from, to| step(table, touched, vec![at], Some(from), Some(to)).ok().flatten();
+    let part = |from, to| step(table, row_entry, vec![at], Some(from), Some(to)).ok().flatten();
     Some([part(from.clone(), Cow::Owned(between.clone()))?, part(Cow::Owned(between), to.clone())?])
 }
 
-fn describe(table: &Table, touched: &Touched, current: Option<&Row>) -> Dirty {
-    let (what, columns) = match (&touched.after, current) {
+fn describe(table: &Table, row_entry: &RowEntry, current: Option<&Row>) -> Dirty {
+    let (what, columns) = match (&row_entry.after, current) {
         (Some(after), Some(current)) => {
             let differs = |n: &usize| after.0[*n] != current.0[*n];
             let columns =
@@ -227,5 +232,5 @@ fn describe(table: &Table, touched: &Touched, current: Option<&Row>) -> Dirty {
         (Some(_), None) => ("was deleted by someone else", Vec::new()),
         (None, _) => ("was inserted again by someone else", Vec::new()),
     };
-    Dirty { table: table.full_name(), key: touched.shown.clone(), columns, what }
+    Dirty { table: table.full_name(), key: row_entry.shown.clone(), columns, what }
 }

@@ -1,4 +1,4 @@
-//! A table as the catalogue describes it, and its rows as images hold them.
+//! Table definitions, keys and row images.
 
 mod column;
 mod derived;
@@ -8,66 +8,67 @@ pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
 
 use std::{collections::BTreeSet, sync::Arc};
 
-/// A table whose rows can be captured. Generated columns are not here: they follow from the others.
+/// A table whose rows can be captured. Generated columns are omitted, because they follow from the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
-    /// The schema, as the catalogue spells it.
+    /// The schema, as the catalog spells it.
     pub schema: String,
-    /// The table, as the catalogue spells it.
+    /// The table, as the catalog spells it.
     pub name: String,
     /// The stored columns, in the table's order.
     pub columns: Vec<Column>,
-    /// What names a row: the primary key, or a unique key without NULLs.
+    /// The key that identifies a row: the primary key, or a NOT NULL unique key.
     pub key: Key,
     /// The other unique keys: their values are locked as well.
     pub uniques: Vec<Key>,
-    /// And keys of any kind whose values are not just those of stored columns.
+    /// Keys of any kind that involve more than stored columns.
     pub derived: Vec<Derived>,
-    /// Columns of it that foreign keys refer to. Their values are locked where they come or go, so that a row can be changed
-    /// while others refer to it.
+    /// Keys that foreign keys reference. A value is locked only when it appears or disappears, so a row can
+    /// be updated while others reference it.
     pub referenced: Vec<Key>,
-    /// Its own foreign keys: what they refer to is held, shared, where a row begins or ceases to refer to it.
+    /// Its foreign keys. A referenced value gets a shared lock when a row starts or stops referencing it.
     pub parents: Vec<Parent>,
-    /// The column that the server numbers.
+    /// The AUTO_INCREMENT column, or the GENERATED ALWAYS identity column.
     pub auto_increment: Option<usize>,
     /// The visible columns' names, generated ones too, in the order of INSERT without a column list.
     pub insert_order: Vec<String>,
-    /// Per column a literal of its default, where the catalogue tells it surely. Empty: none is known.
+    /// Each column's default as a literal, where the catalog gives it unambiguously. May be empty.
     pub defaults: Vec<Option<String>>,
-    /// Per column what its kind does not say. Empty: nothing.
+    /// Each column's storage conversion. Empty means none.
     pub storage: Vec<Storage>,
-    /// PostgreSQL: statements name it with ONLY, since other tables may inherit from it. Not so a partitioned one.
+    /// PostgreSQL: statements use ONLY, because other tables may inherit from it. False for a partitioned
+    /// table.
     pub only: bool,
 }
 
 /// A stored column.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Column {
-    /// As the catalogue spells it.
+    /// As the catalog spells it.
     pub name: String,
     /// How it is read and written.
     pub kind: ColumnKind,
 }
 
-/// How a column stores what it is given, where that changes which row a given value finds.
+/// How a column converts a value when storing it, where that affects lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Storage {
-    /// As its kind says.
+    /// No conversion beyond its kind.
     #[default]
     Plain,
-    /// BINARY(n): shorter values are filled up with zeros.
+    /// BINARY(n): padded with zero bytes.
     Filled(u32),
     /// YEAR: `'0'` is stored as 2000, 0 as 0000.
     Year,
-    /// ZEROFILL: read with zeros in front.
+    /// ZEROFILL: read with leading zeros.
     Padded,
-    /// DECIMAL(m, n): read with as many digits behind the point as it has.
+    /// DECIMAL(m, n): read with exactly n decimal places.
     Scaled(u8, u8),
-    /// A date or time of this type, with so many digits behind the second; TIMESTAMP is a DATETIME of the session's time zone.
+    /// A temporal type and its fractional digits. TIMESTAMP is a DATETIME in the session's time zone.
     Moment(Moment, u8),
 }
 
-/// What a date or time tells.
+/// The parts of a temporal type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     /// DATE.
@@ -90,9 +91,9 @@ pub struct Key {
 /// A foreign key of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
-    /// The referenced table, under the name by which its rows are locked.
+    /// The referenced table, as lock keys name it.
     pub table: Arc<str>,
-    /// Columns of the referring table, under the name that the key has there.
+    /// The referencing columns, under the name of the parent's key.
     pub key: Key,
 }
 
@@ -101,7 +102,7 @@ pub struct Parent {
 pub struct KeyPart {
     /// Index into [`Table::columns`].
     pub column: usize,
-    /// Only so many first characters (bytes, for binary columns) are in the key.
+    /// The prefix length, in characters (bytes for binary columns).
     pub prefix: Option<u32>,
 }
 
@@ -114,25 +115,25 @@ pub struct Row(pub Vec<Option<Vec<u8>>>);
 pub struct Captured {
     /// Its image.
     pub row: Row,
-    /// What names it, in canonical form; equal exactly when the database calls the keys equal.
+    /// Its canonical row key, equal exactly when the database considers the keys equal.
     pub key: Canonical,
     /// The values of the other unique keys, those without NULL.
     pub uniques: Vec<Canonical>,
-    /// What foreign keys refer to, those without NULL.
+    /// Its foreign key values, those without NULL.
     pub references: References,
 }
 
 /// A row's part in foreign keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct References {
-    /// Its values that others refer to, or may.
+    /// Its values that other rows may reference.
     pub referenced: Vec<Canonical>,
-    /// What it refers to, with the table in which that is.
+    /// The values that it references, each with its table.
     pub parents: Vec<(Arc<str>, Canonical)>,
 }
 
-/// The name of a key that stands for the existence of what foreign keys refer to, and its columns: the pairs of a foreign key in
-/// an order that does not depend on how it was written.
+/// The key that locks the existence of a referenced value. Columns are sorted by referenced name, so that
+/// both sides of a foreign key agree.
 pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key {
     if same_case {
         columns.iter_mut().for_each(|(name, _)| *name = name.to_lowercase());
@@ -145,27 +146,27 @@ pub fn referenced_key(mut columns: Vec<(String, usize)>, same_case: bool) -> Key
 }
 
 impl Row {
-    /// Bytes of its values.
+    /// The total size of its values, in bytes.
     pub fn size(&self) -> usize {
         self.0.iter().flatten().map(Vec::len).sum()
     }
 }
 
 impl Table {
-    /// The stored column of this name. MySQL's column names do not tell case apart; PostgreSQL's do, so that the exact one
-    /// goes first.
+    /// The stored column with this name. An exact match wins, because PostgreSQL's names are case-sensitive
+    /// and MySQL's are not.
     pub fn column(&self, name: &str) -> Option<usize> {
         let lower = name.to_lowercase();
         let exact = self.columns.iter().position(|c| c.name == name);
         exact.or_else(|| self.columns.iter().position(|c| c.name.to_lowercase() == lower))
     }
 
-    /// How the column stores what it is given.
+    /// A column's storage conversion.
     pub fn storage(&self, column: usize) -> Storage {
         self.storage.get(column).copied().unwrap_or_default()
     }
 
-    /// `schema.table`, for people and lock keys.
+    /// `schema.table`, for messages and lock keys.
     pub fn full_name(&self) -> String {
         format!("{}.{}", self.schema, self.name)
     }
@@ -181,7 +182,7 @@ impl Table {
         self.columns.iter().zip(&row.0).find(inexact).map(|(c, _)| c)
     }
 
-    /// The same table of which only the columns are known that its keys are made of.
+    /// The table reduced to its key columns.
     pub fn keys_only(&self) -> Self {
         let used: BTreeSet<usize> = self.keys().flat_map(|k| &k.parts).map(|p| p.column).collect();
         let place = |column: usize| used.iter().position(|c| *c == column);
@@ -211,28 +212,29 @@ impl Table {
         }
     }
 
-    /// Is there no other unique key, and no foreign key?
+    /// Whether it has no other unique key and no foreign key.
     pub fn has_only_its_key(&self) -> bool {
         self.has_no_other_unique() && !self.refers_or_is_referred_to()
     }
 
-    /// Is there no other unique key?
+    /// Whether it has no other unique key.
     pub fn has_no_other_unique(&self) -> bool {
         self.uniques.is_empty() && self.derived.is_empty()
     }
 
-    /// Is it in any foreign key?
+    /// Whether it is on either side of a foreign key.
     pub fn refers_or_is_referred_to(&self) -> bool {
         !self.referenced.is_empty() || !self.parents.is_empty() || self.derived.iter().any(Derived::links)
     }
 
-    /// May a statement that assigns these columns change what foreign keys refer to? Times may be set on their own.
+    /// Whether assigning these columns may change a foreign key value. Temporal columns may update
+    /// automatically.
     pub fn assigns_references(&self, assigned: &[String]) -> bool {
         self.links().any(|key| self.assigns(key, assigned))
             || self.derived.iter().any(|key| key.links() && key.follows(assigned))
     }
 
-    /// The same of the other unique keys.
+    /// Whether assigning these columns may change another unique key.
     pub fn assigns_unique(&self, assigned: &[String]) -> bool {
         self.uniques.iter().any(|key| self.assigns(key, assigned))
             || self.derived.iter().any(|index| index.follows(assigned))
@@ -250,7 +252,7 @@ impl Table {
         self.referenced.iter().chain(self.parents.iter().map(|parent| &parent.key))
     }
 
-    /// All keys: its own, the other unique ones, what is referred to and what it refers to.
+    /// All keys: the row key, other unique keys, referenced keys and foreign keys.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
         std::iter::once(&self.key).chain(&self.uniques).chain(self.links())
     }
@@ -263,6 +265,6 @@ pub struct Canonical {
     pub index: String,
     /// Per column a kind byte, a length and the bytes by which the database compares.
     pub bytes: Vec<u8>,
-    /// As a person would write it.
+    /// Formatted for display.
     pub shown: String,
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// An unquoted word: keyword or identifier.
@@ -21,21 +21,21 @@ pub enum Kind {
     Punct,
 }
 
-/// A token and where it stands.
+/// A token and its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
-    /// What it is.
+    /// Its kind.
     pub kind: Kind,
     /// First byte.
     pub start: usize,
     /// One past the last byte.
     pub end: usize,
-    /// It stands inside a version comment.
+    /// It is inside a version comment.
     pub conditional: bool,
 }
 
 impl Token {
-    /// Where it stands.
+    /// Its byte range.
     pub fn span(&self) -> Range<usize> {
         self.start..self.end
     }
@@ -45,12 +45,12 @@ impl Token {
         &sql[self.start..self.end]
     }
 
-    /// Is it this unquoted word, in any case?
+    /// Whether it is this unquoted word, in any case.
     pub fn is_word(&self, sql: &[u8], word: &str) -> bool {
         self.kind == Kind::Word && self.text(sql).eq_ignore_ascii_case(word.as_bytes())
     }
 
-    /// Is it this one-byte sign?
+    /// Whether it is this punctuation byte.
     pub fn is_punct(&self, sql: &[u8], sign: u8) -> bool {
         self.kind == Kind::Punct && sql[self.start] == sign
     }

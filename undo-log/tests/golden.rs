@@ -1,18 +1,18 @@
-//! A statement's whole life on one page: what it is, how its rows are read, which locks it takes, what undoes it.
+//! Golden tests: each statement's class, image queries, lock keys and reverse SQL.
 //!
-//! Each `golden/*.sql` holds statements, one a line; the `.golden` file beside it is what this crate makes of them.
-//! `ATONE_GOLDEN=write cargo test -p atone-undo-log` writes the files anew; the diff is then reviewed.
+//! Each `golden/*.sql` has one statement per line, and the `.golden` file beside it has the expected output.
+//! `ATONE_GOLDEN=write cargo test -p atone-undo-log` regenerates the files. Review the diff afterwards.
 
 use atone_undo_log::{
     mysql::{
         analyze::{
-            Class, Value, ValueKind, Verb, Write, analyze_write, assigns_itself, classify, refuse_unaskable,
-            refuse_uncomputable,
+            Class, Value, ValueKind, Verb, Write, analyze_write, assigns_itself, check_insert_key,
+            check_update_key, classify,
         },
         capture,
         sql::SqlMode,
     },
-    record::{Change, Shape, Touched, UndoRecord},
+    record::{Change, RowEntry, Shape, UndoRecord},
     reverse::{Verdict, reverse},
     table::{Captured, Column, ColumnKind, Key, KeyPart, Row, Table},
 };
@@ -37,7 +37,7 @@ fn table(name: &str, columns: &[(&str, ColumnKind)], key: &[usize], unique: Opti
     }
 }
 
-/// The tables the statements may name, each with a row as it was and as it becomes.
+/// The test tables, each with a before and an after image.
 fn known(name: &str) -> Option<(Table, Row, Row)> {
     let text = |charset: &str| ColumnKind::Text(charset.to_owned());
     let row =
@@ -139,7 +139,7 @@ fn life(sql: &str) -> String {
     }
 }
 
-/// The keys that a statement assigns or computes: what is asked for to know them, a line each; or why it is refused.
+/// The queries for the keys that a statement assigns or computes, one per line, or the reason for refusal.
 fn asked_keys(sql: &str, write: &Write, table: &Table, params: &[String]) -> Result<Vec<String>, String> {
     let mode = SqlMode::default();
     let column_of =
@@ -149,13 +149,13 @@ fn asked_keys(sql: &str, write: &Write, table: &Table, params: &[String]) -> Res
         let Some(column) = column_of(name).filter(|_| !assigns_itself(sql, mode, write, at)) else {
             continue;
         };
-        refuse_uncomputable(sql, mode, write, at).map_err(|what| what.to_string())?;
+        check_update_key(sql, mode, write, at).map_err(|what| what.to_string())?;
         asked.push((column, &write.values[at]));
     }
     for row in &write.rows.rows {
         for column in table.key.parts.iter().map(|p| p.column) {
             let Some(value) = row.get(column).filter(|v| v.kind == ValueKind::Expression) else { continue };
-            refuse_unaskable(sql, mode, value, &table.columns[column].name)
+            check_insert_key(sql, mode, value, &table.columns[column].name)
                 .map_err(|what| what.to_string())?;
             asked.push((column, value));
         }
@@ -227,9 +227,9 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
         Verb::Update => (Some(before), Some(after)),
         Verb::Delete => (Some(before), None),
     };
-    let touched = |row: &Row, after: Option<Row>| {
+    let row_entry = |row: &Row, after: Option<Row>| {
         let row = captured(&table, row);
-        Touched {
+        RowEntry {
             table: 0,
             key: table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
             canonical: row.key.bytes.clone(),
@@ -237,13 +237,13 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
             after,
         }
     };
-    let (mut rows, mut moved_to) = (vec![touched(&row.row, after.clone())], None);
+    let (mut rows, mut moved_to) = (vec![row_entry(&row.row, after.clone())], None);
     if let (true, Some(mut to)) = (moves, after.clone()) {
         // The key's last column gets another digit.
         let column = table.key.parts[table.key.parts.len() - 1].column;
         to.0[column].iter_mut().for_each(|value| value.push(b'1'));
         rows[0].after = None;
-        rows.push(touched(&to.clone(), Some(to)));
+        rows.push(row_entry(&to.clone(), Some(to)));
         moved_to = Some(1);
     }
     let left: Vec<Option<Row>> = rows.iter().map(|r| r.after.clone()).collect();
@@ -271,7 +271,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
 }
 
 #[test]
-fn every_statement_lives_as_written_down() {
+fn statements_match_golden_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut scripts: Vec<_> = fs::read_dir(&folder).unwrap().map(|f| f.unwrap().path()).collect();
     scripts.retain(|p| p.extension().is_some_and(|e| e == "sql"));

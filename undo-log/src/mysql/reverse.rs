@@ -2,21 +2,22 @@
 
 use super::{capture::where_key, sql::identifier};
 use crate::{
-    record::Touched,
+    record::RowEntry,
     table::{Column, ColumnKind, Row, Table},
 };
 
-/// The statement that takes a row from one state to another; nothing when they are the same.
+/// The statement that takes a row from one state to another. None if they are equal.
 pub(crate) fn statement(
     table: &Table,
-    touched: &Touched,
+    row_entry: &RowEntry,
     from: Option<&Row>,
     to: Option<&Row>,
 ) -> Result<Option<String>, String> {
-    let damaged =
-        || format!("a value of {} row {} is not of its column's type", table.full_name(), touched.shown);
+    let damaged = || {
+        format!("a value of {} row {} does not match its column's type", table.full_name(), row_entry.shown)
+    };
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
-    let key = || where_key(table, &touched.key).ok_or_else(damaged);
+    let key = || where_key(table, &row_entry.key).ok_or_else(damaged);
     let literal = |column: &Column, value: &Option<Vec<u8>>| match value {
         None => Ok("NULL".to_owned()),
         Some(value) => column.kind.literal(value).ok_or_else(damaged),
@@ -33,7 +34,8 @@ pub(crate) fn statement(
             let names: Vec<String> = names().collect();
             Some(format!("INSERT INTO {target} ({}) VALUES ({})", names.join(", "), values(to)?.join(", ")))
         }
-        // What did not change is not sent, but for times: one with ON UPDATE CURRENT_TIMESTAMP must keep its old value.
+        // Unchanged columns are omitted, except temporal ones: ON UPDATE CURRENT_TIMESTAMP must not overwrite
+        // the old value.
         (Some(from), Some(to)) => {
             let timed =
                 |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);

@@ -1,7 +1,7 @@
-//! What does a statement do? From its first words; for a write, where its RETURNING clause goes.
+//! Classifies a statement by its first tokens, and finds where a write's RETURNING clause goes.
 //!
-//! Nothing is guessed about rows or tables here: the server says which table was meant, and its own counters of changed
-//! rows say whether anything else was.
+//! Nothing is inferred about rows or tables. The server reports the target table, and its counters of changed
+//! rows reveal any other writes.
 
 use super::{
     index_values::KeyParts,
@@ -15,21 +15,21 @@ use crate::{
 };
 use std::ops::Range;
 
-/// What one statement does, as far as transactions are concerned.
+/// A statement's effect on transactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Class {
-    /// Nothing but blanks and comments.
+    /// Only whitespace and comments.
     Empty,
-    /// Reads; if a function writes all the same, the server's counters tell.
+    /// A read. If a function writes anyway, the server's counters reveal it.
     Read,
-    /// Reads, and locks the rows it returns, or those of its cursor; None: which rows these are is not sure.
+    /// A locking read or cursor. None if its rows cannot be determined.
     Locking(Option<Locking>),
     /// Changes settings, cursors or names of the session, and takes no snapshot.
     Session,
     /// INSERT, UPDATE or DELETE.
     Write(Write),
-    /// Writes where its words do not tell: the server's counts of changed rows say in which tables, and there the rows are
-    /// looked for at the end of the local transaction.
+    /// Writes that the SQL does not show. The server's counters name the tables, which are searched at the
+    /// end of the local transaction.
     Counted(Counted),
     /// BEGIN or START TRANSACTION.
     Begin,
@@ -49,17 +49,17 @@ pub enum Class {
     RollbackTo(String),
     /// RELEASE.
     Release(String),
-    /// DISCARD ALL: the session is as new.
+    /// DISCARD ALL, which resets the session.
     DiscardAll,
-    /// RESET ALL, with which pools give a session back.
+    /// RESET ALL, which pools send when they release a session.
     ResetAll,
-    /// One of Atone's own.
+    /// A control statement, which the proxy executes.
     Control(Control),
-    /// May change what cannot be undone; the sentence says what it is.
+    /// May make changes that cannot be undone.
     Unsupported(Unsupported),
 }
 
-/// Writes of which only the counts tell.
+/// Writes that only the server's counters reveal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Counted {
     /// MERGE, writes within WITH, EXPLAIN ANALYZE of a write, writes of unusual form, and reads that call a function that may
@@ -67,13 +67,13 @@ pub enum Counted {
     Plain,
     /// COPY: the client sends rows.
     Copy,
-    /// CALL and DO: they may end the local transaction by themselves, unless it was begun with BEGIN.
+    /// CALL and DO, which may end the local transaction unless it began with BEGIN.
     Procedure,
     /// EXECUTE of the statement of this name.
     Execute(String),
 }
 
-/// Which of the three.
+/// The kind of write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// INSERT.
@@ -84,37 +84,37 @@ pub enum Verb {
     Delete,
 }
 
-/// A write and the places in its text that matter.
+/// An analyzed write. Positions are byte offsets into the statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
-    /// What it does.
+    /// The kind of write.
     pub verb: Verb,
     /// The table as written.
     pub table: Range<usize>,
-    /// What its columns are qualified by: the alias, or the table's own name, as written.
+    /// The alias or table name that qualifies its columns, as written.
     pub reference: Range<usize>,
     /// Columns assigned by name, folded as the server folds them.
     pub assigned: Vec<String>,
     /// It has a RETURNING clause already.
     pub returning: bool,
-    /// Where the statement ends, blanks and semicolons aside.
+    /// The end of the statement, before trailing whitespace and semicolons.
     pub end: usize,
-    /// The keyword VALUES stands at its top: it inserts a known number of rows. Only for messages.
+    /// It has a top-level VALUES, so it inserts a known number of rows. Used only for messages.
     pub values: bool,
     /// It calls functions that may write.
     pub calls: bool,
 }
 
 impl Write {
-    /// The statement with four more columns: the table meant, the table (or partition) of the row, the row, and how it was
-    /// before the statement: NULL if it was not there, empty if that is not told. `tells_old` from PostgreSQL 18 on, where
-    /// rows may be updated; a RETURNING of the client's stays where it is, since positions in errors count from the beginning.
-    /// Of the rows only what tells their keys, if that is given.
-    pub fn with_returning(&self, sql: &str, tells_old: bool, keys: Option<&KeyParts<'_>>) -> String {
+    /// The statement with four extra columns: target table, the row's table or partition, the row, and the
+    /// old row (NULL if inserted, empty if unavailable). `returns_old` needs PostgreSQL 18. A client's
+    /// RETURNING stays in place, because error positions count from the start. `keys` limits each row to its
+    /// key parts.
+    pub fn with_returning(&self, sql: &str, returns_old: bool, keys: Option<&KeyParts<'_>>) -> String {
         let name = &sql[self.table.clone()];
         let row = &sql[self.reference.clone()];
         let before = sent("\"atone old\"", keys);
-        let (clause, old) = match (self.returning, tells_old && !self.assigned.is_empty()) {
+        let (clause, old) = match (self.returning, returns_old && !self.assigned.is_empty()) {
             (true, _) => (",", "''"),
             (false, false) => (" RETURNING", "''"),
             (false, true) => (" RETURNING WITH (OLD AS \"atone old\")", before.as_str()),
@@ -128,22 +128,22 @@ impl Write {
     }
 }
 
-/// A row in binary form, whole or only what tells its keys.
+/// The expression for a row in binary format, whole or only its key parts.
 pub(super) fn sent(row: &str, keys: Option<&KeyParts<'_>>) -> String {
     let what = keys.map_or_else(|| format!("{row}.*"), |keys| keys.of(row));
     format!("pg_catalog.encode(pg_catalog.record_send({what}), 'hex')")
 }
 
-/// The same where it is not sure how plain strings are read: both readings must agree.
+/// Classifies when `standard_conforming_strings` is unknown. Both settings must agree.
 pub fn classify_either_way(sql: &[u8]) -> Class {
     let class = classify(sql, true);
     if sql.contains(&b'\\') && class != classify(sql, false) {
-        return unsupported("a statement that means another thing when standard_conforming_strings changes");
+        return unsupported("a statement whose meaning depends on standard_conforming_strings");
     }
     class
 }
 
-/// Bytes of a name; what is behind them the server leaves out.
+/// The server truncates identifiers to this many bytes.
 const LONGEST: usize = 63;
 const COUNTED: Class = Class::Counted(Counted::Plain);
 
@@ -151,24 +151,24 @@ fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
 
-/// Classifies one statement; a second one behind a semicolon is unsupported.
+/// Classifies one statement. A second one after a semicolon is unsupported.
 pub fn classify(sql: &[u8], standard: bool) -> Class {
     match tokens(sql, standard) {
         Err(what) => unsupported(what),
         Ok(all) => {
             let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
-            Words { sql, tokens: &all[..end] }.classify()
+            Tokens { sql, tokens: &all[..end] }.classify()
         }
     }
 }
 
 /// A statement, token by token.
-pub(super) struct Words<'a> {
+pub(super) struct Tokens<'a> {
     pub sql: &'a [u8],
     pub tokens: &'a [Token],
 }
 
-impl Words<'_> {
+impl Tokens<'_> {
     pub fn is(&self, at: usize, word: &str) -> bool {
         self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
     }
@@ -200,7 +200,7 @@ impl Words<'_> {
 
     fn classify(&self) -> Class {
         if self.tokens.iter().any(|t| t.is_punct(self.sql, b';')) {
-            return unsupported("several statements in one");
+            return unsupported("a multi-statement query");
         }
         let Some(mut first) = self.tokens.iter().position(|t| !t.is_punct(self.sql, b'(')) else {
             return Class::Empty;
@@ -228,7 +228,7 @@ impl Words<'_> {
                 (class, _) => self.counted_if_it_may_call(class),
             },
             "SHOW" | "FETCH" | "MOVE" | "CLOSE" => Class::Read,
-            // Its query is run, with all that its functions write, while the transaction commits.
+            // Its query, including any writes of its functions, runs during the commit.
             "DECLARE" if (1..self.tokens.len()).any(|at| self.is(at - 1, "WITH") && self.is(at, "HOLD")) => {
                 unsupported("DECLARE … WITH HOLD")
             }
@@ -242,7 +242,7 @@ impl Words<'_> {
             "MERGE" | "WITH" => COUNTED,
             "CALL" | "DO" => Class::Counted(Counted::Procedure),
             "EXECUTE" => self.name(1).map_or_else(
-                || unsupported("EXECUTE of no name"),
+                || unsupported("EXECUTE without a name"),
                 |name| Class::Counted(Counted::Execute(name)),
             ),
             "BEGIN" => Class::Begin,
@@ -250,13 +250,15 @@ impl Words<'_> {
             "COMMIT" | "END" if self.is(1, "PREPARED") => unsupported("COMMIT PREPARED"),
             "COMMIT" | "END" => Class::Commit { chain: self.chains() },
             "ROLLBACK" | "ABORT" => self.rollback(),
-            "SAVEPOINT" => self.name(1).map_or_else(|| unsupported("SAVEPOINT of no name"), Class::Savepoint),
+            "SAVEPOINT" => {
+                self.name(1).map_or_else(|| unsupported("SAVEPOINT without a name"), Class::Savepoint)
+            }
             "RELEASE" => self
                 .name(1 + usize::from(self.is(1, "SAVEPOINT")))
-                .map_or_else(|| unsupported("RELEASE of no name"), Class::Release),
+                .map_or_else(|| unsupported("RELEASE without a name"), Class::Release),
             "RESET" if self.is(1, "ALL") => Class::ResetAll,
             "SET" | "RESET" | "DEALLOCATE" | "UNLISTEN" | "LISTEN" => Class::Session,
-            // The proxy reads rows from outside.
+            // The service account must be able to read the before images.
             "LOCK" if !self.has("MODE") || self.has("ACCESS") && self.has("EXCLUSIVE") => unsupported(
                 "LOCK TABLE in ACCESS EXCLUSIVE MODE, which keeps the proxy from reading the table,",
             ),
@@ -285,11 +287,11 @@ impl Words<'_> {
             return Class::Rollback { chain: self.chains() };
         };
         let at = to + 1 + usize::from(self.is(to + 1, "SAVEPOINT") && to + 2 < self.tokens.len());
-        self.name(at).map_or_else(|| unsupported("ROLLBACK TO no name"), Class::RollbackTo)
+        self.name(at).map_or_else(|| unsupported("ROLLBACK TO without a name"), Class::RollbackTo)
     }
 
     fn read(&self) -> Class {
-        // SELECT … INTO makes a table. The word stands nowhere else at the top of a read.
+        // SELECT … INTO creates a table. INTO appears nowhere else at the top level of a read.
         let mut depth = 0_i32;
         for token in self.tokens {
             match token.text(self.sql) {
@@ -304,7 +306,7 @@ impl Words<'_> {
         if self.writes_inside() { COUNTED } else { Class::Read }
     }
 
-    /// A read of functions that may write is not just a read.
+    /// A read that calls a function that may write is counted.
     fn counted_if_it_may_call(&self, class: Class) -> Class {
         if class == Class::Read && self.may_call_writer() { COUNTED } else { class }
     }
@@ -319,7 +321,7 @@ impl Words<'_> {
         let has = |words: &[&str]| words.iter().any(|w| self.has(w));
         match () {
             () if has(&["CREATE", "REFRESH", "DECLARE"]) => {
-                unsupported("EXPLAIN ANALYZE of what makes or fills a table")
+                unsupported("EXPLAIN ANALYZE of CREATE, REFRESH or DECLARE")
             }
             () if has(&["INSERT", "UPDATE", "DELETE", "MERGE", "EXECUTE"]) => COUNTED,
             () => self.counted_if_it_may_call(Class::Read),
@@ -328,7 +330,7 @@ impl Words<'_> {
 
     fn copy(&self) -> Class {
         if self.has("PROGRAM") {
-            return unsupported("COPY with a PROGRAM");
+            return unsupported("COPY … PROGRAM");
         }
         let mut depth = 0_i32;
         for token in self.tokens {
@@ -345,7 +347,7 @@ impl Words<'_> {
                 && self.tokens.get(at + 1).is_some_and(|t| matches!(t.kind, Kind::Quoted | Kind::String))
         };
         if (0..self.tokens.len()).any(to_file) {
-            return unsupported("COPY … TO a file of the server");
+            return unsupported("COPY … TO a server-side file");
         }
         match (self.writes_inside(), self.locks()) {
             (true, _) => COUNTED,
@@ -354,7 +356,7 @@ impl Words<'_> {
         }
     }
 
-    /// The verb behind `WITH name AS (…), …`: the first such word outside parentheses.
+    /// The verb after `WITH name AS (…), …`: the first one outside parentheses.
     fn main_verb(&self) -> Option<usize> {
         let mut depth = 0_i32;
         for (at, token) in self.tokens.iter().enumerate() {
@@ -375,7 +377,7 @@ impl Words<'_> {
         None
     }
 
-    /// A write as part of another statement stands within parentheses, where `FOR NO KEY UPDATE` and `DO UPDATE` are none.
+    /// Whether a write is nested in parentheses. `FOR NO KEY UPDATE` and `DO UPDATE` do not count.
     fn writes_inside(&self) -> bool {
         let writes = |at: usize| {
             let none = ["FOR", "KEY", "DO"].iter().any(|w| self.is(at - 1, w)) || self.is_punct(at - 1, b'.');
@@ -388,7 +390,7 @@ impl Words<'_> {
         })
     }
 
-    /// None: where its RETURNING would go is not sure, or it would not tell of all that is written.
+    /// None if the position of RETURNING is uncertain, or if it would miss some written rows.
     fn write(&self, first: usize) -> Option<Write> {
         if self.writes_inside() {
             return None;
@@ -457,7 +459,7 @@ impl Words<'_> {
         })
     }
 
-    /// Columns behind SET, and whether there is a RETURNING, both outside parentheses.
+    /// The columns after SET, and whether there is a RETURNING, both outside parentheses.
     fn clauses(&self, from: usize) -> Option<(Vec<String>, bool)> {
         let (mut assigned, mut returning, mut setting, mut target, mut depth) =
             (Vec::new(), false, false, false, 0_i32);
@@ -480,7 +482,7 @@ impl Words<'_> {
                 _ if !outside => {}
                 _ if self.is(at, "RETURNING") => (returning, setting) = (true, false),
                 _ if self.is(at, "SET") && !returning => (setting, target) = (true, true),
-                // `a IS DISTINCT FROM b` goes on.
+                // `a IS DISTINCT FROM b` does not end the SET list.
                 _ if self.is(at, "FROM") && self.is(at - 1, "DISTINCT") => {}
                 _ if self.is(at, "FROM") || self.is(at, "WHERE") => setting = false,
                 _ if setting && target => {

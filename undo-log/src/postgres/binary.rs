@@ -1,9 +1,9 @@
-//! Rows as `record_send` gives them, and the few values that we must understand to compare keys.
+//! Decodes the output of `record_send`, and the few value types needed to compare keys.
 //!
-//! Form of a record: the number of columns, then each column's type and its value behind its length, -1 for NULL; dropped
-//! columns are not there. Source: `record_send` and the types' send functions in PostgreSQL's source.
+//! A record is the column count, then each column's type and length-prefixed value (-1 for NULL). Dropped
+//! columns are omitted. Source: `record_send` and the types' send functions in PostgreSQL's source.
 
-/// A column's type, by its number in the database, and its value.
+/// A column's type OID and value.
 pub type Value<'a> = (u32, Option<&'a [u8]>);
 
 /// The value of each column and its type.
@@ -30,8 +30,9 @@ pub fn record_values(bytes: &[u8]) -> Option<Vec<Option<Vec<u8>>>> {
     Some(record(bytes)?.into_iter().map(|(_, v)| v.map(<[u8]>::to_vec)).collect())
 }
 
-/// An array that says only if it holds NULLs that it may. One in which a NULL was assigned over says it until it is stored anew, as an
-/// undo does. Source: `array_set_element` and `array_recv` in PostgreSQL's source.
+/// Normalizes an array's has-nulls flag. After a NULL element is overwritten, the flag stays set until the
+/// array is stored again, as an undo does. Source: `array_set_element` and `array_recv` in PostgreSQL's
+/// source.
 pub(super) fn array(value: &[u8]) -> Vec<u8> {
     let int = |at: usize| value.get(at..at + 4).and_then(|b| b.try_into().ok()).map(i32::from_be_bytes);
     let mut at =
@@ -47,7 +48,7 @@ pub(super) fn array(value: &[u8]) -> Vec<u8> {
     tidy
 }
 
-/// A numeric's digits without zeros at the end and without the scale it is shown with: 1.0 and 1.00 are one key.
+/// A numeric without trailing zeros and display scale, so that 1.0 and 1.00 are one key.
 pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
     let short = |at: usize| value.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
     let (Some(count), Some(weight), Some(sign)) = (short(0), short(2), short(4)) else {
@@ -57,7 +58,7 @@ pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
     while digits.last() == Some(&0) {
         digits.pop();
     }
-    // NaN and the infinities are signs; a zero has no weight and no sign.
+    // NaN and the infinities are encoded in the sign. Zero has no weight and no sign.
     let special = sign & 0xC000 == 0xC000;
     let (weight, sign) = if digits.is_empty() && !special { (0, 0) } else { (weight, sign) };
     let mut canonical = [sign, if special { 0 } else { weight }].map(u16::to_be_bytes).concat();
@@ -65,7 +66,7 @@ pub(super) fn numeric(value: &[u8]) -> Vec<u8> {
     canonical
 }
 
-/// A float whose zero has no sign; all NaNs are one.
+/// A float with a single zero and a single NaN.
 pub(super) fn float(value: &[u8]) -> Vec<u8> {
     let number = match value {
         [a, b, c, d] => f64::from(f32::from_be_bytes([*a, *b, *c, *d])),
@@ -75,7 +76,7 @@ pub(super) fn float(value: &[u8]) -> Vec<u8> {
     if canonical.is_nan() { f64::NAN.to_be_bytes().to_vec() } else { canonical.to_be_bytes().to_vec() }
 }
 
-/// A key's value as a person would write it.
+/// A key value, formatted for display.
 pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
     let int = || -> Option<i64> {
         Some(match value.len() {
@@ -114,7 +115,7 @@ pub(super) fn shown(type_name: &str, value: &[u8]) -> String {
 mod tests {
     use super::array;
 
-    /// Elements of one dimension, which say that they may be NULL or not.
+    /// A one-dimensional array with the given has-nulls flag.
     fn sent(says: i32, elements: &[Option<&[u8]>]) -> Vec<u8> {
         let mut bytes: Vec<u8> =
             [1, says, 25, elements.len() as i32, 1].into_iter().flat_map(i32::to_be_bytes).collect();
@@ -131,7 +132,7 @@ mod tests {
         assert_eq!(array(&sent(1, &plain)), sent(0, &plain));
         assert_eq!(array(&sent(1, &[None, plain[0]])), sent(1, &[None, plain[0]]));
         assert_eq!(array(&empty), [0, 0, 25].map(i32::to_be_bytes).concat());
-        // What is none is left alone.
+        // Invalid input is returned unchanged.
         for other in [&b""[..], b"\0\0\0\x01", &sent(1, &plain)[..27], &[0xff; 30]] {
             assert_eq!(array(other), other);
         }

@@ -1,12 +1,12 @@
-//! What the words in the body of a routine tell. It may be in any language, so that nothing is parsed.
+//! Word-level scans of routine bodies. They can be in any language, so nothing is parsed.
 
 use super::lexer::tokens;
 use crate::token::Kind;
 
-/// Whether it has FOR UPDATE or FOR SHARE in it.
+/// How a body uses FOR UPDATE or FOR SHARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Locks {
-    /// None, but in a write of the same table, as queues have it.
+    /// Not at all, or only inside a write of the same table, as job queues do.
     Nothing,
     /// Each such read names a table that the routine writes.
     ToWrite,
@@ -24,18 +24,18 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = String> {
     names.chain(signs).filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }
 
-/// The words that stand before a bracket.
+/// The words that precede a parenthesis.
 pub(super) fn calls(text: &str) -> impl Iterator<Item = String> {
     let before = text.rsplit('(').skip(1).map(|part| part.trim_end().trim_end_matches('"'));
     before.filter_map(|part| part.rsplit(|c| !in_name(c)).next()).map(str::to_ascii_lowercase)
 }
 
-/// Strings count, which it may execute; comments do not.
+/// Strings count, because the routine may execute them. Comments do not.
 pub(super) fn locks(body: &str) -> Locks {
     locks_by(body, true)
 }
 
-/// Does a write have a read in it that locks rows, and names not the table that is written?
+/// Whether a write contains a locking read that does not name the written table.
 pub fn locks_beside_write(sql: &str) -> bool {
     locks_by(sql, false) != Locks::Nothing
 }
@@ -63,7 +63,7 @@ fn locks_by(body: &str, strings: bool) -> Locks {
     statements.iter().map(of).max().unwrap_or(Locks::Nothing)
 }
 
-/// What stands between two semicolons, with what may be tables in it.
+/// The text between two semicolons, with its possible table names.
 #[derive(Default)]
 struct Statement<'t> {
     locks: bool,

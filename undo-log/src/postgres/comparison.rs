@@ -1,11 +1,12 @@
-//! How values of a type compare, and the bytes that two of them share exactly when the server calls them equal.
+//! Equality of PostgreSQL values: canonical bytes that match exactly when the server considers two values
+//! equal.
 //!
-//! Sources: the types' send and comparison functions in PostgreSQL's source (`interval_cmp_value`, `btarraycmp`, `range_cmp`,
-//! `multirange_cmp`, `btrecordcmp`, `compareJsonbContainers`).
+//! Sources: the types' send and comparison functions in PostgreSQL's source (`interval_cmp_value`,
+//! `btarraycmp`, `range_cmp`, `multirange_cmp`, `btrecordcmp`, `compareJsonbContainers`).
 
 use super::binary::{float, numeric, record};
 
-/// Elements of composite values and arrays are looked into this deep.
+/// Maximum nesting depth of arrays and composite values.
 const DEPTH_LIMIT: usize = 16;
 
 /// How values of a type compare.
@@ -13,7 +14,7 @@ const DEPTH_LIMIT: usize = 16;
 pub enum Form {
     /// Equal values have equal bytes.
     Plain,
-    /// Equal values have equal bytes, in the order of an extension's type (hstore, ltree).
+    /// Equal values have equal bytes, under an extension's operator (hstore, ltree).
     Sent,
     /// `citext`: values are equal when the server's `lower()` of them is, by the database's collation.
     Folded,
@@ -21,7 +22,7 @@ pub enum Form {
     Numeric,
     /// `real` and `double precision`: two zeros, and many NaNs.
     Float,
-    /// `character`: blanks at the end do not count.
+    /// `character`: trailing spaces are ignored.
     Padded,
     /// `interval`: a month is 30 days, a day 24 hours.
     Interval,
@@ -38,8 +39,8 @@ pub enum Form {
 }
 
 impl Form {
-    /// Of the server's own types that are not made of others; None: equal values may differ in a way that is not known
-    /// here. `image`: the server says that values are equal when their bytes are.
+    /// The form of a built-in base type. None if equal values may differ in an unknown way. `image` means
+    /// that the server reports bytewise equality.
     pub fn of_base(oid: u32, image: bool) -> Option<Self> {
         match oid {
             1700 => Some(Self::Numeric),
@@ -51,9 +52,9 @@ impl Form {
         }
     }
 
-    /// Of the types of extensions, by what compares them: the function and its library. `citext_cmp` compares `lower()` of both
-    /// as bytes, where no collation calls different texts equal; what `hstore_send` and `ltree_send` send has one form
-    /// for what `hstore_cmp` and `ltree_cmp` call equal.
+    /// The form of an extension type, by its comparison function and library. `citext_cmp` compares `lower()`
+    /// of both values bytewise, under a deterministic collation. `hstore_send` and `ltree_send` give one
+    /// encoding to values that `hstore_cmp` and `ltree_cmp` consider equal.
     pub fn of_extension(function: &str, library: &str) -> Option<Self> {
         match (function, library) {
             ("citext_cmp", "$libdir/citext") => Some(Self::Folded),
@@ -73,7 +74,7 @@ impl Form {
         let mut out = Vec::with_capacity(value.len());
         match self {
             Self::Plain | Self::Sent => return Some(value.to_vec()),
-            // Only the server knows.
+            // Only the server can fold it.
             Self::Folded => return None,
             Self::Numeric => return Some(numeric(value)),
             Self::Float => return Some(float(value)),
@@ -89,7 +90,7 @@ impl Form {
             Self::Json => return json(value),
             Self::Array(element) => {
                 let dimensions = rest.int()?;
-                // Whether there may be NULLs, which an array without any may say too, and the elements' type.
+                // Skip the has-nulls flag, which may be set without any NULL, and the element type.
                 rest.take(8)?;
                 out.extend(dimensions.to_be_bytes());
                 for _ in 0..dimensions {
@@ -127,7 +128,7 @@ impl Form {
     }
 }
 
-/// A value behind its length, -1 for NULL.
+/// Appends a length-prefixed value, or -1 for NULL.
 fn add(form: &Form, value: Option<&[u8]>, depth: usize, out: &mut Vec<u8>) -> Option<()> {
     match value {
         None => out.extend((-1_i32).to_be_bytes()),
@@ -160,7 +161,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Its text, in which each object has one order of keys; numbers lose the zeros at the end of their fractions.
+/// The jsonb text, whose object keys are already ordered, without trailing zeros in fractions.
 fn json(value: &[u8]) -> Option<Vec<u8>> {
     let (1, text) = value.split_first().map(|(version, text)| (*version, text))? else { return None };
     let mut out = Vec::with_capacity(text.len());
@@ -196,14 +197,14 @@ mod tests {
         [&(value.len() as i32).to_be_bytes(), value].concat()
     }
 
-    /// Digits in base 10000 of which the first weighs 1, and the digits shown behind the point.
+    /// Base-10000 digits with weight 0, and a display scale.
     fn decimal(digits: &[u16], shown: u16) -> Vec<u8> {
         let head = [digits.len() as u16, 0, 0, shown];
         head.iter().chain(digits).flat_map(|n| n.to_be_bytes()).collect()
     }
 
     #[test]
-    fn intervals_are_as_long_as_they_are() {
+    fn intervals_compare_by_length() {
         let interval = |time: i64, days: i32, months: i32| {
             let bytes = [&time.to_be_bytes()[..], &days.to_be_bytes(), &months.to_be_bytes()].concat();
             Form::Interval.canonical(&bytes).unwrap()
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_of_others_compares_as_they_do() {
+    fn containers_compare_by_element() {
         let numeric = || Box::new(Form::Numeric);
         let (one, same) = (decimal(&[1, 5000], 1), decimal(&[1, 5000, 0], 8));
         let array = |nulls: i32, first: i32, value: &[u8]| {

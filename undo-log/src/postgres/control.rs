@@ -1,14 +1,14 @@
-//! Atone's own SQL on PostgreSQL: `SELECT atone_begin(…)` and its sisters, `SET atone.xid = …`. Only the plain forms are read; anything
-//! else that names them is refused, so that a mistyped call is never silently nothing.
+//! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
+//! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
 
-use super::analyze::Words;
+use super::analyze::Tokens;
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
     token::{Kind, Token},
 };
 
-impl Words<'_> {
+impl Tokens<'_> {
     pub fn control(&self) -> Option<Result<Control, Unsupported>> {
         let named = |at: usize| {
             self.name(at).filter(|n| *n == n.to_ascii_lowercase() && Function::named(n.as_bytes()).is_some())
@@ -17,7 +17,7 @@ impl Words<'_> {
             && let Some(at) = (1..self.tokens.len().min(4))
                 .find(|at| self.name(*at).is_some_and(|n| n == "atone") && self.is_punct(at + 1, b'.'))
         {
-            // The server keeps it, and is asked for it when it matters.
+            // The server stores these settings, and the proxy reads them when needed.
             let kept = self.name(at + 2).is_some_and(|name| name == "lock_wait" || name == "isolation");
             return (!kept).then(|| self.set(at));
         }
@@ -30,7 +30,7 @@ impl Words<'_> {
         let wrong = || Unsupported::control("SET atone.xid with anything but one literal, '' or DEFAULT");
         if self.name(at + 2).as_deref() != Some("xid") {
             return Err(Unsupported::control(
-                "a setting of atone other than atone.xid, atone.lock_wait and atone.isolation",
+                "an atone.* setting other than atone.xid, atone.lock_wait and atone.isolation",
             ));
         }
         if self.is(1, "LOCAL") {
@@ -64,7 +64,7 @@ impl Words<'_> {
         }
     }
 
-    /// Drivers that write values into the text put them in parentheses.
+    /// Drivers that interpolate values put them in parentheses.
     fn without_parentheses<'t>(&self, mut part: &'t [Token]) -> &'t [Token] {
         while let [first, inner @ .., last] = part
             && first.is_punct(self.sql, b'(')

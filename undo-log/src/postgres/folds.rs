@@ -1,43 +1,43 @@
-//! What the server alone can tell of rows, once it was asked.
+//! Key values that only the server can compute: folded citext, and the values of index expressions.
 
 use super::binary::{Value, record};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// What the server alone can tell of rows.
+/// The server-computed values for a set of rows.
 #[derive(Debug, Clone, Default)]
 pub struct Folds {
-    /// What it has made of values of [`super::Form::Folded`].
+    /// The folded form of each value of [`super::Form::Folded`].
     folded: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// What unique indexes hold of rows: a record of [`super::IndexValues`] for each.
+    /// Each row's unique index values, as a record of [`super::IndexValues`].
     indexed: BTreeMap<Vec<u8>, (IndexNames, Vec<u8>)>,
 }
 
-/// The names of what such a record holds.
+/// The names of such a record's fields.
 pub type IndexNames = Arc<[String]>;
 
 impl Folds {
-    /// Of this value it has made that one.
-    pub fn learn(&mut self, value: Vec<u8>, folded: Vec<u8>) {
+    /// Stores a value's folded form.
+    pub fn insert(&mut self, value: Vec<u8>, folded: Vec<u8>) {
         self.folded.insert(value, folded);
     }
 
-    /// What it has made of this one.
+    /// A value's folded form.
     pub fn get(&self, value: &[u8]) -> Option<&[u8]> {
         self.folded.get(value).map(Vec::as_slice)
     }
 
-    /// So many are known.
+    /// The number of folded values.
     pub fn len(&self) -> usize {
         self.folded.len()
     }
 
-    /// None is known.
+    /// Whether there are no folded values.
     pub fn is_empty(&self) -> bool {
         self.folded.is_empty()
     }
 
-    /// Its indexes hold this of a row.
-    pub fn learn_row(&mut self, row: &[u8], names: &IndexNames, held: Vec<u8>) {
+    /// Stores a row's unique index values.
+    pub fn insert_row(&mut self, row: &[u8], names: &IndexNames, held: Vec<u8>) {
         self.indexed.insert(row.to_vec(), (names.clone(), held));
     }
 
@@ -47,5 +47,5 @@ impl Folds {
     }
 }
 
-/// Values that are in keys and not in images, by name: those of generated columns, and what indexes hold besides.
+/// Key values that images omit, by name: generated columns and index expressions.
 pub(super) type Others<'r> = BTreeMap<&'r str, Value<'r>>;

@@ -1,28 +1,29 @@
-//! Does a read call a function that may write? It may unless every name before a parenthesis is a keyword or a common
-//! function of the server's own.
+//! Detects calls of functions that may write: any name before a parenthesis that is not a keyword or a common
+//! built-in function.
 //!
-//! What hides a call (a view, an operator, a cast, a default) is not seen here, nor is an own function that bears a name
-//! listed below. Inside a global transaction such reads are refused when they turn out to have written; outside see `disguises`.
+//! It misses hidden calls (views, operators, casts, defaults) and user functions named like a built-in. In a
+//! global transaction such a read is refused if it turns out to have written. Outside one, see
+//! `side_effects`.
 
-use super::analyze::Words;
+use super::analyze::Tokens;
 use crate::token::Kind;
 use std::{collections::HashSet, ops::Range, sync::LazyLock};
 
 static KNOWN: LazyLock<HashSet<&str>> = LazyLock::new(|| BUILTIN.split_ascii_whitespace().collect());
 static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
 
-/// Would a call by this name be taken for one that writes nothing?
+/// Whether a call by this name would be assumed not to write.
 pub(super) fn passes_for_builtin(name: &str) -> bool {
     KNOWN.contains(name) || KEYWORD.contains(name)
 }
 
-impl Words<'_> {
-    /// Is there a call of a function that may write?
+impl Tokens<'_> {
+    /// Whether the statement calls a function that may write.
     pub(super) fn may_call_writer(&self) -> bool {
         (0..self.tokens.len()).any(|at| self.is_punct(at + 1, b'(') && self.is_unknown(at))
     }
 
-    /// The same of a write to this table, whose name may stand before a parenthesis itself.
+    /// The same check for a write, where the table's name may itself precede a parenthesis.
     pub(super) fn may_call_writer_beside(&self, table: &Range<usize>) -> bool {
         let target = |at: usize| self.is(at, "CONFLICT") && at > 0 && self.is(at - 1, "ON");
         (0..self.tokens.len()).any(|at| {
@@ -31,7 +32,7 @@ impl Words<'_> {
         })
     }
 
-    /// A name before a parenthesis.
+    /// Whether this name before a parenthesis may be a user function.
     fn is_unknown(&self, at: usize) -> bool {
         let quoted = match self.tokens[at].kind {
             Kind::Word => false,
@@ -44,13 +45,13 @@ impl Words<'_> {
         if own || quoted || qualified {
             return own || !KNOWN.contains(&*name);
         }
-        // An alias with names of columns.
+        // An alias with a column list.
         let named = at > 0 && ["AS", "WITH", "RECURSIVE"].iter().any(|word| self.is(at - 1, word));
         !(named || passes_for_builtin(&name))
     }
 }
 
-/// Words of the language that may stand before a parenthesis, and types with a length.
+/// Keywords that may precede a parenthesis, and types with a length.
 const KEYWORDS: &str = "all analyse analyze and any array as asc asymmetric between bit by case cast char character coalesce \
     collate columns copy cross cube cursor dec decimal declare desc distinct else end except exists explain extract \
     false fetch filter float for from full grouping group greatest having ilike in inner intersect interval into is isnull join \

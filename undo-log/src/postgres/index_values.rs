@@ -1,10 +1,12 @@
-//! What unique indexes hold that no column does: the values of expressions, and whether a partial index holds a row at all. Only
-//! the server can tell. A write returns it beside the columns of keys; for rows that came whole it is asked.
+//! The non-column values of unique indexes: expressions, and whether a row is in a partial index.
+//!
+//! Only the server can compute them. A write returns them next to its key columns. For complete rows they are
+//! queried separately.
 //!
 //! Source: PostgreSQL manual, 11.7 (indexes on expressions) and 11.8 (partial indexes).
 
 use super::{
-    analyze::Words,
+    analyze::Tokens,
     binary::{Value, record},
     layout::quote,
     lexer::tokens,
@@ -12,48 +14,48 @@ use super::{
 use crate::token::{Kind, Token};
 use std::{collections::BTreeSet, fmt::Write as _};
 
-/// What is to be asked of the rows of a table.
+/// The index expressions to evaluate for a table's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IndexValues {
-    asked: Vec<Asked>,
-    /// The columns in these.
+    asked: Vec<IndexExpression>,
+    /// The columns that they use.
     inputs: Vec<Input>,
 }
 
-/// Something that an index holds.
+/// An index expression or predicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Asked {
+struct IndexExpression {
     /// See [`index_value`].
     name: String,
     /// An expression over the table's columns.
     sql: String,
-    /// It is made of what everybody may use, whatever else their session is like.
+    /// Any role can evaluate it, under any session settings.
     common: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Input {
-    /// Its place in the row.
+    /// Its index in the row.
     place: usize,
     name: String,
-    /// If it is another than its type's.
+    /// Set if it differs from the type's default.
     collation: Option<String>,
 }
 
-/// The name of what an index holds in its column of this number, where no column of the table is; without a number, of whether it
-/// holds the row. It has a character that no column's name has.
+/// The name for an index's expression at this position, or for its predicate if there is no position. It
+/// contains a NUL, so it cannot be a column name.
 pub fn index_value(index: &str, at: Option<usize>) -> String {
     format!("{index}\0{}", at.map_or_else(String::new, |at| at.to_string()))
 }
 
-/// Is it such a name?
+/// Whether the name comes from [`index_value`].
 pub fn is_index_value(name: &str) -> bool {
     name.contains('\0')
 }
 
 impl IndexValues {
-    /// Of a table in this schema with these columns and their collations. Expressions come as the server writes them with nothing
-    /// but `pg_catalog` in the search path; those that cannot be asked of a row alone are left out.
+    /// For a table in this schema with these columns and collations. Expressions must be deparsed with only
+    /// `pg_catalog` in the search path. Those that cannot be evaluated from a row's values are omitted.
     pub fn new(
         schema: &str,
         columns: &[(String, Option<String>)],
@@ -62,14 +64,14 @@ impl IndexValues {
         let (mut values, mut used) = (Self::default(), BTreeSet::new());
         for (name, sql) in asked {
             let Ok(tokens) = tokens(sql.as_bytes(), true) else { continue };
-            let words = Words { sql: sql.as_bytes(), tokens: &tokens };
+            let words = Tokens { sql: sql.as_bytes(), tokens: &tokens };
             let dots: Vec<usize> = (1..tokens.len()).filter(|at| words.is_punct(*at, b'.')).collect();
             if dots.iter().any(|at| words.is_punct(at + 1, b'*')) {
-                // A function of whole rows of this very table.
+                // A function of the whole row.
                 continue;
             }
-            // The label of an enum that stands where the table does is known to all who write there. Functions are not: an account may
-            // have no right to them, or a search path by which they find nothing.
+            // Any role that writes the table can use an enum label from its schema. A function may lack
+            // privileges, or depend on the search path.
             let label = |at: usize| {
                 words.name(at - 1).is_some_and(|qualifier| qualifier == schema)
                     && at >= 4
@@ -80,7 +82,7 @@ impl IndexValues {
             let common = dots.iter().all(|at| native(*at) || label(*at));
             let names: Vec<String> = (0..tokens.len()).filter_map(|at| words.name(at)).collect();
             used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
-            values.asked.push(Asked { name, sql: in_any_session(&sql, &tokens), common });
+            values.asked.push(IndexExpression { name, sql: in_any_session(&sql, &tokens), common });
         }
         let input = |place: usize| {
             let (name, collation) = columns[place].clone();
@@ -90,13 +92,13 @@ impl IndexValues {
         values
     }
 
-    /// The same where there may be rows that an index has never seen, for which its expressions could make a write fail.
+    /// Keeps the expressions out of writes, because they might fail for rows that the index has never seen.
     pub fn apart_from_writes(mut self) -> Self {
         self.asked.iter_mut().for_each(|asked| asked.common = false);
         self
     }
 
-    /// The same of the table as it is now; nothing if a column in them is gone.
+    /// Adapts the expressions to the table's current columns. Empty if a column that they use is gone.
     pub fn moved(&self, columns: &[String]) -> Self {
         let input = |input: &Input| {
             let place = columns.iter().position(|name| *name == input.name)?;
@@ -106,33 +108,33 @@ impl IndexValues {
         inputs.map_or_else(Self::default, |inputs| Self { asked: self.asked.clone(), inputs })
     }
 
-    /// There is nothing to ask.
+    /// Whether there are no expressions.
     pub fn is_empty(&self) -> bool {
         self.asked.is_empty()
     }
 
-    /// May a write return them, whoever runs it?
+    /// Whether any role's write may evaluate them in its RETURNING.
     pub fn for_all(&self) -> bool {
         self.asked.iter().all(|asked| asked.common)
     }
 
-    /// The names of what is asked.
+    /// The names of the expressions.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.asked.iter().map(|asked| asked.name.as_str())
     }
 
-    /// What a write asks of a row that it calls by this name.
+    /// The expressions for a RETURNING clause, given the row's alias.
     fn of(&self, row: &str) -> impl Iterator<Item = String> {
         self.asked.iter().map(move |asked| format!("(SELECT {} FROM (SELECT {row}.*) x)", asked.sql))
     }
 
-    /// The values of a row in binary form from which they follow; None when it is not of this table.
+    /// The input values from a binary row. None if it is not a row of this table.
     pub fn inputs<'r>(&self, row: &'r [u8]) -> Option<Vec<Value<'r>>> {
         let values = record(row)?;
         self.inputs.iter().map(|input| values.get(input.place).copied()).collect()
     }
 
-    /// Asks for them: a record per row, from the inputs of so many rows as parameters.
+    /// The query that returns one record for each of `rows` rows, whose inputs are its parameters.
     pub fn query(&self, rows: usize) -> String {
         let mut number = 0;
         let mut row = |at: usize| {
@@ -158,7 +160,7 @@ impl IndexValues {
     }
 }
 
-/// Strings with backslashes mean the same whatever standard_conforming_strings is.
+/// Rewrites strings with backslashes so that standard_conforming_strings does not affect them.
 fn in_any_session(sql: &str, tokens: &[Token]) -> String {
     let (mut spelled, mut end) = (String::with_capacity(sql.len()), 0);
     for token in tokens {
@@ -174,17 +176,17 @@ fn in_any_session(sql: &str, tokens: &[Token]) -> String {
     spelled
 }
 
-/// What a write tells of a row so that its keys are known.
+/// The values that a write returns to identify a row's keys.
 #[derive(Debug, Clone, Default)]
 pub struct KeyParts<'t> {
     /// Columns.
     pub columns: Vec<String>,
-    /// And what indexes hold besides.
+    /// Index expressions.
     pub others: Option<&'t IndexValues>,
 }
 
 impl KeyParts<'_> {
-    /// As a record, of a row that the statement calls by this name.
+    /// The parts as a ROW expression, given the row's alias.
     pub(super) fn of(&self, row: &str) -> String {
         let columns = self.columns.iter().map(|name| format!("{row}.{}", quote(name)));
         let others = self.others.into_iter().flat_map(|others| others.of(row));
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_asked_with_their_columns_alone() {
+    fn query_needs_only_the_input_columns() {
         let asked = of(&["lower(\"Email\")", "CASE WHEN (gone IS NULL) THEN true END"]);
         assert_eq!(
             asked.query(2),
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_not_everybody_may_use_is_noticed() {
+    fn user_functions_are_detected() {
         assert!(of(&["lower(\"Email\")", "gone = 'a.b'::s.mood", "id * 1.5"]).for_all());
         for sql in ["other.f(id)", "s.f(id)", "gone = 'a'::other.mood", "id::s.wide", "id OPERATOR(s.=) 1"] {
             assert!(!of(&[sql]).for_all(), "{sql}");

@@ -12,43 +12,43 @@ use std::collections::BTreeSet;
 /// A column of a row in binary form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Field {
-    /// Its type's number in this database.
+    /// Its type's OID.
     pub kind: u32,
-    /// Its place among [`Table::columns`]; None for a generated one.
+    /// Its index in [`Table::columns`]. None for a generated column.
     pub column: Option<usize>,
-    /// A generated one's name.
+    /// The name of a generated column.
     pub generated: Option<String>,
     /// Its values are arrays.
     pub array: bool,
 }
 
-/// How the rows of a table come, beside its description.
+/// The binary row format of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// The table's number in this database.
+    /// The table's OID.
     pub oid: u32,
     /// The columns of a row in binary form.
     pub fields: Vec<Field>,
     /// How values of each of [`Table::columns`] compare.
     pub forms: Vec<Form>,
-    /// Which of them take NULL.
+    /// Which of them are nullable.
     pub nullable: Vec<bool>,
-    /// Keys of which NULLs are equal to each other.
+    /// The NULLS NOT DISTINCT keys.
     pub nulls_equal: Vec<String>,
     /// It is partitioned: its rows are in other tables.
     pub partitioned: bool,
-    /// The name that its rows are locked under: the topmost partitioned table's.
+    /// Its name in lock keys: that of the partition root.
     pub locked_as: String,
 }
 
 impl Layout {
-    /// The columns of keys of which only the server knows how they compare.
+    /// The key columns that only the server can fold.
     fn folds(&self, table: &Table) -> Vec<usize> {
         let folded = |column: &usize| self.forms.get(*column) == Some(&Form::Folded);
         self.key_columns(table).into_iter().filter(folded).collect()
     }
 
-    /// The values among a row's keys that the server is to be asked for before the row is decoded.
+    /// The key values that the server must fold before the row is decoded.
     pub fn to_fold<'r>(&self, table: &Table, bytes: &'r [u8]) -> Vec<&'r [u8]> {
         if !self.forms.contains(&Form::Folded) {
             return Vec::new();
@@ -62,7 +62,7 @@ impl Layout {
         values.filter_map(|(kind, value)| value.filter(|_| is(kind))).collect()
     }
 
-    /// A row in binary form as an image; None when it is not of this table.
+    /// Decodes a binary row into an image. None if it is not a row of this table.
     pub fn decode(&self, table: &Table, bytes: &[u8], folds: &Folds) -> Option<Captured> {
         let values = record(bytes)?;
         if values.len() != self.fields.len() {
@@ -82,7 +82,8 @@ impl Layout {
     }
 
     fn captured(&self, table: &Table, row: Row, others: &Others<'_>, folds: &Folds) -> Option<Captured> {
-        // Those with a NULL mostly have no value; any other that cannot be told would be missed.
+        // A key with a NULL usually has no value. Any other key that cannot be computed is an error, or its
+        // lock would be missed.
         let whole = |key: &&Key| {
             key.parts.iter().all(|part| row.0[part.column].is_some()) || self.nulls_equal.contains(&key.name)
         };
@@ -103,8 +104,8 @@ impl Layout {
         Some(row)
     }
 
-    /// The value of a key with more than stored columns in it. An expression that was not told is left out, so that the lock is of all
-    /// its values; a partial index of which it was not told whether it holds the row does hold it.
+    /// The value of a derived key. An unknown expression is omitted, so the lock covers all its values. If a
+    /// partial index's predicate is unknown, the row counts as indexed.
     fn derived(
         &self,
         table: &Table,
@@ -147,7 +148,7 @@ impl Layout {
         parts.chain(derived).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The generated ones.
+    /// The generated columns that keys use.
     fn generated_columns(&self, table: &Table) -> Vec<&Field> {
         let used = |name: &String| {
             table.derived.iter().flat_map(|index| &index.parts).any(|part| part.value == *name)
@@ -155,14 +156,15 @@ impl Layout {
         self.fields.iter().filter(|field| field.generated.as_ref().is_some_and(used)).collect()
     }
 
-    /// What tells the keys of a row; with `others`, all that unique indexes hold too.
+    /// The values that identify a row's keys. `others` adds the index expressions.
     pub fn key_parts<'t>(&self, table: &Table, others: Option<&'t IndexValues>) -> KeyParts<'t> {
         let stored = self.key_columns(table).into_iter().map(|column| table.columns[column].name.clone());
         let generated = self.generated_columns(table).into_iter().filter_map(|field| field.generated.clone());
         KeyParts { columns: stored.chain(generated).collect(), others }
     }
 
-    /// A record of [`KeyParts`]; None when it is not of this table, or its key has a NULL. The row has no other columns.
+    /// Decodes a record of [`KeyParts`] into a row with only those columns. None if it is not of this table,
+    /// or its key has a NULL.
     pub fn decode_keys(
         &self,
         table: &Table,
@@ -195,8 +197,8 @@ impl Layout {
         self.captured(table, Row(row), &others, folds)
     }
 
-    /// A key's value in canonical form; None when a NULL is in it. The columns of a foreign key may be integers of two sizes:
-    /// `across` them, all have one.
+    /// A key's canonical value. None if it contains a NULL. `across` widens integers, because the two sides
+    /// of a foreign key may differ in size.
     fn canonical(
         &self,
         table: &Table,
@@ -225,7 +227,7 @@ impl Layout {
     }
 }
 
-/// A key's value while it is put together.
+/// A key value under construction.
 #[derive(Default)]
 struct Parts {
     bytes: Vec<u8>,
@@ -257,7 +259,7 @@ fn compared(form: &Form, value: &[u8], folds: &Folds) -> Option<Vec<u8>> {
     }
 }
 
-/// The same across a foreign key whose columns are compared as this type, whatever their own are.
+/// The canonical bytes across a foreign key whose columns are compared as this type.
 fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
     let whole = |number: i64| number.to_be_bytes().to_vec();
     match kind {
@@ -267,7 +269,7 @@ fn linking(kind: &str, value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The integer that a numeric is equal to. It is sent as a count, a weight, a sign and a scale, and digits to the base 10,000.
+/// A numeric as an integer, if it is one. Its format is count, weight, sign, scale and base-10,000 digits.
 fn whole_numeric(value: &[u8]) -> Option<i64> {
     let words: Vec<u16> = value.chunks_exact(2).map(|two| u16::from_be_bytes([two[0], two[1]])).collect();
     let [_, weight @ 0..=4, sign @ (0 | 0x4000), _, ref digits @ ..] = words[..] else { return None };
@@ -296,15 +298,15 @@ pub fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The `=` of values of a type, as a cast names it: the server's own, or the one that an extension brings along with its type,
-/// which no search path need lead to. Without it citext would compare as text.
+/// The `=` operator of a type. An extension's operator is schema-qualified, because it may be outside the
+/// search path. Otherwise citext would compare as text.
 pub fn equals(kind: &str) -> String {
     let extensions = ["\"citext\"", "\"hstore\"", "\"ltree\""];
     let schema = extensions.iter().find_map(|name| kind.strip_suffix(name)?.strip_suffix('.'));
     schema.map_or_else(|| "=".to_owned(), |schema| format!("OPERATOR({schema}.=)"))
 }
 
-/// Asks what the server makes of values of [`Form::Folded`]: of each in turn.
+/// The query that folds values of [`Form::Folded`], in order.
 pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\") \
     FROM pg_catalog.unnest($1::pg_catalog.text[]) WITH ORDINALITY AS u(v, at) ORDER BY at";
 
@@ -315,8 +317,8 @@ pub fn before_images(table: &Table, keys: usize, lock: bool) -> String {
     format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}{lock}", rows_by_key(table, keys))
 }
 
-/// The query that locks those of the rows with these keys that nobody has locked, and reads nothing of them. It stands in the
-/// way of a read that locks them; of one FOR KEY SHARE only if that is what it is for (`weak`).
+/// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. Its locks conflict with
+/// FOR KEY SHARE only if `weak` is set.
 pub fn hold_rows(table: &Table, keys: usize, weak: bool) -> String {
     let how = if weak { "UPDATE" } else { "NO KEY UPDATE" };
     format!("SELECT {} FOR {how} SKIP LOCKED", rows_by_key(table, keys))
@@ -352,7 +354,7 @@ mod tests {
     const INT: u32 = 23;
     const CITEXT: u32 = 16_500;
 
-    /// A table of a number and two texts of citext, with a key of the number and the first, and a unique one of the second.
+    /// A table with an integer and two citext columns. The first two are its key, and the third is unique.
     fn table() -> (Table, Layout) {
         let citext = "\"Ext\".\"citext\"";
         let column =
@@ -402,12 +404,12 @@ mod tests {
         bytes
     }
 
-    /// Decodes with what a server said of which this is the word.
+    /// Decodes a row, with this function in place of the server's folding.
     fn decoded(row: &[u8], server: impl Fn(&str) -> String) -> Captured {
         let (table, layout) = table();
         let mut folds = Folds::default();
         for value in layout.to_fold(&table, row) {
-            folds.learn(value.to_vec(), server(std::str::from_utf8(value).unwrap()).into_bytes());
+            folds.insert(value.to_vec(), server(std::str::from_utf8(value).unwrap()).into_bytes());
         }
         layout.decode(&table, row, &folds).unwrap()
     }
@@ -433,7 +435,7 @@ mod tests {
         let (table, mut layout) = table();
         let row = sent(1, "a", None);
         let mut folds = Folds::default();
-        folds.learn(b"a".to_vec(), b"a".to_vec());
+        folds.insert(b"a".to_vec(), b"a".to_vec());
         assert_eq!(layout.decode(&table, &row, &folds).unwrap().uniques, []);
         layout.nulls_equal = vec!["t_b".into()];
         let uniques = layout.decode(&table, &row, &folds).unwrap().uniques;
@@ -441,13 +443,13 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_has_not_told_is_not_guessed() {
+    fn missing_folded_values_are_not_guessed() {
         let (table, layout) = table();
         let row = sent(1, "A", None);
         assert_eq!(layout.to_fold(&table, &row), [b"A"]);
         assert_eq!(layout.decode(&table, &row, &Folds::default()), None);
         let (mut folds, two) = (Folds::default(), sent(1, "A", Some("B")));
-        folds.learn(b"A".to_vec(), b"a".to_vec());
+        folds.insert(b"A".to_vec(), b"a".to_vec());
         assert!(layout.decode(&table, &row, &folds).is_some());
         assert_eq!(layout.decode(&table, &two, &folds), None);
     }

@@ -1,14 +1,14 @@
-//! Cuts PostgreSQL text into tokens with byte offsets, as the server's own lexer does.
+//! The PostgreSQL lexer. It produces tokens with byte offsets, following the server's rules.
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
 use crate::token::{Kind, Token};
 
-/// Why a text cannot be cut.
+/// The unterminated construct that stops the lexer.
 pub type Open = &'static str;
 
-/// Cuts `sql` into tokens. `standard` is `standard_conforming_strings`: a backslash in a plain string is just one. Semicolons before
-/// the first word are left out, as the server leaves out the empty statements that they end.
+/// Tokenizes `sql`. `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the
+/// server drops empty statements.
 pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, Open> {
     let mut lexer = Lexer { sql, standard, at: 0, tokens: Vec::with_capacity(sql.len() / 5 + 4) };
     while lexer.skip_blank()? {
@@ -17,7 +17,7 @@ pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, Open> {
     Ok(lexer.tokens)
 }
 
-/// The bytes that may go on a word.
+/// Whether a byte can continue an identifier.
 pub fn word_bytes(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
 }
@@ -34,7 +34,7 @@ impl Lexer<'_> {
         self.sql.get(self.at + ahead).copied().unwrap_or(0)
     }
 
-    /// Steps over blanks and comments; false at the end of the text.
+    /// Skips whitespace and comments. False at the end of the text.
     fn skip_blank(&mut self) -> Result<bool, Open> {
         while self.at < self.sql.len() {
             match (self.peek(0), self.peek(1)) {
@@ -70,7 +70,7 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("a comment that is not closed")
+        Err("an unterminated comment")
     }
 
     fn token(&mut self) -> Result<(), Open> {
@@ -157,10 +157,11 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("a string that is not closed")
+        Err("an unterminated string")
     }
 
-    /// Where the string that ended here goes on, in the same way: behind blanks and a new line.
+    /// Where the string that ended here continues, with the same escape rules, after whitespace that includes
+    /// a newline.
     fn next_line_of_string(&self) -> Option<usize> {
         let (mut at, mut line) = (self.at, false);
         loop {
@@ -188,7 +189,7 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("a quoted name that is not closed")
+        Err("an unterminated quoted identifier")
     }
 
     /// `$tag$ … $tag$`, or a lone dollar sign.
@@ -202,7 +203,7 @@ impl Lexer<'_> {
         let tag = &self.sql[self.at..self.at + length + 2];
         let inside = self.at + tag.len();
         let end = self.sql[inside..].windows(tag.len()).position(|w| w == tag);
-        self.at = inside + end.ok_or("a dollar-quoted string that is not closed")? + tag.len();
+        self.at = inside + end.ok_or("an unterminated dollar-quoted string")? + tag.len();
         Ok(Kind::String)
     }
 }

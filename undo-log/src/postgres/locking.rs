@@ -1,8 +1,8 @@
-//! Reads that lock rows: SELECT … FOR UPDATE and its sisters. Which rows were locked is told by more columns, added behind
-//! the client's own, where the text shows which tables are locked.
+//! Analysis of locking reads: SELECT … FOR UPDATE and the weaker modes. If the SQL shows which tables are
+//! locked, extra columns after the client's own identify the locked rows.
 
 use super::{
-    analyze::{Words, sent},
+    analyze::{Tokens, sent},
     index_values::KeyParts,
 };
 use crate::token::Token;
@@ -11,38 +11,37 @@ use std::ops::Range;
 /// A read that locks the rows it returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Locking {
-    /// The tables locked: as written, and what their columns are qualified by.
+    /// The locked tables: each name as written, and the name or alias that qualifies its columns.
     pub tables: Vec<(Range<usize>, Range<usize>)>,
     /// FOR UPDATE or FOR NO KEY UPDATE.
     pub exclusive: bool,
-    /// FOR KEY SHARE, which goes with FOR NO KEY UPDATE.
+    /// FOR KEY SHARE, which does not conflict with FOR NO KEY UPDATE.
     pub weak: bool,
     /// SKIP LOCKED.
     pub skips: bool,
     /// Neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
-    /// It calls functions that are not surely the server's own, and may write.
+    /// It calls functions that may write.
     pub calls: bool,
     /// Where FROM begins.
     from: usize,
-    /// It has no columns of its own.
+    /// Its select list is empty.
     bare: bool,
 }
 
-/// Does a read lock rows?
+/// Whether a read locks rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Locks {
-    /// No.
     None,
-    /// Yes, and it is not sure which.
+    /// It locks rows that cannot be determined.
     Unclear,
-    /// Yes, those of these tables.
+    /// It locks rows of these tables.
     Of(Locking),
 }
 
 impl Locking {
-    /// The statement with four more columns per table: the table meant, the table (or partition) of the row, the row, and
-    /// nothing. Of the rows of a table only what tells their keys, if that is given.
+    /// The statement with four extra columns per table: the named table, the row's table or partition, the
+    /// row, and an empty one. `keys` limits a table's rows to their key parts.
     pub fn with_rows(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> String {
         let column = |(at, (table, reference)): (usize, &(Range<usize>, Range<usize>))| {
             let keys = keys.get(at).and_then(Option::as_ref);
@@ -59,14 +58,14 @@ impl Locking {
     }
 }
 
-/// Words that end a table of FROM, or stand between two.
+/// Keywords between two tables of FROM.
 const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "FULL", "CROSS", "NATURAL", "OUTER"];
-/// Words behind FROM's tables.
+/// Keywords that end the FROM clause.
 const ENDS: [&str; 9] = ["WHERE", "ORDER", "LIMIT", "OFFSET", "FETCH", "FOR", "GROUP", "HAVING", "WINDOW"];
-/// What cannot be a table's alias, besides.
+/// Other keywords that cannot be an alias.
 const NO_ALIAS: [&str; 4] = ["ON", "USING", "TABLESAMPLE", "LATERAL"];
 
-impl Words<'_> {
+impl Tokens<'_> {
     pub(super) fn locks(&self) -> Locks {
         let is_clause = |at: usize| {
             self.is(at, "FOR")
@@ -122,7 +121,7 @@ impl Words<'_> {
         let skips = self.is(at, "SKIP") && self.is(at + 1, "LOCKED");
         let waits = !skips && !self.is(at, "NOWAIT");
         at += 2 * usize::from(skips) + usize::from(!skips && !waits);
-        // LIMIT may stand behind it.
+        // LIMIT may follow the locking clause.
         if at < self.tokens.len() && !["LIMIT", "OFFSET", "FETCH"].iter().any(|word| self.is(at, word)) {
             return None;
         }
@@ -137,7 +136,7 @@ impl Words<'_> {
         Some(Locking { tables, exclusive, weak, skips, waits, calls: false, from, bare })
     }
 
-    /// How many parentheses are open before each token.
+    /// The parenthesis depth before each token.
     fn depths(&self) -> Vec<i32> {
         let mut depth = 0;
         let step = |token: &Token| {
@@ -152,8 +151,7 @@ impl Words<'_> {
         self.tokens.iter().map(step).collect()
     }
 
-    /// The tables between FROM and `end`: where the name stands, and what its columns are qualified by. None where there is
-    /// anything but plain tables.
+    /// The tables between FROM and `end`, each with its name and qualifier. None unless all are plain tables.
     fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<(Range<usize>, usize)>> {
         let mut items = Vec::new();
         let any = |at: usize, words: &[&str]| words.iter().any(|word| self.is(at, word));
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_are_locked_are_told() {
+    fn locked_tables_are_reported() {
         let row = |name: &str, row: &str| {
             format!(
                 "$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, {row}.tableoid::pg_catalog.text, \
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn how_it_waits_is_told() {
+    fn wait_policy_is_reported() {
         let of = |sql: &str| match classify(sql.as_bytes(), true) {
             Class::Locking(Some(l)) => (l.exclusive, l.weak, l.skips, l.waits),
             other => panic!("{sql}: {other:?}"),
@@ -268,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_sure_is_said() {
+    fn ambiguous_reads_are_unclear() {
         for sql in [
             "SELECT * FROM (SELECT * FROM t) x FOR UPDATE",
             "SELECT * FROM (SELECT * FROM t FOR UPDATE) x",

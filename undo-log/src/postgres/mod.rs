@@ -1,8 +1,8 @@
-//! PostgreSQL: reading its text, its tables and rows in the server's binary form, and the statements that put them back.
+//! PostgreSQL: lexer, statement analysis, binary row format and reverse SQL.
 //!
-//! The capture differs from MySQL's. Every write is given a RETURNING clause that tells which table it meant and each
-//! row in binary form; what a row was before the local transaction is read from outside, where the server still shows
-//! it. So our reading of a statement finds one place in the text, and the server itself confirms the rest.
+//! Capture differs from MySQL's. Each write gets a RETURNING clause that reports its target table and each
+//! row in binary format. Before images are read on another connection, which still sees the old rows. So the
+//! analysis only finds one position in the text, and the server confirms the rest.
 
 pub mod analyze;
 mod binary;
@@ -34,7 +34,7 @@ pub(crate) use layout::target;
 pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, quote};
 pub use lexer::{tokens, word_bytes};
 pub use locking::Locking;
-pub use multibyte::Wide;
+pub use multibyte::Multibyte;
 pub use prepare::{prepared_names, prepares_read};
-pub use side_effects::{Disguises, Hidden, Object, Role};
+pub use side_effects::{Hidden, Object, Role, SideEffects};
 pub use split::split;

@@ -1,22 +1,23 @@
-//! Client encodings in which a later byte of a character may look like ASCII: like a backslash, for one.
+//! Client encodings in which a trailing byte of a character may look like ASCII, such as a backslash.
 //!
-//! Source: PostgreSQL manual, 23.3.1 (the encodings that no server may have).
+//! Source: PostgreSQL manual, 23.3.1 (client-only encodings).
 
-/// One of them.
+/// Such an encoding.
 #[derive(Debug, Clone, Copy)]
-pub struct Wide {
+pub struct Multibyte {
     /// Half-width katakana are single bytes.
     shift_jis: bool,
 }
 
-impl Wide {
+impl Multibyte {
     /// By its name, as the server reports it.
     pub fn named(encoding: &str) -> Option<Self> {
         let shift_jis = matches!(encoding, "SJIS" | "SHIFT_JIS_2004");
         (shift_jis || matches!(encoding, "BIG5" | "GBK" | "UHC" | "GB18030")).then_some(Self { shift_jis })
     }
 
-    /// A text of the same length in which only ASCII looks like ASCII. GB18030's four bytes are two such pairs.
+    /// A text of the same length with the high bit set on trailing bytes. A four-byte GB18030 character
+    /// counts as two pairs.
     pub fn masked(self, text: &[u8]) -> Vec<u8> {
         let mut second = false;
         let mask = |byte: &u8| {
@@ -34,7 +35,7 @@ mod tests {
 
     #[test]
     fn only_a_real_backslash_stays() {
-        let masked = |encoding, text| Wide::named(encoding).unwrap().masked(text);
+        let masked = |encoding, text| Multibyte::named(encoding).unwrap().masked(text);
         assert_eq!(masked("SJIS", b"\x95\\\\\xb1\\"), b"\x95\xdc\\\xb1\\");
         assert_eq!(masked("GBK", b"\x95\x95\\\xb1\\"), b"\x95\x95\\\xb1\xdc");
     }

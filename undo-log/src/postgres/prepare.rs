@@ -1,29 +1,29 @@
-//! What PREPARE in SQL prepares, and under which names.
+//! Analysis of the SQL command PREPARE.
 
 use super::{
-    analyze::{Class, Words, classify},
+    analyze::{Class, Tokens, classify},
     lexer::tokens,
 };
 use crate::token::Kind;
 
-/// Does PREPARE in SQL prepare a read? No, where that is not sure.
+/// Whether this PREPARE certainly prepares a read.
 pub fn prepares_read(sql: &[u8]) -> bool {
     [true, false].into_iter().all(|standard| {
         let Ok(all) = tokens(sql, standard) else { return false };
-        let words = Words { sql, tokens: &all };
-        // Behind the name and the types of the parameters.
+        let words = Tokens { sql, tokens: &all };
+        // The body follows the name and the parameter types.
         let body = all.iter().skip(2).find(|t| t.is_word(sql, "AS"));
         words.is(0, "PREPARE") && body.is_some_and(|word| classify(&sql[word.end..], standard) == Class::Read)
     })
 }
 
-/// The names that a text may prepare in SQL, whatever stands around them; None: it may be any name.
+/// The names that this SQL may prepare, anywhere in it. None if it may prepare any name.
 pub fn prepared_names(sql: &[u8]) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for standard in [true, false] {
-        // What cannot be cut the server does not run.
+        // The server does not run SQL that cannot be lexed.
         let all = tokens(sql, standard).unwrap_or_default();
-        let words = Words { sql, tokens: &all };
+        let words = Tokens { sql, tokens: &all };
         let kind = |at: usize| all.get(at).map(|token| token.kind);
         for at in 0..all.len() {
             if words.is(at, "PREPARE") && matches!(kind(at + 1), Some(Kind::Word | Kind::Quoted)) {

@@ -2,22 +2,22 @@
 
 use super::{equals, quote, target};
 use crate::{
-    record::Touched,
+    record::RowEntry,
     table::{ColumnKind, Row, Table},
 };
 
 /// A statement and its parameters.
 type Statement = (String, Vec<Option<Vec<u8>>>);
 
-/// Is it a table of PostgreSQL?
+/// Whether it is a PostgreSQL table.
 pub(crate) fn is_postgres(table: &Table) -> bool {
     table.columns.iter().any(|c| matches!(c.kind, ColumnKind::Postgres(_)))
 }
 
-/// The statement that takes a row from one state to another; nothing when they are the same.
+/// The statement that takes a row from one state to another. None if they are equal.
 pub(crate) fn statement(
     table: &Table,
-    touched: &Touched,
+    row_entry: &RowEntry,
     from: Option<&Row>,
     to: Option<&Row>,
 ) -> Result<Option<Statement>, String> {
@@ -26,8 +26,8 @@ pub(crate) fn statement(
     let sql = match (from, to) {
         (None, None) => return Ok(None),
         (Some(from), Some(to)) if from == to => return Ok(None),
-        (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(touched)?),
-        // A column that is always numbered by the server gets the number that it had.
+        (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
+        // An identity column gets its old value back.
         (None, Some(to)) => {
             let names: Vec<String> = table.columns.iter().map(|c| quote(&c.name)).collect();
             let given = (0..table.columns.len()).map(|at| values.add(at, to.0[at].clone()));
@@ -40,7 +40,7 @@ pub(crate) fn statement(
                 given.join(", ")
             )
         }
-        // What did not change is not sent: such a column takes no value from an UPDATE.
+        // Unchanged columns are omitted, because an UPDATE cannot assign a GENERATED ALWAYS identity column.
         (Some(from), Some(to)) => {
             let mut pairs = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
@@ -48,7 +48,7 @@ pub(crate) fn statement(
                     pairs.push(format!("{} = {}", quote(&column.name), values.add(at, to.0[at].clone())?));
                 }
             }
-            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), values.key(touched)?)
+            format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), values.key(row_entry)?)
         }
     };
     Ok(Some((sql, values.params)))
@@ -61,21 +61,25 @@ struct Values<'t> {
 }
 
 impl Values<'_> {
-    /// A value for a column; the text that stands for it.
+    /// Adds a parameter for a column, and returns its placeholder.
     fn add(&mut self, column: usize, value: Option<Vec<u8>>) -> Result<String, String> {
         let column = &self.table.columns[column];
         let ColumnKind::Postgres(kind) = &column.kind else {
-            return Err(format!("column {} of {} is not PostgreSQL's", column.name, self.table.full_name()));
+            return Err(format!(
+                "column {} of {} does not have a PostgreSQL type",
+                column.name,
+                self.table.full_name()
+            ));
         };
         self.params.push(value);
         Ok(format!("${}::{kind}", self.params.len()))
     }
 
     /// The condition that finds the row.
-    fn key(&mut self, touched: &Touched) -> Result<String, String> {
+    fn key(&mut self, row_entry: &RowEntry) -> Result<String, String> {
         let mut conditions = Vec::new();
         let table = self.table;
-        for (part, value) in table.key.parts.iter().zip(&touched.key) {
+        for (part, value) in table.key.parts.iter().zip(&row_entry.key) {
             let column = &table.columns[part.column];
             let same = match &column.kind {
                 ColumnKind::Postgres(kind) => equals(kind),

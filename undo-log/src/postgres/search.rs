@@ -1,5 +1,5 @@
-//! All that a local transaction changed in a table, found without having seen its statements: the rows that it made are
-//! asked of itself, the rows that it took away are those that only others still see.
+//! Finds all changes of a local transaction to a table, without seeing its statements. The transaction itself
+//! reports the rows that it created. The rows that it deleted are those that only other sessions still see.
 //!
 //! Sources: PostgreSQL manual 5.6 (system columns), 9.28.8 (transaction ids), 13.2.1 (read committed).
 
@@ -7,26 +7,26 @@ use super::layout::target;
 use crate::table::{Canonical, Captured, Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What happened to a row, all in all.
+/// The net change of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Net {
-    /// It is new; it had been nowhere.
+    /// It was inserted.
     New(Captured),
-    /// It was another; this is how it was.
+    /// It was updated. This is its before image.
     Was(Captured),
-    /// It is gone; this is how it was.
+    /// It was deleted. This is its before image.
     Gone(Captured),
-    /// It went to another key: how it was, and how it is.
+    /// Its key changed. These are its before and after image.
     Moved(Captured, Captured),
 }
 
-/// Places, and who made the rows there.
+/// Row positions and their inserting transactions.
 const HELD: &str = "ROWS FROM (pg_catalog.unnest($1::pg_catalog.text::pg_catalog.tid[]), \
     pg_catalog.unnest($2::pg_catalog.text::pg_catalog.xid[])) held (at, by)";
 
-/// Asked of the local transaction: its own rows there. `newest` is the number of a transaction that began after its last
-/// write. An old row may show the number of a transaction to come, from four billion before, so that the range is checked
-/// before anybody is asked about it.
+/// Run in the local transaction: the rows that it created. `newest` is the id of a transaction that began
+/// after its last write. After wraparound an old row's `xmin` can look like a future id, so the range is
+/// checked before `pg_xact_status` is called.
 pub fn own_rows(table: &Table, newest: u64) -> String {
     let top = "(SELECT pg_catalog.pg_current_xact_id()::pg_catalog.text::pg_catalog.int8)";
     let behind = format!(
@@ -40,8 +40,8 @@ pub fn own_rows(table: &Table, newest: u64) -> String {
     )
 }
 
-/// Asked from outside: where the rows are that somebody deletes, updates or locks, or once did, and who made each, since a
-/// place may be taken by another row meanwhile; at most `most` of them.
+/// Run by the service account: the positions of at most `most` rows with a non-zero `xmax`. Each comes with
+/// its `xmin`, because a position can be reused.
 pub fn held(table: &Table, most: usize) -> String {
     format!(
         "SELECT pg_catalog.array_agg(ctid)::text, pg_catalog.array_agg(xmin)::text, pg_catalog.count(*) FROM (SELECT ctid, xmin FROM {} \
@@ -50,7 +50,7 @@ pub fn held(table: &Table, most: usize) -> String {
     )
 }
 
-/// Asked of the local transaction: at which of these places it sees no row, and who made those that stood there.
+/// Run in the local transaction: which of these positions have no visible row, with their `xmin`.
 pub fn not_seen(table: &Table) -> String {
     format!(
         "SELECT pg_catalog.array_agg(held.at)::pg_catalog.text, pg_catalog.array_agg(held.by)::pg_catalog.text FROM {HELD} \
@@ -59,7 +59,7 @@ pub fn not_seen(table: &Table) -> String {
     )
 }
 
-/// Asked from outside: the rows that are still at these places. Those that others have deleted are not.
+/// Run by the service account: the rows still at these positions. This excludes rows that others deleted.
 pub fn rows_at(table: &Table) -> String {
     format!(
         "SELECT pg_catalog.record_send(t.*) FROM {HELD} JOIN {} t ON t.ctid = held.at AND t.xmin = held.by",
@@ -67,8 +67,8 @@ pub fn rows_at(table: &Table) -> String {
     )
 }
 
-/// From the rows made, what was at their keys before, and the rows taken away, to what happened: in an order whose
-/// reverse puts back first and takes away last.
+/// Computes the net changes from the created rows, the old rows at their keys, and the deleted rows. In
+/// reverse order they re-insert first and delete last.
 pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<Captured>) -> Vec<Net> {
     let mut before: BTreeMap<Vec<u8>, Captured> =
         before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
@@ -97,14 +97,14 @@ pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<C
     net
 }
 
-/// Rows taken away, of which some may have gone to other keys. To undo that by an UPDATE keeps with a row what points at it; a
-/// number that the server always makes cannot be put back so.
+/// Deleted rows, some of which may have moved to another key. Undoing a move by UPDATE keeps the row's
+/// references, but cannot restore a GENERATED ALWAYS identity value.
 struct Lost<'t> {
     table: &'t Table,
     rows: Vec<Option<Captured>>,
-    /// Where each is by what others refer to, or may.
+    /// Row indexes by their referenced values.
     referred: BTreeMap<Canonical, usize>,
-    /// Where they are by all but their key.
+    /// Row indexes by their non-key columns.
     rest: BTreeMap<Row, Vec<usize>>,
 }
 
@@ -126,12 +126,13 @@ impl<'t> Lost<'t> {
         rest
     }
 
-    /// Have both the same number from the server, if it always gives one?
+    /// Whether both have the same GENERATED ALWAYS identity value, if there is such a column.
     fn same_number(&self, one: &Captured, other: &Captured) -> bool {
         self.table.auto_increment.is_none_or(|always| one.row.0[always] == other.row.0[always])
     }
 
-    /// What this row was under another key: others may refer to both by the same values, or they differ in nothing else.
+    /// This row's version under its old key: one with the same referenced values, or the same non-key
+    /// columns.
     fn take(&mut self, row: &Captured) -> Option<Captured> {
         let rest = self.rest_of(row);
         let mut like = self.rest.remove(&rest).unwrap_or_default();

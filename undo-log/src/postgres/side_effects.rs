@@ -1,8 +1,10 @@
-//! What writes or locks rows behind words that look like a plain read: views, row-level policies, operators, casts, domains, and
-//! functions of users that are named like the server's own or called like a column; and routines with FOR UPDATE in them. By names alone, of whatever schema.
+//! Hidden side effects: writes and row locks in what looks like a plain read.
+//!
+//! They come from views, row-level policies, operators, casts, domains, routines with FOR UPDATE, and user
+//! functions that are named like a built-in or called like a column. Matching is by name only, in any schema.
 
 use super::{
-    analyze::Words,
+    analyze::Tokens,
     bodies::{Locks, calls, locks, words},
     functions::passes_for_builtin,
     lexer::tokens,
@@ -10,25 +12,25 @@ use super::{
 use crate::token::Kind;
 use std::collections::{HashMap, HashSet};
 
-/// Words by which the body of a routine, in whatever language, may change rows or run what does.
+/// Keywords with which a routine body, in any language, may change rows directly or indirectly.
 const WRITING: &str = "insert update delete merge truncate copy call execute alter drop create";
-/// Operators that the server also uses unasked: for IN, BETWEEN, LIKE, ORDER BY, joins.
+/// Operators that the server also uses implicitly: for IN, BETWEEN, LIKE, ORDER BY and joins.
 const IMPLIED: &str = "= <> < > <= >= ~ !~ ~~ !~~ ~~* !~~*";
 
-/// Something that a user has made.
+/// A user-defined object.
 #[derive(Debug, Clone)]
 pub struct Object {
-    /// Its number in the catalogue.
+    /// Its OID.
     pub oid: u32,
-    /// Its name or sign.
+    /// Its name or operator symbol.
     pub name: String,
-    /// What it is.
+    /// Its kind.
     pub role: Role,
-    /// The numbers of what it is made of.
+    /// The OIDs of its dependencies.
     pub uses: Vec<u32>,
 }
 
-/// What an [`Object`] is.
+/// The kind of an [`Object`].
 #[derive(Debug, Clone)]
 pub enum Role {
     /// A function, aggregate or procedure.
@@ -40,60 +42,60 @@ pub enum Role {
     },
     /// A view, or a table with policies.
     Relation {
-        /// FOR UPDATE or FOR SHARE stands in it.
+        /// It contains FOR UPDATE or FOR SHARE.
         locks: bool,
     },
     /// An operator.
     Operator,
     /// A cast.
     Cast {
-        /// The server may use it unasked.
+        /// The server may apply it implicitly.
         implicit: bool,
     },
     /// A domain, or a type that holds values of one.
     Domain,
 }
 
-/// What a text may do without saying so.
+/// The hidden side effects that a statement may have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Hidden {
-    /// Write rows.
+    /// It may write rows.
     pub writes: bool,
-    /// Lock the rows that it gives.
+    /// It may lock the rows that it returns.
     pub locks: bool,
 }
 
-/// Those of one database. Most have none.
+/// The objects with hidden side effects in one database. Most have none.
 #[derive(Debug, Default)]
-pub struct Disguises {
-    writing: Ways,
-    /// With the calls that hide nothing.
-    all_writing: Ways,
-    locking: Ways,
-    /// Of these, what does not lock for a write of its own.
-    only_locking: Ways,
+pub struct SideEffects {
+    writing: Routes,
+    /// Includes explicit function calls.
+    all_writing: Routes,
+    locking: Routes,
+    /// The subset that locks rows without writing them.
+    only_locking: Routes,
 }
 
-/// By what in its text a statement comes to some objects.
+/// The tokens through which a statement reaches a set of objects.
 #[derive(Debug, Clone, Default)]
-struct Ways {
+struct Routes {
     relations: HashSet<String>,
-    /// Before a bracket.
+    /// Names that count before a parenthesis.
     called: HashSet<String>,
-    /// Wherever they stand.
+    /// Names that count anywhere.
     names: HashSet<String>,
     signs: Vec<String>,
-    /// Any statement may.
+    /// Every statement may reach them.
     everywhere: bool,
 }
 
-/// Routines by what stands in their bodies.
-type Saying<'o> = HashMap<String, Vec<&'o Object>>;
+/// Routines by the words in their bodies.
+type ByWord<'o> = HashMap<String, Vec<&'o Object>>;
 
-impl Disguises {
-    /// Among all that users have made.
+impl SideEffects {
+    /// Finds them among all user-defined objects.
     pub fn among(objects: &[Object]) -> Self {
-        let (mut saying, mut calling, mut locking) = (Saying::new(), Saying::new(), Vec::new());
+        let (mut saying, mut calling, mut locking) = (ByWord::new(), ByWord::new(), Vec::new());
         for object in objects {
             match &object.role {
                 Role::Routine { body, .. } => {
@@ -106,28 +108,29 @@ impl Disguises {
             }
         }
         let writers = WRITING.split(' ').filter_map(|word| saying.get(word)).flatten().copied();
-        let all_writing = Ways::to(with_users(writers.collect(), objects, &saying, &saying));
+        let all_writing = Routes::to(with_users(writers.collect(), objects, &saying, &saying));
         let mut writing = all_writing.clone();
-        // Other calls are known to write.
+        // Other calls are already assumed to write.
         writing.called.retain(|name| passes_for_builtin(name));
         let lockers = |least| {
             let first = locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, object)| *object);
-            Ways::to(with_users(first.collect(), objects, &saying, &calling))
+            Routes::to(with_users(first.collect(), objects, &saying, &calling))
         };
         Self { writing, all_writing, locking: lockers(Locks::ToWrite), only_locking: lockers(Locks::ToRead) }
     }
 
-    /// What may be hidden in this text. `inside` a global transaction what is written is locked anyway, and its locks do not count.
+    /// The hidden side effects of this SQL. `inside` a global transaction, locks on written rows do not
+    /// count, because those rows get global locks anyway.
     pub fn within(&self, sql: &[u8], inside: bool) -> Hidden {
         Hidden { writes: self.writing.within(sql), locks: self.lockers(inside).0.within(sql) }
     }
 
-    /// Does a text lead to a routine that is known to write, openly or not?
+    /// Whether the SQL reaches a routine that is known to write, explicitly or not.
     pub fn lead_to_a_write(&self, sql: &[u8]) -> bool {
         self.all_writing.within(sql)
     }
 
-    /// What may be hidden in a DO, whose body is a string.
+    /// The hidden side effects of a DO, whose body is a string.
     pub fn within_block(&self, sql: &str, inside: bool) -> Hidden {
         let (ways, least) = self.lockers(inside);
         let named = words(sql).any(|word| ways.relations.contains(&word) || ways.names.contains(&word));
@@ -137,12 +140,12 @@ impl Disguises {
         }
     }
 
-    fn lockers(&self, inside: bool) -> (&Ways, Locks) {
+    fn lockers(&self, inside: bool) -> (&Routes, Locks) {
         if inside { (&self.only_locking, Locks::ToRead) } else { (&self.locking, Locks::ToWrite) }
     }
 }
 
-impl Ways {
+impl Routes {
     fn to(objects: Vec<&Object>) -> Self {
         let mut all = Self::default();
         for object in objects {
@@ -175,12 +178,12 @@ impl Ways {
         }
         [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))).any(|standard| {
             let all = tokens(sql, standard).unwrap_or_default();
-            let words = Words { sql, tokens: &all };
+            let words = Tokens { sql, tokens: &all };
             // `U&"…"` may spell any name.
             if (0..all.len()).any(|at| all[at].kind == Kind::Quoted && words.name(at).is_none()) {
                 return true;
             }
-            // No relation is named before the first of these.
+            // Relation names appear only after one of these keywords.
             let mut from = false;
             (0..all.len()).filter_map(|at| Some((at, words.name(at)?))).any(|(at, name)| {
                 from |= matches!(name.as_str(), "from" | "table" | "copy");
@@ -195,12 +198,13 @@ impl Ways {
     }
 }
 
-/// These, and those `among` the others that are made of one or are `saying` its name (`calling` it, if it is a routine), however far.
+/// These objects and, transitively, those that depend on one or mention its name (or call it, if it is a
+/// routine).
 fn with_users<'o>(
     mut open: Vec<&'o Object>,
     among: &'o [Object],
-    saying: &Saying<'o>,
-    calling: &Saying<'o>,
+    saying: &ByWord<'o>,
+    calling: &ByWord<'o>,
 ) -> Vec<&'o Object> {
     let mut users: HashMap<u32, Vec<&Object>> = HashMap::new();
     for object in among {
@@ -222,7 +226,7 @@ fn with_users<'o>(
 mod tests {
     use super::*;
 
-    fn with(more: &[(&str, Role, u32)]) -> Disguises {
+    fn with(more: &[(&str, Role, u32)]) -> SideEffects {
         let first = [("bump", routine("UPDATE t SET v = 1"), 0), ("quiet", routine("SELECT updated"), 0)];
         let object = |((name, role, uses), oid): (&(&str, Role, u32), u32)| Object {
             oid,
@@ -230,7 +234,7 @@ mod tests {
             role: role.clone(),
             uses: vec![*uses],
         };
-        Disguises::among(&first.iter().chain(more).zip(1..).map(object).collect::<Vec<_>>())
+        SideEffects::among(&first.iter().chain(more).zip(1..).map(object).collect::<Vec<_>>())
     }
 
     fn routine(body: &str) -> Role {
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_uses_unasked_may_be_anywhere() {
+    fn implicit_operators_and_casts_affect_every_statement() {
         for (name, role, anywhere) in [
             ("=", Role::Operator, true),
             ("###", Role::Operator, false),

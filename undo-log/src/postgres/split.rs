@@ -1,10 +1,11 @@
-//! Cuts a text of several statements at its semicolons.
+//! Splits a multi-statement query at its semicolons.
 
 use super::lexer::tokens;
 use crate::{Unsupported, token::Token};
 use std::ops::Range;
 
-/// The statements of a text. The body of a function in standard form (`BEGIN ATOMIC … END`) holds semicolons of its own.
+/// The statements of a query. Semicolons in an SQL-standard function body (`BEGIN ATOMIC … END`) do not
+/// split.
 pub fn split(sql: &[u8], standard: bool) -> Result<Vec<Range<usize>>, Unsupported> {
     let all = tokens(sql, standard).map_err(Unsupported::new)?;
     let mut statements = Vec::new();

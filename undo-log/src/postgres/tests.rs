@@ -1,4 +1,4 @@
-//! What statements are taken for; equal keys have one form; reading is total.
+//! Tests of classification and canonical keys, and that no input causes a panic.
 
 use super::{
     analyze::{Class, Counted, Verb, classify, classify_either_way},
@@ -15,7 +15,7 @@ fn class(sql: &str) -> Class {
 }
 
 #[test]
-fn first_words_tell() {
+fn statements_are_classified_by_first_tokens() {
     for sql in [
         "SELECT 1",
         "(select 1)",
@@ -272,7 +272,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_prepared_in_sql_reads_or_may_write() {
+fn sql_prepare_is_classified() {
     for sql in
         ["PREPARE p AS SELECT 1", "prepare p (int, text) as select $1 AS a", "PREPARE \"as\" AS TABLE t"]
     {
@@ -290,7 +290,7 @@ fn what_is_prepared_in_sql_reads_or_may_write() {
 }
 
 #[test]
-fn strings_go_on_behind_a_new_line_as_they_began() {
+fn continued_strings_keep_their_escape_mode() {
     let parts = |sql: &str, standard| split(sql.as_bytes(), standard).map(|parts| parts.len()).ok();
     assert_eq!(parts("SELECT E'a' -- x\n 'b\\'; c'", true), Some(1));
     assert_eq!(parts("SELECT E'a' 'b\\'; SELECT 1", true), Some(2));

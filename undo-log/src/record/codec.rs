@@ -1,8 +1,9 @@
-//! Bytes of an undo record. Versions 1 to 3 for ever mean what is written here. Version 2 adds to each change where
-//! the row moved; a record without moves is still written in version 1, which older programs read. Version 3 is version 2
-//! with columns that have labels, which these do not know.
+//! The stored format of an undo record. The meaning of versions 1 to 3 never changes.
+//!
+//! Version 2 adds each change's new key. Version 3 adds columns with labels. A record is written in the
+//! lowest version that can express it, so that older proxies can read it.
 
-use super::{Change, DecodeError, Shape, Touched, UndoRecord};
+use super::{Change, DecodeError, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Row};
 
 const PLACES: u8 = 1;
@@ -13,7 +14,7 @@ const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
 /// Smaller bodies are not worth compressing.
 const COMPRESS_FROM: usize = 512;
-/// No branch holds more; a length beyond it is damage, not a request for memory.
+/// No branch is larger, so a greater length is corruption and must not be allocated.
 const BODY_LIMIT: usize = 1 << 30;
 
 pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
@@ -59,7 +60,7 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
     bytes
 }
 
-/// The lowest that can say it.
+/// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
     let mut columns = record.tables.iter().flat_map(|shape| &shape.columns);
     if columns.any(|column| matches!(column.kind, ColumnKind::Labels(_))) {
@@ -74,27 +75,25 @@ pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     if !matches!(version, PLACES | MOVES | LABELS) {
         return Err(DecodeError::Version(version));
     }
-    let header = bytes.get(..HEADER).ok_or(damaged("it is too short"))?;
+    let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
     let length = u32::from_le_bytes([header[2], header[3], header[4], header[5]]) as usize;
     let checksum = u32::from_le_bytes([header[6], header[7], header[8], header[9]]);
     if length > BODY_LIMIT {
-        return Err(damaged("its length is impossible"));
+        return Err(damaged("invalid length"));
     }
     let body = match header[1] {
         PLAIN => bytes[HEADER..].to_vec(),
-        LZ4 => {
-            lz4_flex::decompress(&bytes[HEADER..], length).map_err(|_| damaged("it does not decompress"))?
-        }
-        _ => return Err(damaged("its flags are unknown")),
+        LZ4 => lz4_flex::decompress(&bytes[HEADER..], length).map_err(|_| damaged("decompression failed"))?,
+        _ => return Err(damaged("unknown flags")),
     };
     if body.len() != length || crc32fast::hash(&body) != checksum {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
-    let record = Reader(&body).record(version >= MOVES).ok_or(damaged("its parts do not fit"))?;
-    consistent(&record).then_some(record).ok_or(damaged("its parts contradict one another"))
+    let record = Reader(&body).record(version >= MOVES).ok_or(damaged("malformed body"))?;
+    consistent(&record).then_some(record).ok_or(damaged("inconsistent body"))
 }
 
-/// Every index points at something and every row has its table's columns.
+/// Whether every index is in range and every row has its table's columns.
 fn consistent(record: &UndoRecord) -> bool {
     let fits =
         |row: &Option<Row>, shape: &Shape| row.as_ref().is_none_or(|r| r.0.len() == shape.columns.len());
@@ -162,7 +161,7 @@ impl Reader<'_> {
             })
         })?;
         let rows = self.list(|r| {
-            Some(Touched {
+            Some(RowEntry {
                 table: r.number()?,
                 key: r.list(Self::bytes)?,
                 canonical: r.bytes()?,
@@ -217,7 +216,7 @@ impl Reader<'_> {
 
     fn list<T>(&mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let count = self.number()? as usize;
-        // Every item takes a byte at least: a count beyond that is damage.
+        // Every item takes at least one byte, so a larger count is corruption.
         if count > self.0.len() {
             return None;
         }

@@ -1,6 +1,6 @@
 //! The stored form: round trips, damage, and the golden samples.
 
-use super::{Change, DecodeError, Shape, Touched, UndoRecord};
+use super::{Change, DecodeError, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Row};
 use proptest::prelude::*;
 
@@ -30,10 +30,10 @@ fn record() -> impl Strategy<Value = UndoRecord> {
         let columns: Vec<Column> =
             kinds.into_iter().enumerate().map(|(n, kind)| Column { name: format!("c`{n}é"), kind }).collect();
         let shape = Shape { schema: "s".into(), name: "t".into(), columns, key: vec![0] };
-        let touched = (prop::collection::vec(any::<u8>(), 0..20), row(width)).prop_map(|(key, after)| {
-            Touched { table: 0, canonical: key.clone(), shown: "1".into(), key: vec![key], after }
+        let row_entry = (prop::collection::vec(any::<u8>(), 0..20), row(width)).prop_map(|(key, after)| {
+            RowEntry { table: 0, canonical: key.clone(), shown: "1".into(), key: vec![key], after }
         });
-        prop::collection::vec(touched, 1..6).prop_flat_map(move |rows| {
+        prop::collection::vec(row_entry, 1..6).prop_flat_map(move |rows| {
             let shape = shape.clone();
             let count = rows.len() as u32;
             let change = (0..count, row(width), prop::option::of(0..count)).prop_map(|(row, before, to)| {
@@ -51,7 +51,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(record in record()) {
+    fn records_round_trip(record in record()) {
         prop_assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
     }
 
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn any_cut_is_noticed(record in record(), at: prop::sample::Index) {
+    fn truncation_is_detected(record in record(), at: prop::sample::Index) {
         let bytes = record.encode();
         prop_assert!(UndoRecord::decode(&bytes[..at.index(bytes.len())]).is_err());
     }
@@ -86,7 +86,7 @@ fn golden() -> UndoRecord {
     let image = |note: Option<&[u8]>| Row(vec![Some(b"7".to_vec()), note.map(<[u8]>::to_vec)]);
     UndoRecord {
         tables: vec![Shape { schema: "shop".into(), name: "item".into(), columns, key: vec![0] }],
-        rows: vec![Touched {
+        rows: vec![RowEntry {
             table: 0,
             key: vec![b"7".to_vec()],
             canonical: b"k7".to_vec(),
@@ -123,7 +123,7 @@ fn golden_move() -> UndoRecord {
     let mut record = golden();
     let image = |id: &[u8]| Row(vec![Some(id.to_vec()), None]);
     record.rows[0].after = None;
-    record.rows.push(Touched {
+    record.rows.push(RowEntry {
         table: 0,
         key: vec![b"8".to_vec()],
         canonical: b"k8".to_vec(),
@@ -144,7 +144,7 @@ fn the_golden_sample_of_version_2_is_still_read() {
 /// Stored in databases since version 3, for tables with ENUM or SET columns; this constant never changes either.
 const GOLDEN_V3: &str = "03008d0000007763ddd4010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650d11000000656e756d28276e6577272c276f6c64272901000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e6577010000000000000001020000000101000000370000";
 
-/// A column of row 7 has labels.
+/// Row 7 has a column with labels.
 fn golden_labels() -> UndoRecord {
     let mut record = golden();
     record.tables[0].columns[1].kind = ColumnKind::Labels("enum('new','old')".into());

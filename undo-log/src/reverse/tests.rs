@@ -1,8 +1,8 @@
-//! Rows that moved to other keys go back the same way.
+//! Tests of undo plans, including key changes and forced undos.
 
 use super::{Verdict, as_found, first_images, force, reverse};
 use crate::{
-    record::{Change, Shape, Touched, UndoRecord},
+    record::{Change, RowEntry, Shape, UndoRecord},
     table::{Column, ColumnKind, Key, KeyPart, Row, Table},
 };
 
@@ -29,15 +29,15 @@ fn row(id: u32, v: u32) -> Row {
     Row(vec![Some(id.to_string().into_bytes()), Some(v.to_string().into_bytes())])
 }
 
-/// Places 0, 1, 2 … are the keys 1, 2, 3 ….
+/// Entries 0, 1, 2 … have the keys 1, 2, 3 ….
 fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>) -> UndoRecord {
-    let touched = |(at, after): (usize, Option<Row>)| {
+    let row_entry = |(at, after): (usize, Option<Row>)| {
         let key = (at + 1).to_string();
-        Touched { table: 0, key: vec![key.clone().into_bytes()], canonical: Vec::new(), shown: key, after }
+        RowEntry { table: 0, key: vec![key.clone().into_bytes()], canonical: Vec::new(), shown: key, after }
     };
     UndoRecord {
         tables: vec![Shape::of(&table())],
-        rows: after.into_iter().enumerate().map(touched).collect(),
+        rows: after.into_iter().enumerate().map(row_entry).collect(),
         changes: changes
             .into_iter()
             .map(|(row, before, moved_to)| Change { row, before, moved_to })
@@ -122,7 +122,7 @@ fn a_record_whose_moves_contradict_its_rows_is_damaged() {
     assert!(steps(&record, &left)[0].contains("Damaged"));
 }
 
-/// A table of PostgreSQL, with names that need quotes.
+/// A PostgreSQL table with names that need quotes.
 fn postgres_table() -> Table {
     let column =
         |name: &str, kind: &str| Column { name: name.into(), kind: ColumnKind::Postgres(kind.into()) };
@@ -142,7 +142,7 @@ fn postgres_table() -> Table {
 fn values_of_postgresql_are_parameters() {
     let row = |v: Option<&[u8]>| Row(vec![Some(b"\0\x01".to_vec()), v.map(<[u8]>::to_vec), None]);
     let (was, is) = (row(Some(b"glad")), row(None));
-    let touched = |after: &Option<Row>| Touched {
+    let row_entry = |after: &Option<Row>| RowEntry {
         table: 0,
         key: vec![b"\0\x01".to_vec()],
         canonical: Vec::new(),
@@ -156,7 +156,7 @@ fn values_of_postgresql_are_parameters() {
         let after = after.cloned();
         let record = UndoRecord {
             tables: vec![Shape::of(&postgres_table())],
-            rows: vec![touched(&after)],
+            rows: vec![row_entry(&after)],
             changes: vec![Change { row: 0, before: before.cloned(), moved_to: None }],
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
@@ -190,7 +190,7 @@ fn forced(record: &UndoRecord, current: &[Option<Row>]) -> Vec<String> {
 }
 
 #[test]
-fn a_forced_undo_starts_from_what_stands_there_now() {
+fn a_forced_undo_starts_from_the_current_rows() {
     // 1 was changed twice, 2 deleted, 3 inserted, 4 changed.
     let record = record(
         vec![Some(row(1, 12)), None, Some(row(3, 30)), Some(row(4, 41))],

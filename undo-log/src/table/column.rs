@@ -5,9 +5,9 @@
 pub enum ColumnKind {
     /// Integers, DECIMAL, YEAR: decimal digits.
     Number,
-    /// FLOAT and DOUBLE: the shortest digits that name the double.
+    /// FLOAT and DOUBLE: the shortest digits that round-trip.
     Float,
-    /// BIT: the number behind it. ENUM and SET too, in records of before their labels were kept.
+    /// BIT: its number. Also ENUM and SET, in records before version 3.
     Ordinal,
     /// CHAR: bytes in the column's character set, without the padding.
     Char(String),
@@ -19,30 +19,30 @@ pub enum ColumnKind {
     Temporal,
     /// TIMESTAMP: seconds since 1970, with the fraction.
     Timestamp,
-    /// MySQL's JSON: its text; behind a zero byte when a value in it (a decimal, a date) is of a type that text does
-    /// not keep.
+    /// MySQL's JSON: its text. A leading zero byte marks a value with a type that text loses, such as a
+    /// decimal or a date.
     Json,
     /// Spatial values: SRID and WKB.
     Geometry,
     /// UUID, INET4, INET6: canonical text.
     Name,
-    /// ENUM, SET: the number behind it. The type as the catalogue writes it, labels and all, says what numbers mean.
+    /// ENUM and SET: the number. The full type from the catalog, with its labels, defines the numbers.
     Labels(String),
     /// Any type of PostgreSQL, by its qualified and quoted name: its binary form.
     Postgres(String),
 }
 
 impl ColumnKind {
-    /// Can this value be written back as it was?
+    /// Whether this value can be restored exactly.
     pub fn is_exact(&self, value: &[u8]) -> bool {
         *self != Self::Json || value.first() != Some(&0)
     }
 
-    /// Does a value mean the same in a column of that kind? One of a record is asked about the column as it is now.
+    /// Whether a recorded value of this kind means the same in the column's current kind.
     pub(crate) fn means_the_same_as(&self, now: &Self) -> bool {
         match (self, now) {
             (Self::Ordinal, Self::Labels(_)) => true,
-            // More labels at the end do no harm.
+            // Appended labels do not change existing numbers.
             (Self::Labels(then), Self::Labels(now)) => {
                 let more = then.strip_suffix(')').and_then(|then| now.strip_prefix(then));
                 more.is_some_and(|more| more.starts_with([',', ')']))

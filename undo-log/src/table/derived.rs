@@ -3,55 +3,56 @@
 use super::{Canonical, Captured, ColumnKind};
 use std::sync::Arc;
 
-/// Ends the name of a key of which it cannot be told which values meet: all are one lock, and its bytes only tell when a row's has changed.
+/// The name suffix of a key whose values cannot be compared. They all share one lock, and the bytes only show
+/// whether a row's value changed.
 pub const ANY_VALUE: &str = ", any value";
 
 /// When and how the values of a [`Derived`] are locked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Locked {
-    /// Alone, whenever the row is: of a unique index.
+    /// Exclusively, whenever the row is locked: a unique index.
     WithRow,
-    /// Alone, where they come or go: what foreign keys refer to.
+    /// Exclusively, when a value appears or disappears: a referenced key.
     WhenChanged,
-    /// Shared, in this table, where a row begins or ceases to refer to them.
+    /// Shared, in this parent table, when a row starts or stops referencing a value.
     InParent(Arc<str>),
 }
 
-/// Such a key.
+/// A key on generated columns or expressions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Derived {
     /// Its name.
     pub name: String,
-    /// What becomes of its values.
+    /// How its values are locked.
     pub locked: Locked,
     /// Its columns.
     pub parts: Vec<DerivedPart>,
-    /// PostgreSQL: the value that tells whether it holds a row; without one it holds all.
+    /// PostgreSQL: the name of a partial index's predicate value.
     pub condition: Option<String>,
     /// The stored columns from which its values follow, in lower case.
     pub from: Vec<String>,
-    /// The server sets one of these on its own.
+    /// The server updates one of these automatically.
     pub timed: bool,
 }
 
-/// A column of it.
+/// A part of a [`Derived`] key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DerivedPart {
     /// MySQL: the column's name or an expression, as SQL. PostgreSQL: the column's name, or [`crate::postgres::index_value`].
     pub value: String,
-    /// How it is read; None for an expression of MySQL's.
+    /// Its kind. None for a MySQL expression.
     pub kind: Option<ColumnKind>,
-    /// Only so many first characters (bytes, for binary columns) are in the index.
+    /// The prefix length, in characters (bytes for binary columns).
     pub prefix: Option<u32>,
 }
 
 impl Derived {
-    /// Is it locked as foreign keys are?
+    /// Whether it is locked like a foreign key.
     pub(crate) fn links(&self) -> bool {
         self.locked != Locked::WithRow
     }
 
-    /// A row has this value of it.
+    /// Adds this key's value to a row.
     pub(crate) fn give(&self, row: &mut Captured, value: Option<Canonical>) {
         match &self.locked {
             Locked::WithRow => row.uniques.extend(value),
@@ -62,12 +63,12 @@ impl Derived {
         }
     }
 
-    /// PostgreSQL: the names of the values that make it.
+    /// PostgreSQL: the names of its parts and predicate.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().map(|part| &part.value).chain(&self.condition).map(String::as_str)
     }
 
-    /// May a statement that assigns these columns change its values?
+    /// Whether assigning these columns may change its values.
     pub(crate) fn follows(&self, assigned: &[String]) -> bool {
         self.timed || assigned.iter().any(|name| self.from.contains(&name.to_lowercase()))
     }

@@ -1,5 +1,7 @@
-//! The kind of a statement, from its first words. Nothing here trusts a full parse: reads must pass whatever
-//! they contain, and what is not surely a read or a write we understand is `Unsupported`.
+//! Classifies a statement by its first tokens.
+//!
+//! There is no full parse, because a read must pass whatever it contains. Anything that is not certainly a
+//! read or a known write is `Unsupported`.
 
 use super::control;
 use crate::{
@@ -10,16 +12,16 @@ use crate::{
 };
 use std::ops::Range;
 
-/// What one statement does, as far as transactions are concerned.
+/// A statement's effect on transactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Class {
-    /// Nothing but blanks and comments.
+    /// Only whitespace and comments.
     Empty,
-    /// Cannot write, unless a function it calls does (see [`super::calls`]).
+    /// Cannot write, except through a stored function (see [`super::names_in`]).
     Read,
-    /// INSERT, UPDATE or DELETE: [`super::analyze_write`] reads the rest.
+    /// INSERT, UPDATE or DELETE, to be analyzed by [`super::analyze_write`].
     Write,
-    /// BEGIN or START TRANSACTION: commits what is open.
+    /// BEGIN or START TRANSACTION. Commits any open transaction.
     Begin,
     /// COMMIT.
     Commit(Completion),
@@ -31,15 +33,15 @@ pub enum Class {
     RollbackTo(String),
     /// RELEASE SAVEPOINT name.
     Release(String),
-    /// SET, not touching autocommit; it may change how text is read.
+    /// SET of anything but autocommit. It may change how SQL is lexed.
     Set,
-    /// SET autocommit = on or off; on commits what is open.
+    /// SET autocommit. Turning it on commits any open transaction.
     Autocommit(bool),
-    /// USE: another default schema.
+    /// USE.
     Use,
-    /// One of Atone's own: answered by the proxy.
+    /// A control statement, which the proxy executes.
     Control(Control),
-    /// May write in a way that is not captured; the sentence says what it is.
+    /// May write in a way that cannot be captured.
     Unsupported(Unsupported),
 }
 
@@ -54,7 +56,7 @@ pub enum Completion {
     Release,
 }
 
-/// Cuts a text of several statements at its semicolons; blanks at the ends are not part of a statement.
+/// Splits a multi-statement query at its semicolons, and trims each statement.
 pub fn split(sql: &[u8], mode: SqlMode) -> Result<Vec<Range<usize>>, LexError> {
     let mut statements = Vec::new();
     let mut current: Option<Range<usize>> = None;
@@ -70,7 +72,7 @@ pub fn split(sql: &[u8], mode: SqlMode) -> Result<Vec<Range<usize>>, LexError> {
     Ok(statements)
 }
 
-/// Classifies one statement. `sql` may end in a semicolon; a second statement behind it is unsupported.
+/// Classifies one statement. A trailing semicolon is allowed, a second statement is not.
 pub fn classify(sql: &[u8], mode: SqlMode) -> Class {
     match tokens(sql, mode) {
         Ok(tokens) => classify_tokens(sql, &tokens),
@@ -86,16 +88,16 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
     let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
     let tokens = &all[..end];
     if tokens.iter().any(|t| t.is_punct(sql, b';')) {
-        return unsupported("several statements in one");
+        return unsupported("a multi-statement query");
     }
     if tokens.iter().any(|t| t.conditional) {
         return unsupported("a version comment (/*! … */)");
     }
     let tokens = unwrap_parentheses(sql, tokens);
-    let words = Words { sql, tokens };
+    let words = Tokens { sql, tokens };
     let Some(first) = tokens.first() else { return Class::Empty };
     if first.kind != Kind::Word {
-        return unsupported("a statement that does not begin with a word");
+        return unsupported("a statement that does not begin with a keyword");
     }
     if let Some(control) = control::control(sql, tokens) {
         return control.map_or_else(Class::Unsupported, Class::Control);
@@ -120,7 +122,7 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
         "CALL" => unsupported("CALL of a procedure"),
         "LOAD" => unsupported("LOAD DATA"),
         "EXECUTE" => {
-            unsupported("EXECUTE of a statement prepared in SQL (prepare it with the driver instead)")
+            unsupported("EXECUTE of a statement prepared in SQL (use the driver's prepared statements)")
         }
         "XA" => unsupported("XA"),
         "LOCK" | "UNLOCK" => unsupported("LOCK TABLES, which commits the local transaction,"),
@@ -140,12 +142,12 @@ fn unwrap_parentheses<'t>(sql: &[u8], mut tokens: &'t [Token]) -> &'t [Token] {
     tokens
 }
 
-struct Words<'a> {
+struct Tokens<'a> {
     sql: &'a [u8],
     tokens: &'a [Token],
 }
 
-impl Words<'_> {
+impl Tokens<'_> {
     fn is(&self, at: usize, word: &str) -> bool {
         self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
     }
@@ -154,8 +156,8 @@ impl Words<'_> {
         self.tokens.iter().any(|t| t.is_word(self.sql, word))
     }
 
-    /// The name at a position, unquoted and in lower case, as the server compares savepoints; only letters it surely
-    /// compares as we do (to it, `e` and `é` are one name).
+    /// The savepoint name at a position, unquoted and in lower case. Only ASCII is accepted, because the
+    /// server's collation treats `e` and `é` as equal.
     fn name(&self, at: usize) -> Option<String> {
         let name = super::names::name(self.sql, self.tokens.get(at)?)?;
         let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'$' | b' ' | b'-' | b'.');
@@ -184,14 +186,14 @@ impl Words<'_> {
                     && at > 0
                     && ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.is(at, w)) =>
                 {
-                    return unsupported("a write that begins with WITH");
+                    return unsupported("WITH … INSERT, UPDATE or DELETE");
                 }
                 _ => {}
             }
         }
-        // WITH … (SELECT …) keeps its verb in parentheses.
+        // In `WITH … (SELECT …)` the verb is inside parentheses.
         if ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.has(w)) {
-            return unsupported("a WITH whose verb is not plain");
+            return unsupported("a WITH statement that may write");
         }
         self.read()
     }
@@ -205,7 +207,7 @@ impl Words<'_> {
         match self.tokens.len() {
             1 => Class::Begin,
             2 if self.is(1, "WORK") => Class::Begin,
-            _ => unsupported("BEGIN with more behind it"),
+            _ => unsupported("BEGIN with options, or a BEGIN … END block,"),
         }
     }
 
@@ -216,11 +218,11 @@ impl Words<'_> {
         if self.tokens[2..].iter().all(plain) {
             Class::Begin
         } else {
-            unsupported("START TRANSACTION with unknown words behind it")
+            unsupported("START TRANSACTION with unknown options")
         }
     }
 
-    /// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` behind COMMIT or ROLLBACK.
+    /// `[WORK] [AND [NO] CHAIN] [[NO] RELEASE]` after COMMIT or ROLLBACK.
     fn completion(&self) -> Result<Completion, Unsupported> {
         let mut rest: Vec<String> = self.tokens[1..]
             .iter()
@@ -235,7 +237,7 @@ impl Words<'_> {
             }
             ["AND", "CHAIN"] | ["AND", "CHAIN", "NO", "RELEASE"] => Ok(Completion::Chain),
             ["RELEASE"] | ["AND", "NO", "CHAIN", "RELEASE"] => Ok(Completion::Release),
-            _ => Err(Unsupported::new("COMMIT or ROLLBACK with unknown words behind it")),
+            _ => Err(Unsupported::new("COMMIT or ROLLBACK with unknown options")),
         }
     }
 
@@ -245,7 +247,7 @@ impl Words<'_> {
             let at = to + 1 + usize::from(self.is(to + 1, "SAVEPOINT") && self.tokens.len() > to + 2);
             return match self.name(at) {
                 Some(name) if self.tokens.len() == at + 1 => Class::RollbackTo(name),
-                _ => unsupported("ROLLBACK TO without a plain name"),
+                _ => unsupported("ROLLBACK TO without a simple ASCII savepoint name"),
             };
         }
         self.completion().map_or_else(Class::Unsupported, Class::Rollback)
@@ -254,14 +256,14 @@ impl Words<'_> {
     fn savepoint(&self, at: usize, length: usize) -> Class {
         match self.name(at) {
             Some(name) if self.tokens.len() == length => Class::Savepoint(name),
-            _ => unsupported("SAVEPOINT without a plain name"),
+            _ => unsupported("SAVEPOINT without a simple ASCII savepoint name"),
         }
     }
 
     fn release(&self) -> Class {
         match self.name(2) {
             Some(name) if self.tokens.len() == 3 => Class::Release(name),
-            _ => unsupported("RELEASE SAVEPOINT without a plain name"),
+            _ => unsupported("RELEASE SAVEPOINT without a simple ASCII savepoint name"),
         }
     }
 
@@ -276,31 +278,31 @@ impl Words<'_> {
         if (2..self.tokens.len()).any(|at| {
             behind_comma(at) && (self.is(at, "PASSWORD") || self.is(at, "DEFAULT") && self.is(at + 1, "ROLE"))
         }) {
-            return unsupported("SET of a password or a default role, which commits,");
+            return unsupported("SET PASSWORD or SET DEFAULT ROLE, which commits the local transaction,");
         }
-        if let Some(scope) = (1..self.tokens.len()).find_map(|at| self.servers_own(at)) {
+        if let Some(scope) = (1..self.tokens.len()).find_map(|at| self.global_scope(at)) {
             return unsupported(format!(
-                "SET {scope}, which changes the server for everybody and cannot be undone,"
+                "SET {scope}, which changes a server-wide setting and cannot be undone,"
             ));
         }
         let touches = |t: &Token| {
             let text = String::from_utf8_lossy(t.text(self.sql)).to_ascii_lowercase();
-            // With one sign it is a variable of the user's.
+            // A single `@` marks a user variable.
             let own = text.starts_with('@') && !text.starts_with("@@");
             let text = text.trim_start_matches('@').replace(['`', '"'], "");
             !own && matches!(t.kind, Kind::Word | Kind::Quoted | Kind::Variable)
                 && text.rsplit('.').next().is_some_and(|name| name == "autocommit")
         };
         let Some(at) = self.tokens.iter().position(touches) else { return Class::Set };
-        // Only SET [SESSION] autocommit = value, alone, is understood; `:=` has two signs.
+        // Only `SET [SESSION] autocommit = value` by itself is supported. `:=` is two tokens.
         let rest: Vec<&[u8]> = self.tokens[at + 1..].iter().map(|t| t.text(self.sql)).collect();
         let value = match rest.as_slice() {
             [b"=", value] | [b":", b"=", value] => value.to_ascii_uppercase(),
-            _ => return unsupported("SET of autocommit together with something else"),
+            _ => return unsupported("SET autocommit combined with other assignments"),
         };
         let scope = &self.tokens[1..at];
         if !(scope.is_empty() || (scope.len() == 1 && (self.is(1, "SESSION") || self.is(1, "LOCAL")))) {
-            return unsupported("SET of autocommit together with something else");
+            return unsupported("SET autocommit combined with other assignments");
         }
         match value.as_slice() {
             b"1" | b"ON" | b"TRUE" | b"'ON'" | b"'1'" => Class::Autocommit(true),
@@ -309,8 +311,8 @@ impl Words<'_> {
         }
     }
 
-    /// The scope of what is assigned here, behind SET or a comma, if it is a setting of the server and not the session's.
-    fn servers_own(&self, at: usize) -> Option<&'static str> {
+    /// The scope of the assignment at this position, if it is server-wide.
+    fn global_scope(&self, at: usize) -> Option<&'static str> {
         if at > 1 && !self.tokens[at - 1].is_punct(self.sql, b',') {
             return None;
         }

@@ -1,4 +1,5 @@
-//! May a text of any number of statements, or the body of a procedure, end the local transaction that it runs in? Rather yes.
+//! Detects SQL that may end its local transaction, in a multi-statement query or a procedure body. It
+//! over-approximates.
 //!
 //! Source: MySQL manual, 15.3.3 (statements that cause an implicit commit).
 
@@ -8,7 +9,7 @@ use crate::{
     token::Kind,
 };
 
-/// By its own words, whatever it calls; None when it cannot be read.
+/// Whether the SQL itself may commit, ignoring what it calls. None if it cannot be lexed.
 pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
     let all = tokens(sql, mode).ok()?;
     let text = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(sql))).unwrap_or_default();
@@ -16,7 +17,7 @@ pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
     let commits = |at: usize| match text(at).to_ascii_uppercase().as_str() {
         "COMMIT" | "AUTOCOMMIT" | "@@AUTOCOMMIT" | "EXECUTE" | "`AUTOCOMMIT`" | "XA" | "ALTER" | "RENAME"
         | "GRANT" | "REVOKE" | "OPTIMIZE" | "FLUSH" | "INSTALL" | "UNINSTALL" => true,
-        // What comes behind it commits statement by statement.
+        // After a ROLLBACK, later statements run in autocommit.
         "ROLLBACK" => !is(at + 1 + usize::from(is(at + 1, "WORK")), "TO"),
         "SET" => is(at + 1, "PASSWORD") && is(at + 2, "FOR"),
         "CACHE" | "LOAD" => is(at + 1, "INDEX"),
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_a_local_transaction_is_found_wherever_it_stands() {
+    fn commits_are_found_anywhere() {
         for (sql, commits) in [
             ("BEGIN START TRANSACTION; UPDATE t SET v = 1; END", true),
             ("BEGIN DECLARE EXIT HANDLER FOR SQLEXCEPTION ROLLBACK; END", true),

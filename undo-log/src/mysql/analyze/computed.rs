@@ -1,7 +1,7 @@
-//! Expressions given to key columns: may they be evaluated once more, before the statement, with the same result?
+//! Checks that an expression assigned to a key column can be evaluated in advance with the same result.
 //!
-//! What passes here is not trusted: the proxy looks for the rows at the evaluated keys and counts them. What does not
-//! pass could only fail there, so that it is refused with a better sentence.
+//! Safety does not depend on this check: the proxy looks up the rows at the evaluated keys and counts them.
+//! The check only refuses earlier, with a clearer message.
 
 use super::{
     Value, ValueKind, functions, names,
@@ -13,16 +13,16 @@ use crate::{
     token::{Kind, Token},
 };
 
-/// Deterministic functions that are native in one server or both. A stored function of the same name is looked up
-/// elsewhere, as for every name that is not surely native.
+/// Deterministic functions that are native on at least one server. The proxy checks separately for a stored
+/// function of the same name.
 const PURE: &str =
     "MD5 SHA SHA1 UUID_TO_BIN BIN_TO_UUID IS_UUID NVL NVL2 LENGTHB CHR TO_CHAR NATURAL_SORT_KEY CRC32C";
 
-/// Functions whose text has the collation of what they are given.
+/// Functions whose result keeps the collation of their arguments.
 const BLENDING: &str = "CONCAT CONCAT_WS UPPER LOWER UCASE LCASE TRIM LTRIM RTRIM REPLACE LEFT RIGHT SUBSTRING SUBSTR MID \
     REVERSE REPEAT LPAD RPAD IF IFNULL COALESCE NULLIF";
 
-/// An UPDATE's assignment that leaves the column as it is: `SET id = id`.
+/// Whether an UPDATE assigns a column to itself: `SET id = id`.
 pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> bool {
     let (Some(column), Some(value)) = (write.assigned.get(at), write.values.get(at)) else { return false };
     let sql = sql.as_bytes();
@@ -31,7 +31,7 @@ pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> boo
     let same = |token: &Token| {
         names::name(text, token).is_some_and(|name| name.to_lowercase() == column.to_lowercase())
     };
-    // Perhaps with its table before it.
+    // The column may be qualified.
     let qualified = |token: &[Token]| match token {
         [name, dot] => names::name(text, name).is_some() && dot.is_punct(text, b'.'),
         _ => false,
@@ -43,9 +43,8 @@ pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> boo
     itself && !write.assigned[..at].iter().any(|earlier| earlier.to_lowercase() == column.to_lowercase())
 }
 
-/// Refuses an UPDATE's expression for a key column that cannot be evaluated before the statement. `at` is its place
-/// among the assignments.
-pub fn refuse_uncomputable(sql: &str, mode: SqlMode, write: &Write, at: usize) -> Result<(), Unsupported> {
+/// Refuses an UPDATE's key expression that cannot be evaluated in advance. `at` is the assignment's index.
+pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> Result<(), Unsupported> {
     let (Some(column), Some(value)) = (write.assigned.get(at), write.values.get(at)) else {
         return Err(Unsupported::new("an assignment without a value"));
     };
@@ -59,14 +58,14 @@ pub fn refuse_uncomputable(sql: &str, mode: SqlMode, write: &Write, at: usize) -
     let names = found.iter().filter_map(|t| names::name(text.as_bytes(), t));
     if let Some(name) = names.into_iter().find(|n| earlier.iter().any(|e| same(e, n))) {
         return Err(Unsupported::new(format!(
-            "an UPDATE that assigns its key column {column} from {name}, which it has assigned before,"
+            "an UPDATE that assigns its key column {column} from {name}, which it assigns earlier,"
         )));
     }
     unchanging(sql, mode, value)
         .map_err(|why| Unsupported::new(format!("an UPDATE that assigns its key column {column} from {why}")))
 }
 
-/// Is this value for a column of text surely one in the column's own collation, or one that gives way to it?
+/// Whether a value for a text column certainly has the column's collation, or is coercible to it.
 pub fn keeps_collation(sql: &str, mode: SqlMode, value: &Value, column: &str) -> bool {
     if value.kind != ValueKind::Expression {
         return true;
@@ -86,16 +85,16 @@ pub fn keeps_collation(sql: &str, mode: SqlMode, value: &Value, column: &str) ->
     })
 }
 
-/// Refuses an INSERT's expression for a key column that cannot be evaluated before the statement.
-pub fn refuse_unaskable(sql: &str, mode: SqlMode, value: &Value, column: &str) -> Result<(), Unsupported> {
+/// Refuses an INSERT's key expression that cannot be evaluated in advance.
+pub fn check_insert_key(sql: &str, mode: SqlMode, value: &Value, column: &str) -> Result<(), Unsupported> {
     unchanging(sql, mode, value).map_err(|why| {
         Unsupported::new(format!(
-            "an INSERT that computes its key column {column} from {why} (give a plain value)"
+            "an INSERT that computes its key column {column} from {why} (use a literal or a parameter)"
         ))
     })
 }
 
-/// Says what in the expression may give another value the second time.
+/// Fails with the part of the expression that is not deterministic.
 fn unchanging(sql: &str, mode: SqlMode, value: &Value) -> Result<(), String> {
     let text = sql[value.span.clone()].as_bytes();
     let found = tokens(text, mode).map_err(|e| e.to_string())?;
@@ -107,13 +106,13 @@ fn unchanging(sql: &str, mode: SqlMode, value: &Value) -> Result<(), String> {
         let spelled = String::from_utf8_lossy(token.text(text)).into_owned();
         let followed = |sign: u8, by: usize| found.get(at + by).is_some_and(|t| t.is_punct(text, sign));
         match token.kind {
-            // A user variable is still while nothing in the statement assigns one.
+            // A user variable is stable unless the statement assigns one.
             Kind::Variable if spelled.starts_with("@@") || assigns => return Err(spelled),
             // Without an argument it only reads.
             Kind::Word if token.is_word(text, "LAST_INSERT_ID") && followed(b'(', 1) && followed(b')', 2) => {
             }
             Kind::Word | Kind::Quoted if listed_unstable(&spelled) => {
-                return Err(format!("{}, which may give another value each time,", spelled.to_uppercase()));
+                return Err(format!("{}, which is not deterministic,", spelled.to_uppercase()));
             }
             Kind::Word
             | Kind::Quoted
@@ -125,7 +124,7 @@ fn unchanging(sql: &str, mode: SqlMode, value: &Value) -> Result<(), String> {
         }
     }
     match functions::unknown_call(text, &found, PURE) {
-        Some(name) => Err(format!("{name}(), which may give another value each time,")),
+        Some(name) => Err(format!("{name}(), which is not deterministic,")),
         None => Ok(()),
     }
 }
@@ -158,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn assignments_that_cannot_be_asked_for_are_refused() {
+    fn unpredictable_key_assignments_are_refused() {
         for (set, fine) in [
             ("id = 5", true),
             ("id = id + 1", true),
@@ -183,7 +182,7 @@ mod tests {
             let sql = format!("UPDATE t SET {set}");
             let write = of(&sql);
             let at = write.assigned.iter().position(|a| a == "id").unwrap();
-            let said = refuse_uncomputable(&sql, SqlMode::default(), &write, at);
+            let said = check_update_key(&sql, SqlMode::default(), &write, at);
             assert_eq!(said.is_ok(), fine, "{sql}: {said:?}");
             assert!(said.is_ok() || said.unwrap_err().to_string().contains("key column id"), "{sql}");
         }

@@ -1,7 +1,7 @@
-//! Atone's own SQL: `SELECT atone_begin(…)` and its sisters, and `SET @atone_xid = …`.
+//! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET @atone_xid = …`.
 //!
-//! Only the plain forms are read: one function, alone in a SELECT, with literals or `?` as arguments. Anything
-//! else that names them is refused, so that a mistyped call is never silently nothing.
+//! A function must be alone in its SELECT, with literals or `?` as arguments. Any other use is refused, so
+//! that a mistyped call never passes silently.
 
 use super::names;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     token::{Kind, Token},
 };
 
-/// None: the statement has nothing to do with us.
+/// None if it is not a control statement.
 pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Unsupported>> {
     let ours = |t: &Token| {
         let text = t.text(sql);
@@ -24,12 +24,13 @@ pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Un
     if tokens[0].is_word(sql, "SET") {
         return Some(set(sql, tokens, at));
     }
-    // Reading the variable is an ordinary read; setting it by the way would be a binding that nobody notices.
+    // Reading the variable is an ordinary read. Assigning it elsewhere would look like a join without being
+    // one.
     if tokens[at].kind == Kind::Variable {
         let assigned = |n: usize| tokens.get(n + 1).is_some_and(|t| t.is_punct(sql, b':'));
         let into = tokens.iter().any(|t| t.is_word(sql, "INTO"));
         let anywhere = (0..tokens.len()).any(|n| ours(&tokens[n]) && assigned(n));
-        let what = "a statement that sets @atone_xid, other than SET";
+        let what = "assigning @atone_xid outside a SET statement";
         return (anywhere || into).then(|| Err(Unsupported::control(what)));
     }
     let followed = tokens.get(at + 1).is_some_and(|t| t.is_punct(sql, b'('));

@@ -1,7 +1,7 @@
-//! sqlparser as the second opinion on a write: same verb, same table, same columns, same number of rows.
+//! Cross-checks the analysis of a write with sqlparser: same verb, table, columns and row count.
 //!
-//! It reads a plain re-spelling of our tokens (comments gone, every literal a simple one), so that neither
-//! `sql_mode` nor a string's contents can lead it astray. Its rendering and its spans are never used.
+//! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
+//! nor a string's contents can mislead it. Its rendering and spans are never used.
 
 use super::write::{Verb, Write};
 use crate::{
@@ -20,9 +20,9 @@ use sqlparser::{
 
 pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), Unsupported> {
     let statements = read(sql, tokens)
-        .map_err(|e| Unsupported::new(format!("a statement the parser cannot read ({e})")))?;
+        .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?;
     let [statement] = statements.as_slice() else {
-        return Err(Unsupported::new("several statements in one"));
+        return Err(Unsupported::new("a multi-statement query"));
     };
     let agreed = match (write.verb, statement) {
         (Verb::Insert, Statement::Insert(insert)) => same_insert(insert, write),
@@ -30,7 +30,7 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
         (Verb::Delete, Statement::Delete(delete)) => same_delete(delete, write),
         _ => None,
     };
-    agreed.ok_or_else(|| Unsupported::new("a statement that two readers understand differently"))
+    agreed.ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
 }
 
 pub(super) fn read(sql: &str, tokens: &[Token]) -> Result<Vec<Statement>, ParserError> {
@@ -50,9 +50,9 @@ fn respell(sql: &str, tokens: &[Token]) -> String {
         last_end = token.end;
         let text = &sql[token.span()];
         match token.kind {
-            // It does not know this NOT, and only names are taken from what it reads.
+            // sqlparser does not know `!`. Only names are compared, so any unary operator will do.
             Kind::Punct if text == "!" && !sql[token.end..].starts_with('=') => plain.push('-'),
-            // Nor this operator: there it is a function only.
+            // sqlparser knows MOD only as a function.
             Kind::Word
                 if text.eq_ignore_ascii_case("MOD")
                     && !stands(at + 1, b'(')
@@ -73,12 +73,12 @@ fn respell(sql: &str, tokens: &[Token]) -> String {
     plain
 }
 
-/// The last part and the one before it; longer names are not of one table in one schema.
+/// Compares schema and table name. A name with more parts never matches.
 fn same_name(name: &ObjectName, write: &Write) -> Option<()> {
     let parts: Option<Vec<&str>> = name.0.iter().map(|p| p.as_ident().map(|i| i.value.as_str())).collect();
     let ours: Vec<&str> =
         write.table.schema.iter().map(String::as_str).chain([write.table.name.as_str()]).collect();
-    // sqlparser keeps doubled quotes in identifiers as they stand.
+    // sqlparser leaves doubled quotes in identifiers unchanged.
     let parts: Vec<String> = parts?.iter().map(|p| p.replace("``", "`")).collect();
     let ours: Vec<String> = ours.iter().map(|p| p.replace("``", "`")).collect();
     (parts == ours).then_some(())
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_told_apart() {
+    fn value_kinds_are_distinguished() {
         let write = read("INSERT INTO t(a,b,c,d,e,f) VALUES (-1, 'x', ?, NULL, DEFAULT, 1+?), (1,?,3,4,5,6)")
             .unwrap();
         let kinds: Vec<_> = write.rows.rows[0].iter().map(|v| v.kind).collect();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_cannot_lead_the_second_reader_astray() {
+    fn strings_cannot_mislead_the_cross_check() {
         let mode = SqlMode { ansi_quotes: true, no_backslash_escapes: true };
         let write = analyze_write(br#"UPDATE "t" SET a='\' WHERE b='x'"#, mode).unwrap();
         assert_eq!(write.table.name, "t");

@@ -1,4 +1,4 @@
-//! Which tables a statement empties, takes away, or gives another shape.
+//! Finds the tables that a DDL statement truncates, drops, renames or alters.
 
 use super::{TableName, names::name};
 use crate::{
@@ -6,20 +6,20 @@ use crate::{
     token::Token,
 };
 
-/// What becomes unusable to those who know it as it was.
+/// The objects whose pending undo records a DDL statement would invalidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// These tables, or what else is under these names.
+    /// These tables, or other objects with these names.
     Tables(Vec<TableName>),
-    /// All of a schema.
+    /// A whole schema.
     Schema(String),
 }
 
-/// What a statement takes; None for one that takes nothing, or is not understood. An index that only makes reads faster takes
-/// nothing.
+/// The objects that a statement invalidates. None if there are none, as for a non-unique index, or if it is
+/// not recognized.
 pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     let all = tokens(sql, mode).ok()?;
-    let mut words = Words { sql, rest: all.as_slice() };
+    let mut words = Tokens { sql, rest: all.as_slice() };
     if words.takes("TRUNCATE") {
         words.takes("TABLE");
         return Some(Taken::Tables(vec![words.table()?]));
@@ -62,7 +62,7 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
         if words.takes("UNIQUE") && words.takes("INDEX") {
             return words.on_table();
         }
-        // Behind DEFINER = …; an undo would fire it.
+        // TRIGGER may follow a DEFINER clause. An undo would fire the new trigger.
         if words.rest.iter().take(DEFINER).any(|token| token.is_word(sql, "TRIGGER")) {
             return words.on_table();
         }
@@ -70,15 +70,15 @@ pub fn taken(sql: &[u8], mode: SqlMode) -> Option<Taken> {
     None
 }
 
-/// Tokens between CREATE and TRIGGER, at most.
+/// The maximum number of tokens between CREATE and TRIGGER.
 const DEFINER: usize = 9;
 
-struct Words<'a> {
+struct Tokens<'a> {
     sql: &'a [u8],
     rest: &'a [Token],
 }
 
-impl Words<'_> {
+impl Tokens<'_> {
     fn is(&self, word: &str) -> bool {
         self.rest.first().is_some_and(|token| token.is_word(self.sql, word))
     }
@@ -113,7 +113,7 @@ impl Words<'_> {
         name(self.sql, first)
     }
 
-    /// Goes behind the next sign of this kind.
+    /// Skips past the next occurrence of this punctuation.
     fn behind(&mut self, sign: u8) -> bool {
         let at = self.rest.iter().position(|token| token.is_punct(self.sql, sign));
         self.rest = at.map_or(&[], |at| &self.rest[at + 1..]);
@@ -162,13 +162,13 @@ impl Words<'_> {
         if self.takes("TABLE") { self.table() } else { None }
     }
 
-    /// ANALYZE, CHECK, OPTIMIZE or REPAIR PARTITION, which answer with rows and keep them.
+    /// ANALYZE, CHECK, OPTIMIZE or REPAIR PARTITION, which return a result set and change no rows.
     fn only_tends_partitions(&self) -> bool {
         ["ANALYZE", "CHECK", "OPTIMIZE", "REPAIR"].iter().any(|word| self.is(word))
             && self.rest.get(1).is_some_and(|token| token.is_word(self.sql, "PARTITION"))
     }
 
-    /// Nothing but one more index that is not unique, or when indexes are kept up to date.
+    /// Only adds a non-unique index, or is ENABLE or DISABLE KEYS.
     fn only_about_indexes(&self) -> bool {
         let [first, second, rest @ ..] = self.rest else { return false };
         let is = |token: &Token, word| token.is_word(self.sql, word);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_taken_by_what_does_not_leave_their_rows_as_they_are() {
+    fn ddl_that_changes_rows_reports_its_tables() {
         for (sql, tables) in [
             ("TRUNCATE t", "t"),
             ("truncate table s.`a``b`", "s.a`b"),

@@ -1,5 +1,7 @@
-//! What a statement names: the proxy asks the catalogue whether one of the names is a stored function, which may
-//! write, or a view that calls one. Nothing here guesses what is native: servers differ, and a quoted name never is.
+//! Collects the names in a statement, so that the proxy can check the catalog for stored functions and for
+//! views that call them.
+//!
+//! Only well-known functions are treated as native: servers differ, and a quoted name is never native.
 
 use super::names;
 use crate::{
@@ -10,15 +12,15 @@ use crate::{
 /// The names in a statement, in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Those that stand before a parenthesis and are not surely native.
+    /// Names before a parenthesis that are not certainly native.
     pub called: Vec<String>,
-    /// Those that stand before a dot: schemas, tables, packages.
+    /// Names before a dot: schemas, tables and packages.
     pub qualifiers: Vec<String>,
     /// All of them.
     pub all: Vec<String>,
 }
 
-/// The names in a text of one or more statements; None when some cannot be read.
+/// The names in one or more statements. None if any cannot be read.
 pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     let tokens = tokens(sql, mode).ok()?;
     let mut found = Names::default();
@@ -33,8 +35,8 @@ pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
         let next = tokens.get(at + 1);
         let qualified = at > 0 && tokens[at - 1].is_punct(sql, b'.');
         if next.is_some_and(|t| t.is_punct(sql, b'(')) {
-            // A native function is native only when it is written plainly: quoted, qualified or with a blank behind
-            // it the name may be a stored one.
+            // A name is native only if written plainly. Quoted, qualified or followed by a space, it may be a
+            // stored function.
             let plain = token.kind == Kind::Word && !qualified;
             let adjacent = next.is_some_and(|t| t.start == token.end);
             if !(plain && (listed(RESERVED, &name) || adjacent && listed(BUILTIN, &name))) {
@@ -48,7 +50,7 @@ pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     Some(found)
 }
 
-/// Does it call anything that is not a common native function? Then it may give another answer the next time.
+/// Whether it calls anything but common native functions, and so may not be deterministic.
 pub(super) fn calls_unknown(sql: &[u8], tokens: &[Token]) -> bool {
     unknown_call(sql, tokens, "").is_some()
 }
@@ -67,7 +69,7 @@ pub(super) fn listed(list: &str, name: &str) -> bool {
     list.split_ascii_whitespace().any(|word| word.eq_ignore_ascii_case(name))
 }
 
-/// Reserved words that may stand before a parenthesis: none can name a stored function.
+/// Reserved words that may precede a parenthesis. None can name a stored function.
 const RESERVED: &str = "ALL AND AS BETWEEN BY CASE COLUMNS CROSS DISTINCT DIV ELSE EXISTS FROM GROUP HAVING IN INNER \
     INSERT INTO INTERVAL IS JOIN KEY LEFT LIKE LIMIT MOD NOT ON OR ORDER OVER PARTITION PRIMARY REGEXP REPLACE RIGHT \
     RLIKE SELECT SET STRAIGHT_JOIN THEN UNION UNIQUE UPDATE USE USING VALUES WHEN WHERE WITH XOR CHAR CHARACTER \

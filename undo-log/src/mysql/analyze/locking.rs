@@ -1,5 +1,5 @@
-//! Reads that lock rows: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. Where the text shows which tables are locked
-//! and how their rows are found, the keys of these rows can be asked for first.
+//! Analysis of locking reads: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. If the SQL shows which
+//! tables are locked and how rows are selected, their keys can be queried first.
 
 use super::{
     functions::{listed, unknown_call},
@@ -12,14 +12,14 @@ use crate::{
 };
 use std::{borrow::Cow, ops::Range};
 
-/// Does a read lock rows?
+/// Whether a read locks rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Locks {
-    /// No.
+    /// It locks none.
     None,
-    /// Yes, and it is not sure which.
+    /// It locks rows that cannot be determined.
     Unclear,
-    /// Yes, those of these tables.
+    /// It locks rows of these tables.
     Of(Locking),
 }
 
@@ -30,63 +30,64 @@ pub struct Locking {
     pub tables: Vec<Locked>,
     /// FOR UPDATE.
     pub exclusive: bool,
-    /// SKIP LOCKED: the next time it may find others.
+    /// SKIP LOCKED: a second run may find other rows.
     pub skips: bool,
-    /// Which rows it finds hangs on what it does not lock: the time, or a subquery.
+    /// Its rows depend on something that it does not lock: the time, or a subquery.
     pub drifts: bool,
     /// Neither NOWAIT nor SKIP LOCKED.
     pub waits: bool,
-    /// It gives one row per row of its tables, or per match of a join.
+    /// It returns one row per table row or join match, with no aggregation.
     pub plain: bool,
-    /// Only of one table.
+    /// It reads one table.
     pub single: bool,
-    /// It may join a row to none.
+    /// It has an outer join.
     pub outer: bool,
-    /// A join that finds its rows again only by the keys of all tables together; it locks them all.
+    /// A join whose rows can be found again only by the keys of all tables together. It locks all of them.
     pub by_matches: bool,
-    /// Where FROM stands.
+    /// The offset of FROM.
     pub from: usize,
-    /// Where WHERE stands, or would.
+    /// The offset of WHERE, or of where it would be.
     pub condition: usize,
-    /// What follows WHERE.
+    /// The WHERE condition.
     pub filter: Option<Range<usize>>,
     /// ORDER BY.
     pub order: Option<Range<usize>>,
     /// LIMIT, or MariaDB's FETCH FIRST, with their OFFSET.
     pub limit: Option<Range<usize>>,
-    /// FOR UPDATE, and what goes with it.
+    /// The locking clause with its options.
     pub clause: Range<usize>,
-    /// Where the parameters stand.
+    /// The offsets of the parameters.
     pub params: Vec<usize>,
 }
 
 impl Locking {
-    /// May it find other rows when it is run again, although nobody has changed any? Then it must be told which to give.
+    /// Whether a second run may find other rows even if none changed. It must then be restricted to the
+    /// locked keys.
     pub fn varies(&self) -> bool {
         self.skips || self.drifts || self.limit.is_some()
     }
 }
 
-/// A table of which rows are locked.
+/// A table whose rows are locked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Locked {
-    /// Which one.
+    /// Its name.
     pub name: TableName,
-    /// What its columns are qualified by.
+    /// The name or alias that qualifies its columns.
     pub reference: Range<usize>,
-    /// Its index hint, or where one would stand.
+    /// Its index hint, or an empty range where one would be.
     pub hint: Range<usize>,
-    /// What follows the ON of the LEFT JOIN that brings it.
+    /// The ON condition of its LEFT JOIN.
     pub on: Option<Range<usize>>,
 }
 
-/// Words that stand between two tables of FROM.
+/// Keywords between two tables of FROM.
 const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "CROSS", "NATURAL", "OUTER", "STRAIGHT_JOIN"];
-/// Words behind FROM's tables.
+/// Keywords that end the FROM clause.
 const ENDS: [&str; 8] = ["WHERE", "ORDER", "LIMIT", "FETCH", "FOR", "LOCK", "GROUP", "HAVING"];
-/// Words before an index hint.
+/// Keywords that begin an index hint.
 const HINTS: [&str; 3] = ["USE", "FORCE", "IGNORE"];
-/// What makes a read something else than one row per row found.
+/// Keywords that break the one-to-one mapping between rows found and rows returned.
 const OTHER: [&str; 12] = [
     "UNION",
     "EXCEPT",
@@ -104,13 +105,13 @@ const OTHER: [&str; 12] = [
 const AGGREGATES: &str = "COUNT SUM MIN MAX AVG GROUP_CONCAT BIT_AND BIT_OR BIT_XOR STD STDDEV STDDEV_POP STDDEV_SAMP VAR_POP \
     VAR_SAMP VARIANCE JSON_ARRAYAGG JSON_OBJECTAGG ANY_VALUE DISTINCT DISTINCTROW";
 
-/// Reads the text of one statement.
+/// Analyzes one statement.
 pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
     let Ok(mut all) = tokens(sql, mode) else { return Locks::Unclear };
     while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
         all.pop();
     }
-    let words = Words { sql, tokens: &all };
+    let words = Tokens { sql, tokens: &all };
     let clauses: Vec<usize> = (0..all.len()).filter(|at| words.is_clause(*at)).collect();
     match clauses.as_slice() {
         [] => Locks::None,
@@ -121,12 +122,12 @@ pub fn locks(sql: &[u8], mode: SqlMode) -> Locks {
     }
 }
 
-struct Words<'a> {
+struct Tokens<'a> {
     sql: &'a [u8],
     tokens: &'a [Token],
 }
 
-impl Words<'_> {
+impl Tokens<'_> {
     fn is(&self, at: usize, word: &str) -> bool {
         self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
     }
@@ -161,7 +162,7 @@ impl Words<'_> {
         let from = top("FROM")?;
         let (order, offset) = (top("ORDER"), top("OFFSET"));
         let limit = top("LIMIT").or_else(|| top("FETCH").map(|fetch| offset.unwrap_or(fetch)));
-        // On MySQL it may be a name, and on MariaDB stand alone.
+        // OFFSET may be an identifier on MySQL, and may appear without LIMIT on MariaDB.
         if offset.is_some_and(|offset| offset < from || limit.is_none_or(|limit| offset < limit)) {
             return None;
         }
@@ -171,7 +172,7 @@ impl Words<'_> {
         if condition <= from || filter.is_some_and(|at| at + 1 >= end_of_from) {
             return None;
         }
-        // A subquery locks nothing, and in the WHERE gives nothing either.
+        // A subquery locks nothing. It is allowed only in WHERE, where it adds no columns.
         let selects = |part: Range<usize>| part.filter(|at| self.is(*at, "SELECT")).count();
         let subqueries = selects(condition..end_of_from);
         if selects(1..self.tokens.len()) != subqueries {
@@ -194,20 +195,21 @@ impl Words<'_> {
         let outer = joins("LEFT") || joins("RIGHT");
         let single = items.len() == 1;
         if let Some(limit) = limit {
-            // Of an outer join by a common name, that name is of either side, as the read's list has it.
+            // In an outer join with NATURAL or USING, a common column's side depends on the select list.
             let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
-            // Which rows come first must not hang on what the read computes.
+            // The order must not depend on what the select list computes.
             if !self.orders_by_columns(list, order, limit, bare) {
                 return None;
             }
         }
-        // What a join has passed over cannot be left out the second time by the keys of each table: other matches have them too.
+        // Per-table keys cannot exclude the join rows that an offset skipped, because other matches share
+        // those keys.
         let passes =
             offset.is_some() || limit.is_some_and(|limit| (limit..clause).any(|at| self.is_punct(at, b',')));
-        // Who skips the row that is joined finds none there; the second time its ON must see to that.
+        // A skipped row of a LEFT JOIN yields NULLs. The second run must reproduce that through its ON.
         let lefts = (from..condition).filter(|at| is_join(*at, "LEFT")).count();
-        let told_by_on = lefts == items.iter().filter(|item| item.on.is_some()).count();
-        if skips && (joins("RIGHT") || !told_by_on && tables != items[..1]) {
+        let has_plain_on = lefts == items.iter().filter(|item| item.on.is_some()).count();
+        if skips && (joins("RIGHT") || !has_plain_on && tables != items[..1]) {
             return None;
         }
         let by_matches = passes && !single || skips && tables.iter().any(|table| table.on.is_some());
@@ -246,7 +248,7 @@ impl Words<'_> {
         token.kind == Kind::Word && listed(AGGREGATES, &self.word(token))
     }
 
-    /// May it find other rows when it is run twice in a row, and not for the time or a subquery alone?
+    /// Whether two runs may find different rows, for a reason other than the time or a subquery.
     fn unstable(&self) -> bool {
         let unstable = |t: &Token| match t.kind {
             Kind::Variable => true,
@@ -257,7 +259,7 @@ impl Words<'_> {
         self.tokens[1..].iter().any(unstable) || unknown_call(self.sql, self.tokens, "INDEX").is_some()
     }
 
-    /// What the clause locks: which tables, whether FOR UPDATE, and where it goes on.
+    /// Parses the locking clause: its tables, whether it is FOR UPDATE, and the next token's index.
     fn clause(&self, at: usize, items: &[Locked]) -> Option<(Vec<Locked>, bool, usize)> {
         if self.is(at, "LOCK") {
             return self.is(at + 3, "MODE").then(|| (items.to_vec(), false, at + 4));
@@ -282,15 +284,16 @@ impl Words<'_> {
         }
     }
 
-    /// ORDER BY takes nothing from what the read computes, by name or by number; columns without their table only if they may be `bare`.
+    /// Whether ORDER BY uses only table columns, not select-list aliases or positions. Unqualified columns
+    /// need `bare`.
     fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize, bare: bool) -> bool {
         let Some(order) = order else { return true };
-        // None: the server may take it for another name than we do.
+        // None if the server may compare the name differently.
         let spelt = |t: &Token| {
             let name = names::name(self.sql, t)?;
             name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_').then(|| name.to_ascii_lowercase())
         };
-        // A string is named as it reads, even without AS.
+        // A string is its own column name, even without AS.
         let may_name = |at: usize| match list[at].kind {
             Kind::String => true,
             Kind::Word | Kind::Quoted => {
@@ -324,7 +327,7 @@ impl Words<'_> {
         named
     }
 
-    /// How many parentheses are open before each token.
+    /// The parenthesis depth before each token.
     fn depths(&self) -> Vec<i32> {
         let mut depth = 0;
         let step = |token: &Token| {
@@ -339,7 +342,7 @@ impl Words<'_> {
         self.tokens.iter().map(step).collect()
     }
 
-    /// The tables between FROM and `end`. None where there is anything but plain tables.
+    /// The tables between FROM and `end`. None unless all are plain tables.
     fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<Locked>> {
         let (mut items, mut left) = (Vec::new(), false);
         let free = |at: usize| at >= end || self.any(at, &JOINS) || self.any(at, &ENDS);
@@ -375,7 +378,7 @@ impl Words<'_> {
                     at += 1;
                 }
             }
-            // A second one is of a join around this.
+            // A second ON belongs to an enclosing join.
             let own = |at: usize| depths[at] > 0 || !self.any(at, &["ON", "USING"]);
             let on = (left && self.is(begins, "ON") && at > begins + 1 && (begins + 1..at).all(own))
                 .then(|| self.tokens[begins + 1].start..self.tokens[at - 1].end);

@@ -1,8 +1,8 @@
-//! Names as the text spells them.
+//! Identifiers and table names.
 
 use crate::token::{Kind, Token};
 
-/// A table as the statement names it; the catalogue decides which one it is.
+/// A table as the statement names it. The catalog resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TableName {
     /// The schema, when written.
@@ -20,7 +20,7 @@ impl std::fmt::Display for TableName {
     }
 }
 
-/// The name a token spells, quotes removed; None when the token is not a name or not UTF-8.
+/// A token's identifier, unquoted. None if it is not an identifier or not UTF-8.
 pub(super) fn name(sql: &[u8], token: &Token) -> Option<String> {
     let text = std::str::from_utf8(token.text(sql)).ok()?;
     match token.kind {

@@ -1,7 +1,7 @@
-//! Which columns must have which value in every row that an UPDATE or DELETE meets: `WHERE id = 5 AND …`.
+//! Finds the columns that a WHERE clause pins to one value: `WHERE id = 5 AND …`.
 //!
-//! Only the plainest form is seen, a column, a sign and a value between two ANDs; everything else pins nothing. What is
-//! made of it, and whether the column names a row, is the caller's.
+//! Only `column = value` between top-level ANDs counts. The caller decides whether those columns identify a
+//! row.
 
 use super::{
     names,
@@ -9,10 +9,10 @@ use super::{
 };
 use crate::token::{Kind, Token};
 
-/// Words behind which an AND, or a column and its value, is part of something else.
+/// Keywords after which an AND or an equality may belong to another construct.
 const OTHERWISE: [&str; 7] = ["OR", "XOR", "BETWEEN", "CASE", "ORDER", "LIMIT", "RETURNING"];
 
-/// The columns, as written, and their values. `tail` begins with WHERE; so many parameters stand before it.
+/// The pinned columns, as written, and their values. `tail` begins with WHERE.
 pub(super) fn pinned(sql: &[u8], tail: &[Token], params_before: usize) -> Vec<(String, Value)> {
     let [first, condition @ ..] = tail else { return Vec::new() };
     if !first.is_word(sql, "WHERE") || !only_ands(sql, condition) {
@@ -31,7 +31,7 @@ pub(super) fn pinned(sql: &[u8], tail: &[Token], params_before: usize) -> Vec<(S
     found
 }
 
-/// Is it conditions that must all hold, as far as one can see outside parentheses?
+/// Whether the condition is a conjunction at its top level.
 fn only_ands(sql: &[u8], condition: &[Token]) -> bool {
     let mut depth = 0_i32;
     condition.iter().all(|token| {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_row_must_have_is_seen() {
+    fn equalities_pin_columns() {
         for (condition, pinned) in [
             ("id = ?", &["id Param(1) ?"][..]),
             ("a.`id` = 5 AND w > ? AND v = ? -- end", &["id Number 5", "v Param(2) ?"]),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_otherwise_pins_nothing() {
+    fn other_conditions_pin_nothing() {
         for condition in [
             "id = 5 OR v = 1",
             "id = 5 AND v = 1 OR v = 2",

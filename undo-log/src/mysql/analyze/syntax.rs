@@ -1,10 +1,10 @@
-//! Telling what may be no statement at all from what is only not understood.
+//! Distinguishes possible syntax errors from valid but unsupported statements.
 
 use super::cross_check;
 use crate::mysql::sql::{SqlMode, tokens};
 
-/// May a statement that is not understood be none to the server either?
-pub fn may_be_wrong(sql: &[u8], mode: SqlMode) -> bool {
+/// Whether the server may also reject this unsupported statement as a syntax error.
+pub fn may_be_syntax_error(sql: &[u8], mode: SqlMode) -> bool {
     let (Ok(text), Ok(tokens)) = (std::str::from_utf8(sql), tokens(sql, mode)) else { return true };
     let Some(first) = tokens.first() else { return false };
     let verb = text[first.span()].to_ascii_uppercase();
@@ -15,7 +15,7 @@ pub fn may_be_wrong(sql: &[u8], mode: SqlMode) -> bool {
     }
 }
 
-/// How other statements begin.
+/// The first keywords of other valid statements.
 const STATEMENTS: [&str; 65] = [
     "ALTER",
     "ANALYZE",
@@ -86,15 +86,15 @@ const STATEMENTS: [&str; 65] = [
 
 #[cfg(test)]
 mod tests {
-    use super::may_be_wrong;
+    use super::may_be_syntax_error;
     use crate::mysql::sql::SqlMode;
 
     #[test]
-    fn only_what_cannot_be_read_may_be_wrong() {
+    fn only_unparsable_statements_may_be_syntax_errors() {
         for sql in
             ["SELEC 1", "SELECT 'open", "INSERT INTO t VALUES", "UPDATE t SET v = 1 WHERE id = 1 WHERE"]
         {
-            assert!(may_be_wrong(sql.as_bytes(), SqlMode::default()), "{sql}");
+            assert!(may_be_syntax_error(sql.as_bytes(), SqlMode::default()), "{sql}");
         }
         for sql in [
             "DROP TABLE t",
@@ -104,7 +104,7 @@ mod tests {
             "",
             "GET DIAGNOSTICS @n = NUMBER",
         ] {
-            assert!(!may_be_wrong(sql.as_bytes(), SqlMode::default()), "{sql}");
+            assert!(!may_be_syntax_error(sql.as_bytes(), SqlMode::default()), "{sql}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE, as the plain INSERT of the same rows and what happens to those in their way.
+//! Splits REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE into a plain INSERT and an action on conflicting
+//! rows.
 
 use super::names::name;
 use crate::{
@@ -6,20 +7,21 @@ use crate::{
     token::{Kind, Token},
 };
 
-/// Such a statement.
+/// An analyzed upsert.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upsert {
-    /// The INSERT, to be analysed as any other; it is never run.
+    /// The plain INSERT. It is analyzed, but never run.
     pub insert: Vec<u8>,
-    /// So many of the statement's parameters are in it.
+    /// The number of parameters in `insert`.
     pub params: usize,
-    /// Rows in the way are deleted.
+    /// Conflicting rows are deleted.
     pub replaces: bool,
-    /// The columns that they may get other values in, in lower case; and is that the value which was to be inserted?
+    /// The columns assigned on conflict, in lower case, and whether each gets the value that was to be
+    /// inserted.
     pub assigned: Vec<(String, bool)>,
 }
 
-/// None: it is another statement, or several.
+/// None if it is not a single upsert.
 pub fn upsert(sql: &[u8], mode: SqlMode) -> Option<Upsert> {
     let mut all = tokens(sql, mode).ok()?;
     all.pop_if(|last| last.is_punct(sql, b';'));
@@ -31,7 +33,7 @@ pub fn upsert(sql: &[u8], mode: SqlMode) -> Option<Upsert> {
     if !one || !(replaces || is(0, "INSERT") && (ignores || on.is_some())) {
         return None;
     }
-    // MySQL's name for the new row.
+    // MySQL's alias for the new row.
     let alias = on.filter(|on| is(on - 2, "AS")).and_then(|on| name(sql, &all[on - 1]));
     let end = on.map_or(all.len(), |on| if alias.is_some() { on - 2 } else { on });
     let rows = all.get(1 + usize::from(ignores)..end)?;
@@ -69,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_insert_and_what_is_assigned() {
+    fn upserts_split_into_insert_and_assignments() {
         let of = |sql: &str| upsert(sql.as_bytes(), SqlMode::default());
         let sql = "INSERT IGNORE t VALUES (?, 1) AS n ON DUPLICATE KEY UPDATE a = a, id = LAST_INSERT_ID(id), \
             t.`B` = VALUES(b), c = n.c, d = IF(?, 1, 2), e = VALUES(e) + 1, f = n.c;";

@@ -1,12 +1,12 @@
-//! INSERT, UPDATE and DELETE of one table: our own reading of the tokens.
+//! Analysis of a single-table INSERT, UPDATE or DELETE.
 //!
-//! It finds the names (which [`super::cross_check`] must confirm) and the byte positions of the parts that are
-//! spliced into image queries. Modifiers that change what a statement does (IGNORE, QUICK, PARTITION …) are
-//! refused here, before any parser can take them for a table's name.
+//! It finds the names, which [`super::cross_check`] must confirm, and the byte ranges for image queries.
+//! Modifiers (IGNORE, QUICK, PARTITION …) are refused here, before a parser can mistake them for a table
+//! name.
 
 use super::{
     cross_check,
-    forbidden::{refuse_locks_beside, refuse_session_counters},
+    forbidden::{refuse_locking_subquery, refuse_session_counters},
     names::{self, TableName},
     pinned::pinned,
 };
@@ -17,7 +17,7 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Which of the three.
+/// The kind of write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
     /// INSERT … VALUES or INSERT … SET.
@@ -28,35 +28,35 @@ pub enum Verb {
     Delete,
 }
 
-/// A write we understand. Positions are byte offsets into the statement's text.
+/// An analyzed write. Positions are byte offsets into the statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
-    /// What it does.
+    /// The kind of write.
     pub verb: Verb,
-    /// To which table.
+    /// The target table.
     pub table: TableName,
     /// The table and its alias, as written: the FROM of an image query.
     pub target: Range<usize>,
     /// UPDATE: the columns assigned, as written.
     pub assigned: Vec<String>,
-    /// UPDATE: what is assigned to them.
+    /// UPDATE: the assigned values.
     pub values: Vec<Value>,
-    /// UPDATE, DELETE: from WHERE, ORDER BY or LIMIT to the end; None when every row is meant.
+    /// UPDATE, DELETE: from WHERE, ORDER BY or LIMIT to the end. None if there is no such clause.
     pub tail: Option<Range<usize>>,
-    /// UPDATE, DELETE: the ORDER BY within the tail, without a LIMIT behind it.
+    /// UPDATE, DELETE: the ORDER BY clause, without LIMIT.
     pub order: Option<Range<usize>>,
     /// UPDATE, DELETE: where its LIMIT begins.
     pub limit: Option<usize>,
-    /// The tail picks the same rows when it is evaluated twice in a row: no LIMIT, subquery, variable or
-    /// function that changes. Otherwise the statement must be run on the keys of the captured rows.
+    /// The tail selects the same rows twice in a row: it has no LIMIT, subquery, variable or volatile
+    /// function. Otherwise the statement must be run on the keys of the captured rows.
     pub stable: bool,
-    /// UPDATE, DELETE: columns that have this value in every row that is met.
+    /// UPDATE, DELETE: columns that have this value in every matching row.
     pub pinned: Vec<(String, Value)>,
-    /// INSERT: what is inserted.
+    /// INSERT: the rows.
     pub rows: Rows,
-    /// INSERT: with RETURNING, so that MariaDB answers with rows.
+    /// INSERT: it has MariaDB's RETURNING, so the reply is a result set.
     pub returning: bool,
-    /// Where the parameters (`?`) stand, in order.
+    /// The offsets of the parameters, in order.
     pub params: Vec<usize>,
 }
 
@@ -77,11 +77,11 @@ pub type Row = Vec<Value>;
 pub struct Value {
     /// Its text.
     pub span: Range<usize>,
-    /// What it is.
+    /// Its kind.
     pub kind: ValueKind,
 }
 
-/// What kind of expression a value is; only the simple ones may stand for a key column.
+/// The kind of a value's expression. Only simple ones can be used directly as a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueKind {
     /// A number, perhaps signed.
@@ -98,7 +98,7 @@ pub enum ValueKind {
     Expression,
 }
 
-/// Reads a statement that [`super::classify`] called a write.
+/// Analyzes a statement that [`super::classify`] classified as a write.
 pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     let text =
         std::str::from_utf8(sql).map_err(|_| Unsupported::new("a statement that is not valid UTF-8"))?;
@@ -112,11 +112,11 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     refuse_session_counters(sql, &all)?;
     let says = |words: &[u8]| sql.windows(words.len()).any(|w| w.eq_ignore_ascii_case(words));
     if says(b"/*+") && says(b"SET_VAR") {
-        // It would not hold for our questions.
-        return Err(Unsupported::new("a write with SET_VAR in a hint"));
+        // The hint would not apply to the image queries.
+        return Err(Unsupported::new("a write with a SET_VAR optimizer hint"));
     }
     cross_check::confirm(text, &all, &write)?;
-    refuse_locks_beside(sql, &all, &write)?;
+    refuse_locking_subquery(sql, &all, &write)?;
     Ok(write)
 }
 
@@ -174,7 +174,7 @@ impl Reader<'_> {
         match verb {
             Verb::Insert => self.take("INTO"),
             Verb::Delete if !self.take("FROM") => {
-                return Err(Unsupported::new("a DELETE from several tables"));
+                return Err(Unsupported::new("a multi-table DELETE"));
             }
             Verb::Update | Verb::Delete => true,
         };
@@ -230,15 +230,16 @@ impl Reader<'_> {
         Ok(TableName { schema: Some(first), name })
     }
 
-    /// `[AS] alias`, up to one of the words that may follow; the target ends behind it.
+    /// `[AS] alias`, up to one of `followers`. The target ends after it.
     fn alias(&mut self, write: &mut Write, start: usize, followers: &[&str]) -> Result<(), Unsupported> {
         if self.take("AS") || !(self.at == self.tokens.len() || followers.iter().any(|w| self.is(w))) {
             let rest = self.rest();
-            self.name().ok_or_else(|| Unsupported::new(format!("a write to several tables, at '{rest}'")))?;
+            self.name()
+                .ok_or_else(|| Unsupported::new(format!("a multi-table UPDATE or DELETE, at '{rest}'")))?;
         }
         if !(self.at == self.tokens.len() || followers.iter().any(|w| self.is(w))) {
             return Err(Unsupported::new(format!(
-                "a write to several tables or with an unknown clause, at '{}'",
+                "a multi-table UPDATE or DELETE, or an unknown clause, at '{}'",
                 self.rest()
             )));
         }
@@ -282,7 +283,7 @@ impl Reader<'_> {
         if self.take_punct(b'=') { Ok(column) } else { Err(wrong(self)) }
     }
 
-    /// Steps over an expression: to a comma or one of the words, outside parentheses.
+    /// Skips an expression, up to a comma or one of these keywords outside parentheses.
     fn skip_expression(&mut self, until: &[&str]) {
         let mut depth = 0_i32;
         while let Some(token) = self.tokens.get(self.at) {
@@ -319,7 +320,7 @@ impl Reader<'_> {
                 b"(" => depth += 1,
                 b")" => depth -= 1,
                 _ if depth != 0 => {}
-                _ if self.is("RETURNING") => return Err(Unsupported::new("RETURNING in a DELETE")),
+                _ if self.is("RETURNING") => return Err(Unsupported::new("DELETE … RETURNING")),
                 _ if self.is("ORDER") => order = Some(token.start),
                 _ if self.is("LIMIT") => limit = Some(token.start),
                 _ => {}
@@ -350,7 +351,7 @@ impl Reader<'_> {
         }
         if !(self.take("VALUES") || self.take("VALUE")) {
             return Err(Unsupported::new(format!(
-                "an INSERT that is not INSERT … VALUES, at '{}'",
+                "INSERT … SELECT, or another INSERT without VALUES, at '{}'",
                 self.rest()
             )));
         }
@@ -367,15 +368,21 @@ impl Reader<'_> {
     fn end_of_insert(&self, write: &mut Write) -> Result<(), Unsupported> {
         write.returning = self.is("RETURNING");
         match self.at == self.tokens.len() || write.returning {
-            // It may lock rows, and give them.
+            // A subquery there could lock rows and return them.
             true if self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, "SELECT")) => {
                 Err(Unsupported::new("INSERT … RETURNING of a subquery"))
             }
             true => Ok(()),
-            false if self.is("ON") => Err(Unsupported::new("INSERT … ON DUPLICATE KEY UPDATE")),
-            false => {
-                Err(Unsupported::new(format!("an INSERT with more behind its values, at '{}'", self.rest())))
+            false
+                if self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, "DUPLICATE"))
+                    || self.is("ON") =>
+            {
+                Err(Unsupported::new("INSERT … ON DUPLICATE KEY UPDATE"))
             }
+            false => Err(Unsupported::new(format!(
+                "an INSERT with an unknown clause after VALUES, at '{}'",
+                self.rest()
+            ))),
         }
     }
 
@@ -403,8 +410,7 @@ impl Reader<'_> {
         self.at += 1;
         let mut columns = Vec::new();
         while !self.take_punct(b')') {
-            let wrong =
-                Unsupported::new(format!("a column list with something else in it, at '{}'", self.rest()));
+            let wrong = Unsupported::new(format!("a malformed column list, at '{}'", self.rest()));
             let mut name = self.name().ok_or_else(|| wrong.clone())?;
             while self.take_punct(b'.') {
                 name = self.name().ok_or_else(|| wrong.clone())?;
@@ -437,7 +443,7 @@ impl Reader<'_> {
                 return Ok(row);
             }
             if !self.take_punct(b',') {
-                return Err(Unsupported::new("an INSERT whose values do not end"));
+                return Err(Unsupported::new("an INSERT with an unterminated VALUES list"));
             }
         }
     }
@@ -468,16 +474,16 @@ impl Reader<'_> {
 
 const UNSTABLE: &str = "SELECT RAND UUID UUID_SHORT LAST_INSERT_ID SLEEP GET_LOCK RELEASE_LOCK BENCHMARK NEXTVAL NEXT \
     LASTVAL SETVAL RANDOM_BYTES TABLE";
-/// So do those that tell the time, and do nothing else.
+/// Functions that are unstable only because they return the time.
 const CLOCKS: &str = "NOW SYSDATE CURDATE CURTIME CURRENT_DATE CURRENT_TIME CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP \
     UTC_DATE UTC_TIME UTC_TIMESTAMP UNIX_TIMESTAMP";
 
-/// Is this word one of those that make an expression give another value the second time?
+/// Whether this keyword or function makes an expression non-deterministic.
 pub(super) fn listed_unstable(word: &str) -> bool {
     is_clock(word) || UNSTABLE.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
 }
 
-/// Does it tell the time?
+/// Whether this function returns the time.
 pub(super) fn is_clock(word: &str) -> bool {
     CLOCKS.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
 }

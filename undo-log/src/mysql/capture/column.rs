@@ -1,7 +1,8 @@
-//! One column's exact form: the expression that reads it and the literal that writes it back.
+//! Lossless access to a column: the expression that reads it and the literal that writes it back.
 //!
-//! Why not the plain column: the server converts TIMESTAMP to the session's time zone (an hour a year is
-//! ambiguous), strings to the session's character set, and prints FLOAT with six digits.
+//! Selecting the column directly loses information. The server converts TIMESTAMP to the session's time zone
+//! (ambiguous for an hour a year), converts strings to the session's character set, and prints FLOAT with six
+//! digits.
 
 use crate::{
     mysql::sql::{hex, identifier, quoted},
@@ -9,8 +10,8 @@ use crate::{
 };
 
 impl ColumnKind {
-    /// From the catalogue's `DATA_TYPE`, `CHARACTER_SET_NAME` and `COLUMN_TYPE`; None for a type that is not known to be
-    /// exact.
+    /// From the catalog's `DATA_TYPE`, `CHARACTER_SET_NAME` and `COLUMN_TYPE`. None for a type that cannot be
+    /// captured exactly.
     pub fn of(data_type: &str, charset: Option<&str>, full_type: &str) -> Option<Self> {
         let charset = || charset.map(str::to_owned);
         Some(match data_type.to_ascii_lowercase().as_str() {
@@ -36,7 +37,7 @@ impl ColumnKind {
         self.expression_of(identifier(column))
     }
 
-    /// The same of a column as it is written.
+    /// Like [`Self::expression`], for an SQL expression in place of the column.
     pub(super) fn expression_of(&self, c: String) -> String {
         match self {
             Self::Number | Self::Temporal | Self::Text(_) => format!("CAST({c} AS BINARY)"),
@@ -56,8 +57,8 @@ impl ColumnKind {
         }
     }
 
-    /// The expression that tells what an expression gives to such a column, if the conversion is followed. The
-    /// newlines are for comments.
+    /// The image form of an expression assigned to such a column, if the conversion is modelled. The newlines
+    /// end trailing comments.
     pub(super) fn computed(&self, expression: &str) -> Option<String> {
         Some(match self {
             Self::Number | Self::Temporal | Self::Binary => format!("CAST((\n{expression}\n) AS BINARY)"),
@@ -76,8 +77,8 @@ impl ColumnKind {
         })
     }
 
-    /// The literal that stores exactly this value again, in a session at UTC without strict mode. None when the
-    /// bytes are not of this kind: a damaged record, never a value the server gave.
+    /// The literal that stores exactly this value, in a UTC session without strict mode. None if the bytes
+    /// are invalid, which means a damaged record.
     pub fn literal(&self, value: &[u8]) -> Option<String> {
         let ascii = || std::str::from_utf8(value).ok();
         match self {
@@ -86,7 +87,7 @@ impl ColumnKind {
             }
             Self::Float => {
                 let text = ascii().filter(|t| is_number(t))?;
-                // With an exponent it is a double from the start, and keeps the sign of a zero.
+                // An exponent makes it a double literal, which keeps the sign of zero.
                 Some(if text.contains(['e', 'E']) { text.to_owned() } else { format!("{text}e0") })
             }
             Self::Char(charset) | Self::Text(charset) => Some(format!("_{charset} {}", hex(value))),
@@ -97,7 +98,7 @@ impl ColumnKind {
                 let zero = text.bytes().all(|b| matches!(b, b'0' | b'.'));
                 Some(if zero { "'0000-00-00 00:00:00'".to_owned() } else { format!("FROM_UNIXTIME({text})") })
             }
-            // Binary values travel as parameters.
+            // PostgreSQL values are sent as parameters.
             Self::Postgres(_) => None,
             Self::Json if !self.is_exact(value) => None,
             Self::Json => Some(format!("CONVERT({} USING utf8mb4)", hex(value))),
@@ -118,7 +119,7 @@ pub(super) fn is_number(text: &str) -> bool {
 }
 
 impl Storage {
-    /// What converts a value as it is converted when it is stored, as the type of a CAST. None where there is no such type.
+    /// The CAST type that converts a value as storing it would, if there is one.
     pub(super) fn cast(self) -> Option<String> {
         Some(match self {
             Self::Plain | Self::Year | Self::Padded => return None,
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_refuse_what_the_server_never_gave() {
+    fn literals_reject_invalid_values() {
         let number = ColumnKind::Number;
         assert_eq!(number.literal(b"-12.50").as_deref(), Some("-12.50"));
         for wrong in [&b""[..], b"1;DROP", b"1e", b"e5", b"--1", b"1.2.3", b"1 OR 1", b"\xff"] {
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_keep_what_is_easily_lost() {
+    fn literals_are_lossless() {
         assert_eq!(ColumnKind::Float.literal(b"-0").as_deref(), Some("-0e0"));
         assert_eq!(ColumnKind::Float.literal(b"1e-45").as_deref(), Some("1e-45"));
         assert_eq!(ColumnKind::Timestamp.literal(b"0.000000").as_deref(), Some("'0000-00-00 00:00:00'"));

@@ -1,10 +1,10 @@
-//! Unique indexes and foreign keys with more than stored columns in them: generated ones, or expressions. No image has their values, since
-//! they follow from the others; they are asked for beside it, for the locks.
+//! Lock keys for unique indexes and foreign keys on generated columns or expressions. Images omit these
+//! values, so they are selected next to the image.
 
 use super::key::push_part;
 use crate::table::{Canonical, ColumnKind, Derived, DerivedPart};
 
-/// The expression by whose bytes values are equal exactly when strings are equal to the server.
+/// An expression whose bytes are equal exactly when the server considers the strings equal.
 pub(super) fn weight(name: &str, prefix: Option<u32>) -> String {
     let value = prefix.map_or(name.to_owned(), |n| format!("LEFT({name}, {n})"));
     // Collations with PAD SPACE ignore trailing blanks, but their weights do not.
@@ -13,7 +13,7 @@ pub(super) fn weight(name: &str, prefix: Option<u32>) -> String {
 }
 
 impl Derived {
-    /// What is asked for: each column as it is compared, and all of them as people write them.
+    /// The expressions to select: each part in comparable form, then all parts as display text.
     pub(super) fn expressions(&self) -> Vec<String> {
         let compared = |part: &DerivedPart| {
             let value = part.value.clone();
@@ -21,7 +21,7 @@ impl Derived {
                 (Some(ColumnKind::Char(_) | ColumnKind::Text(_)), prefix) => weight(&value, prefix),
                 (Some(kind), Some(bytes)) => format!("LEFT({}, {bytes})", kind.expression_of(value)),
                 (Some(kind), None) => kind.expression_of(value),
-                // A number has no weight, and nothing else of which the character set is `binary` needs one.
+                // Numbers and other values with the `binary` character set need no weight.
                 (None, _) => format!(
                     "IF(CHARSET({value}) = 'binary', CAST({value} AS BINARY), {})",
                     weight(&value, None)
@@ -41,7 +41,7 @@ impl Derived {
         self.parts.iter().map(compared).chain([shown]).collect()
     }
 
-    /// Its value from the answers; None when a NULL is in it, or they are too few.
+    /// The key value from the selected columns. None if it contains a NULL or columns are missing.
     pub(super) fn canonical<'w>(
         &self,
         answers: &mut impl Iterator<Item = &'w Option<Vec<u8>>>,
@@ -53,7 +53,7 @@ impl Derived {
                 continue;
             };
             match &part.kind {
-                // At the other end there may be a stored column.
+                // The other side of the foreign key may be a stored column.
                 Some(kind) if self.links() => push_part(&mut bytes, kind, value, true),
                 _ => {
                     bytes.extend((value.len() as u32).to_be_bytes());
@@ -72,7 +72,7 @@ mod tests {
     use crate::table::Locked;
 
     #[test]
-    fn a_value_is_made_of_all_its_columns_or_there_is_none() {
+    fn a_key_with_a_null_column_has_no_value() {
         let part = |value: &str, kind| DerivedPart { value: value.into(), kind: Some(kind), prefix: None };
         let parts = vec![part("`live`", ColumnKind::Text("utf8mb4".into())), part("`n`", ColumnKind::Number)];
         let (name, from) = ("live".into(), vec!["email".into()]);

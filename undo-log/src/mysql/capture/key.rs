@@ -1,4 +1,4 @@
-//! Keys: their canonical form for locks, and the literals that find a row by what an INSERT wrote.
+//! Keys: their canonical form for locks, and the literals that find an inserted row.
 
 use super::{column::is_number, derived::weight};
 use crate::{
@@ -9,13 +9,13 @@ use crate::{
 
 const SHOWN_LIMIT: usize = 120;
 
-/// Strings are compared by weight, which the server computes; an expression per such column of a key. Behind them what is asked
-/// of keys with generated columns.
+/// The extra expressions of an image query: the server's collation weight of each string key column, then the
+/// derived keys.
 pub(super) fn weight_expressions(table: &Table) -> Vec<String> {
     weight_expressions_of(table, &|column| identifier(&table.columns[column].name))
 }
 
-/// The same of what stands for each column.
+/// Like [`weight_expressions`], with an SQL expression in place of each column.
 pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
     let mut expressions = Vec::new();
     for part in table.keys().flat_map(|k| &k.parts) {
@@ -28,8 +28,8 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
     expressions
 }
 
-/// A row with its canonical keys, given the weights in the order of [`weight_expressions`]. A key with a NULL in
-/// it has none: NULLs are never equal.
+/// Adds the canonical keys to a row, given weights in the order of [`weight_expressions`]. A key that
+/// contains a NULL is omitted, because NULLs are never equal.
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Vec<u8>>]) -> Option<Captured> {
     let weights = &mut weights.iter();
     let key = canonical(table, &table.key, &row, weights, false);
@@ -73,11 +73,11 @@ fn canonical<'w>(
     complete.then(|| Canonical { index: key.name.clone(), bytes, shown: cut(shown.join(", ")) })
 }
 
-/// Adds a column to the bytes of a key, which may be compared `across` a foreign key.
+/// Appends a column to a key's bytes. `across` means that it is compared across a foreign key.
 pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8], across: bool) {
     // -0 and 0 are one key.
     let compared = if *kind == ColumnKind::Float && compared == b"-0" { b"0" } else { compared };
-    // Labels are compared by their numbers, as before these were told apart from others.
+    // ENUM and SET keep the `Ordinal` code, so that their lock keys match those of older versions.
     let code = if let ColumnKind::Labels(_) = kind { ColumnKind::Ordinal.code() } else { kind.code() };
     // The two columns of a foreign key may be CHAR and VARCHAR, and one of them ZEROFILL.
     let (code, compared) = match (across, kind) {
@@ -90,7 +90,7 @@ pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8],
     bytes.extend(compared);
 }
 
-/// What people read of a key's value.
+/// Truncates a key for display.
 pub(super) fn cut(mut shown: String) -> String {
     if let Some((cut, _)) = shown.char_indices().nth(SHOWN_LIMIT) {
         shown.truncate(cut);
@@ -99,21 +99,21 @@ pub(super) fn cut(mut shown: String) -> String {
     shown
 }
 
-/// A number without zeros in front.
+/// Strips leading zeros.
 fn without_zeros(digits: &[u8]) -> &[u8] {
     let zeros = digits.iter().take_while(|b| **b == b'0').count();
     let counts = |at: usize| digits.get(at).is_some_and(u8::is_ascii_digit);
     &digits[if counts(zeros) { zeros } else { zeros.saturating_sub(1) }..]
 }
 
-/// The canonical key of the row whose key columns are integers with these digits: what was written is what is stored,
-/// unless the server warned. None where that is not sure.
+/// The canonical key of a row with these integer key values, which are stored as written unless the server
+/// warned. None if that is not certain.
 pub fn key_of_numbers(table: &Table, digits: &[String]) -> Option<Canonical> {
     let row = row_of_numbers(table, digits)?;
     canonical(table, &table.key, &row, &mut std::iter::empty(), false)
 }
 
-/// What others refer to in the same row, if it is all in its key. None where it is not.
+/// The referenced values of the same row. None unless they are all part of its key.
 pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Canonical>> {
     let row = row_of_numbers(table, digits).filter(|_| !table.derived.iter().any(Derived::links))?;
     let known = |key: &Key| key.parts.iter().all(|part| row.0[part.column].is_some());
@@ -168,15 +168,15 @@ pub enum KeyValue {
     Number(String),
     /// A string.
     String {
-        /// A literal of it that can stand in SQL as it is.
+        /// Its SQL literal.
         literal: String,
         /// Its content, where that is plain text.
         text: Option<String>,
     },
 }
 
-/// The literal that finds the row in which `value` was stored into a column of this kind. What the server would
-/// convert in ways we do not follow is unsupported; a wrong guess would anyway find too few rows, never wrong ones.
+/// The literal that finds the row in which `value` was stored in a column of this kind. Conversions that are
+/// not modelled are refused. A wrong guess would find too few rows, never wrong ones.
 pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<String, Unsupported> {
     use ColumnKind::{
         Binary, Char, Float, Geometry, Json, Labels, Name, Number, Ordinal, Postgres, Temporal, Text,
@@ -196,7 +196,7 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
         (Binary, KeyValue::Number(text)) => {
             (text.starts_with(['x', 'X']) || text.starts_with("0x")).then(|| text.clone())
         }
-        // A CHAR is read without its trailing blanks, which some collations tell apart.
+        // CHAR drops trailing spaces, which some collations treat as significant.
         (Char(_), KeyValue::String { literal, text }) => Some(match text {
             Some(text) if !text.ends_with(' ') => literal.clone(),
             _ => format!("TRIM(TRAILING ' ' FROM {literal})"),
@@ -209,10 +209,11 @@ pub fn key_literal(column: &str, kind: &ColumnKind, value: &KeyValue) -> Result<
     literal.ok_or_else(|| Unsupported::new(format!("this kind of value for the key column {column}")))
 }
 
-/// The literal of a value that at most one row can have in a column of a unique key, whatever else is asked of it: one that is
-/// compared as the index compares. A number is not with a string, nor is a string that the column's character set may not have.
+/// A literal that matches at most one row in a unique column, because it is compared as the index compares.
+/// That excludes a number for a string column, and a string that the column's character set may not
+/// represent.
 pub fn naming_literal(kind: &ColumnKind, storage: Storage, value: &KeyValue) -> Option<String> {
-    /// So many digits are exact where a string and a number are compared as doubles.
+    /// The digits that stay exact when a string and a number are compared as doubles.
     const EXACT: usize = 15;
     let integer = |text: &String| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match (kind, value) {

@@ -1,8 +1,8 @@
-//! An UPDATE of key columns: where each row goes, asked before the statement and checked after it.
+//! UPDATE of key columns: predicts each row's new key before the statement, and verifies it afterwards.
 //!
-//! Nothing rests on how the server evaluates the assignment. Before the statement no other row is at the new keys;
-//! after it there is a row at each of them, as many as were written. So these are the rows written, whichever went
-//! where.
+//! This does not depend on how the server evaluates the assignment. Before the statement no other row has one
+//! of the new keys. Afterwards each has a row, and their number equals the rows written. So these are the
+//! written rows, however they are paired.
 
 use crate::table::{Captured, ColumnKind, Row, Table};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -23,7 +23,7 @@ pub enum NewPart {
 pub struct KeyChange {
     /// Per part of the key.
     pub parts: Vec<NewPart>,
-    /// What the image query asks for besides the image.
+    /// Extra expressions for the image query.
     pub expressions: Vec<String>,
     /// All assigned values are literals or parameters that find a row only if they are what it stores.
     pub plain: bool,
@@ -35,7 +35,7 @@ pub struct KeyChange {
 pub type Computed = Vec<Option<Vec<u8>>>;
 
 impl KeyChange {
-    /// The key of this row is surely the same afterwards.
+    /// Whether this row's key is certainly unchanged.
     pub fn keeps(&self, table: &Table, row: &Row, computed: &Computed) -> bool {
         self.plain && self.values(table, row, computed).is_some_and(|new| new == old(table, row))
     }
@@ -53,8 +53,8 @@ impl KeyChange {
         self.parts.iter().zip(&table.key.parts).map(part).collect()
     }
 
-    /// Which row went where, in an order in which each place is free when its row comes: `None` when the rows found
-    /// at the new keys cannot be the rows that were captured.
+    /// Pairs old and new rows, ordered so that each key is free when its row moves there. None if the rows at
+    /// the new keys cannot be the captured rows.
     pub fn pair(
         &self,
         table: &Table,
@@ -84,7 +84,7 @@ impl KeyChange {
                 None => rest.push(row),
             }
         }
-        // Values that are stored in another spelling (5 as 5.00): told by the columns that were not assigned.
+        // Values stored in a different form (5 as 5.00) are paired by their unassigned columns.
         let mut others: BTreeMap<Vec<Option<Vec<u8>>>, Vec<Captured>> = BTreeMap::new();
         for row in unread.into_iter().flatten() {
             others.entry(self.elsewhere(table, &row)).or_default().push(row);
@@ -96,7 +96,7 @@ impl KeyChange {
         in_order(pairs)
     }
 
-    /// The values of the new key; an empty one stands for a literal.
+    /// The values of the new key. An empty one stands for a literal.
     fn values<'v>(&self, table: &Table, row: &'v Row, computed: &'v Computed) -> Option<Vec<&'v [u8]>> {
         let part = |(part, key): (&NewPart, &crate::table::KeyPart)| match part {
             NewPart::Kept => row.0[key.column].as_deref(),
@@ -115,7 +115,7 @@ impl KeyChange {
         spelled.collect()
     }
 
-    /// The columns that the statement leaves alone; times may have changed by themselves.
+    /// The unassigned columns, except temporal ones, which may update automatically.
     fn elsewhere(&self, table: &Table, row: &Captured) -> Vec<Option<Vec<u8>>> {
         let timed =
             |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);
@@ -128,7 +128,7 @@ fn old<'r>(table: &Table, row: &'r Row) -> Vec<&'r [u8]> {
     table.key_values(row)
 }
 
-/// One spelling of values that are written in several.
+/// Normalizes values that have several text forms.
 fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(value);
     let fraction = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
@@ -142,8 +142,8 @@ fn plain(kind: &ColumnKind, value: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Orders moves so that a place is left before another row comes there. None when rows changed places, which a
-/// server that checks keys row by row cannot do.
+/// Orders moves so that each key is vacated before it is reused. None for a cycle, which a server that checks
+/// keys row by row cannot produce.
 fn in_order(pairs: Vec<(Captured, Captured)>) -> Option<Vec<(Captured, Captured)>> {
     let from: HashMap<Vec<u8>, usize> =
         pairs.iter().enumerate().map(|(at, pair)| (pair.0.key.bytes.clone(), at)).collect();

@@ -1,4 +1,5 @@
-//! The queries that stand in for a locking read: one for the keys of its rows, and the read itself on these rows.
+//! The two queries that replace a locking read: one for the keys of its rows, and the read restricted to
+//! those rows.
 
 use super::{
     key,
@@ -14,33 +15,34 @@ use std::{fmt::Write as _, ops::Range};
 pub struct LockingRead<'a> {
     /// Its text.
     pub sql: &'a str,
-    /// What that says.
+    /// Its analysis.
     pub locking: &'a Locking,
     /// A literal for each of its parameters.
     pub params: &'a [String],
-    /// Those that it locks, with only the columns of their keys, in the order of [`Locking::tables`].
+    /// The locked tables with only their key columns, in the order of [`Locking::tables`].
     pub tables: Vec<&'a Table>,
 }
 
-/// How many columns the keys of each table take in [`LockingRead::keys`].
+/// The number of columns that a table takes in [`LockingRead::keys`].
 pub fn widths_of_keys(table: &Table) -> usize {
     table.columns.len() + key::weight_expressions(table).len()
 }
 
 impl LockingRead<'_> {
-    /// The keys of the rows that it locks, a row of them per row of its own; in the same order if it has a LIMIT. The rows in
-    /// `passed`, which has a list for each table or none at all, are as if they were not there. None when a key's value is damaged.
+    /// The query for the keys of the locked rows, one per result row, and in the same order if there is a
+    /// LIMIT. It excludes the rows in `passed`, which is empty or has one list per table. None if a key value
+    /// is damaged.
     pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
         let list = self
             .tables
             .iter()
             .enumerate()
             .flat_map(|(at, table)| image_of(table, &|column| self.column(at, column)));
-        // Named, so that ORDER BY cannot take a column of one table for that of another.
+        // Aliases keep ORDER BY from confusing the columns of different tables.
         let list: Vec<String> = list.enumerate().map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
         for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
-            // For NOT IN the server might choose another index, and lock all that it finds there.
+            // With NOT IN the server might choose another index, and lock every row that it scans.
             let others = format!("({}) IS NOT TRUE", self.one_of(at, rows.iter().copied())?);
             match &self.locking.tables[at].on {
                 Some(on) => edits.push(self.joined_if(on, &others)),
@@ -56,24 +58,24 @@ impl LockingRead<'_> {
         ))
     }
 
-    /// The read again, on no other rows than were locked. `found` has for each row of the answer its row of each table, if it has
-    /// one. None when a key's value is damaged.
+    /// The read, restricted to the locked rows. `found` has each result row's row of each table, if any. None
+    /// if a key value is damaged.
     ///
-    /// Where the keys tell the rows of the answer, they say all. Another join keeps its WHERE and its LIMIT, which tell which of
-    /// these rows belong together.
+    /// If the keys determine the result, they replace the condition. Other joins keep their WHERE and LIMIT,
+    /// which decide which rows belong together.
     pub fn on_rows(&self, found: &[Vec<Option<&Captured>>]) -> Option<String> {
         let locking = self.locking;
         let told = locking.single || locking.by_matches;
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter().filter(|_| !told)));
         for (at, locked) in locking.tables.iter().enumerate() {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
-            // By an index that a hint has chosen the server would look at all rows, and lock them.
+            // With the hinted index the server would scan and lock all rows.
             if !locked.hint.is_empty() {
                 let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
                 edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
             }
             match locked.on.as_ref().filter(|_| locking.skips) {
-                // Who has passed over the row that is joined found none there, and must find none again.
+                // A skipped row of a LEFT JOIN yielded NULLs, and must do so again.
                 Some(on) => edits.push(self.joined_if(on, &one_of)),
                 None if locking.outer => conditions.push(format!("{one_of} OR {}", self.none(at)?)),
                 None => conditions.push(one_of),
@@ -87,7 +89,7 @@ impl LockingRead<'_> {
         Some(self.text(0, edits, &conditions, behind))
     }
 
-    /// Its text from `start` on, with parts of its FROM replaced, and with this WHERE.
+    /// The SQL from `start` on, with edits in its FROM and with these conditions as its WHERE.
     fn text<'r>(
         &self,
         start: usize,
@@ -135,19 +137,20 @@ impl LockingRead<'_> {
         self.qualifier(at) + &identifier(&self.tables[at].columns[column].name)
     }
 
-    /// The row of a table is one of these.
+    /// The condition that a table's row is one of these.
     fn one_of<'r>(&self, at: usize, rows: impl Iterator<Item = &'r Captured>) -> Option<String> {
         let table = self.tables[at];
         let keys: Option<Vec<_>> = rows.map(|c| literals(table, &table.key_values(&c.row))).collect();
         Some(condition_by(table, &table.key, &self.qualifier(at), &keys?))
     }
 
-    /// An outer join has found none. IS NULL would find a zero date too, and with sql_auto_is_null the row that was inserted last.
+    /// The condition that an outer join found no row. IS NULL would also match a zero date and, with
+    /// sql_auto_is_null, the last inserted row.
     fn none(&self, at: usize) -> Option<String> {
         Some(format!("{} <=> NULL", self.column(at, self.tables[at].key.parts.first()?.column)))
     }
 
-    /// The row of the answer is made of these.
+    /// The condition that a result row consists of these rows.
     fn matched(&self, rows: &[Option<&Captured>]) -> Option<String> {
         let each = rows.iter().enumerate().map(|(at, row)| match row {
             Some(row) => self.one_of(at, std::iter::once(*row)),

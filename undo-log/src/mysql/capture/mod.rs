@@ -1,7 +1,7 @@
-//! How rows are read so that nothing of them is lost, and what their lock keys are.
+//! Image queries and lock keys.
 //!
-//! An image is read in the text protocol through expressions that turn every stored value into exact bytes,
-//! whatever the session's time zone, character set or float format (see [`ColumnKind`]).
+//! Images are read over the text protocol, through expressions that turn each stored value into exact bytes,
+//! independent of the session's time zone, character set and float format (see [`crate::table::ColumnKind`]).
 
 mod column;
 mod derived;
@@ -18,5 +18,5 @@ pub use locking_read::{LockingRead, widths_of_keys};
 pub use predicted::{foreseen, proof};
 pub use query::{
     computed, decode, generated_keys, hold_rows, image_by, image_of_inserts, image_of_rows, image_of_write,
-    keys_of, look_at_rows, on_captured_rows,
+    image_without_lock, keys_of, on_captured_rows,
 };

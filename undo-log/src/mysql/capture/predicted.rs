@@ -1,21 +1,22 @@
-//! What an UPDATE will give to the keys of its rows, asked before it, and the proof behind it that it has.
+//! Predicts the key values that an UPDATE will write, and verifies them afterwards.
 //!
-//! The one is a guess: servers convert what they store in many ways. The other is exact, and what is not proved is read.
+//! The prediction is a guess, because servers convert stored values in many ways. The proof is exact, and
+//! rows that fail it are read.
 
 use super::query::{condition, image_of, literals, splice};
 use crate::{
     mysql::{
-        analyze::{ValueKind, Write, assigns_itself, keeps_collation, refuse_uncomputable},
+        analyze::{ValueKind, Write, assigns_itself, check_update_key, keeps_collation},
         sql::{SqlMode, hex, identifier},
     },
     table::{ColumnKind, Storage, Table},
 };
 
-/// Rows that one statement proves: it compares each with all of them.
+/// Rows per proof statement. Its cost is quadratic.
 const ROWS_PER_PROOF: usize = 50;
 
-/// An image of each row as an UPDATE that leaves its key alone will have changed it, in expressions over the row before. None where they
-/// might fail, do something, or tell something else than is stored.
+/// Expressions over the old row that predict its after image, for an UPDATE that keeps the row key. None if
+/// they might fail, have side effects or differ from what is stored.
 pub fn foreseen(
     table: &Table,
     sql: &str,
@@ -31,7 +32,7 @@ pub fn foreseen(
         let Some(column) = table.column(name).filter(|_| !assigns_itself(sql, mode, write, at)) else {
             continue;
         };
-        refuse_uncomputable(sql, mode, write, at).ok()?;
+        check_update_key(sql, mode, write, at).ok()?;
         let kind = &table.columns[column].kind;
         let text = matches!(kind, ColumnKind::Char(_) | ColumnKind::Text(_));
         if value.kind == ValueKind::Default || text && !keeps_collation(sql, mode, value, name) {
@@ -42,25 +43,25 @@ pub fn foreseen(
         spelled[column] = match (storage.cast(), kind) {
             (Some(target), _) => format!("CAST((\n{value}\n) AS {target})"),
             (None, ColumnKind::Labels(full_type)) => number_of_label(&value, full_type)?,
-            // Other values are not surely stored as they are given.
+            // Other values may be converted when stored.
             _ if storage != Storage::Plain || kind.computed(&value).is_none() => return None,
-            // So it has the type and the collation of its column.
+            // This gives the value the column's type and collation.
             _ => format!("IF(FALSE, {}, (\n{value}\n))", spelled[column]),
         };
     }
     Some(image_of(table, &|column| spelled[column].clone()))
 }
 
-/// The number that an ENUM keeps of a value: a label's, or itself. None where labels might be read otherwise in another
-/// session, and for a SET.
+/// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
+/// the labels differently.
 fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
     let plain = labels.is_ascii() && !labels.contains('\\');
     plain.then(|| format!("COALESCE(NULLIF(FIELD(CONCAT((\n{value}\n)), {labels}), 0), (\n{value}\n))"))
 }
 
-/// Statements of which one fails (1690, a number out of range) unless these rows, given as images, are there as they are given. None when a key's value is
-/// damaged.
+/// Statements of which one fails with error 1690 (out of range) unless the rows match these images. None if a
+/// key value is damaged.
 pub fn proof(table: &Table, rows: &[Vec<Option<Vec<u8>>>]) -> Option<Vec<String>> {
     let expressions = image_of(table, &|column| identifier(&table.columns[column].name));
     let row = |row: &Vec<Option<Vec<u8>>>| {

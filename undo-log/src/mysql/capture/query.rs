@@ -1,4 +1,4 @@
-//! The queries that read images, and what comes back from them.
+//! Builds image queries and decodes their results.
 
 use super::key;
 use crate::{
@@ -10,14 +10,14 @@ use crate::{
 };
 use std::{fmt::Write as _, ops::Range};
 
-/// Rows looked up by one query; more are asked for in several.
+/// Maximum rows per query.
 const ROWS_PER_QUERY: usize = 500;
 
 fn select_list(table: &Table) -> String {
     image_of(table, &|column| identifier(&table.columns[column].name)).join(", ")
 }
 
-/// The expressions of an image, from what stands for each column.
+/// The expressions of an image, given an SQL expression for each column.
 pub(super) fn image_of(table: &Table, spelled: &dyn Fn(usize) -> String) -> Vec<String> {
     let columns = table.columns.iter().enumerate().map(|(at, c)| c.kind.expression_of(spelled(at)));
     columns.chain(key::weight_expressions_of(table, spelled)).collect()
@@ -33,7 +33,7 @@ pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params:
     let mut at = part.start;
     for (place, literal) in places.iter().zip(params).filter(|(p, _)| part.contains(p)) {
         text.push_str(&sql[at..*place]);
-        // `id=?and v` is well said, `id=5and v` is not.
+        // `id=?and v` is valid, but `id=5and v` is not.
         let touches = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
         if touches(sql.as_bytes()[..*place].last()) {
             text.push(' ');
@@ -48,9 +48,9 @@ pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params:
     text
 }
 
-/// Locks and reads the rows that an UPDATE or DELETE is about to change, in its own order.
-/// `params` are the literals for the statement's parameters; `more` is asked for behind each image. With `most`, there
-/// are no more rows than that; the tail must have no LIMIT of its own.
+/// The query that locks and reads the rows that an UPDATE or DELETE will change, in the statement's order.
+/// `params` are its parameters as literals, and `more` are extra expressions. `most` limits the rows, and
+/// requires a tail without LIMIT.
 pub fn image_of_write(
     table: &Table,
     sql: &str,
@@ -74,8 +74,8 @@ pub fn image_of_write(
     query
 }
 
-/// The expression that asks what a value of the statement is, in the form in which images hold such a column; None
-/// for a kind of column whose conversion is not followed.
+/// An expression for a value of the statement, in the image form of this column kind. None if the conversion
+/// is not modelled.
 pub fn computed(
     kind: &ColumnKind,
     sql: &str,
@@ -86,8 +86,8 @@ pub fn computed(
     kind.computed(&splice(sql, value, write, params))
 }
 
-/// The numbers that an INSERT generated: those from the first on that it did not give itself. One more than expected
-/// is asked for, to see that there is none. A plain read: it waits for nobody.
+/// The query for the AUTO_INCREMENT values that an INSERT generated: those from `first` on that it did not
+/// supply. It requests one extra row, to detect a surplus. It takes no locks.
 pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String], expected: usize) -> String {
     let name = identifier(&table.columns[column].name);
     let mut query = format!(
@@ -103,7 +103,7 @@ pub fn generated_keys(table: &Table, column: usize, first: u64, given: &[String]
     query
 }
 
-/// The UPDATE or DELETE again, on exactly the rows that were captured: for tails that might pick others the
+/// The UPDATE or DELETE, restricted to the captured rows. Used when its tail might select other rows the
 /// second time.
 pub fn on_captured_rows(
     table: &Table,
@@ -134,8 +134,8 @@ pub fn image_of_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>
     Some(image_of_inserts(table, &literals))
 }
 
-/// The same without locking them.
-pub fn look_at_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+/// Like [`image_of_rows`], without locking.
+pub fn image_without_lock(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
     let queries = image_of_rows(table, keys)?;
     Some(queries.into_iter().map(|q| q.trim_end_matches(" FOR UPDATE").to_owned()).collect())
 }
@@ -160,7 +160,7 @@ pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
     keys.chunks(ROWS_PER_QUERY).map(query).collect()
 }
 
-/// Locks those of the rows with these keys that nobody has locked, and reads nothing of them. None when a key's value is damaged.
+/// Locks the rows with these keys with SKIP LOCKED, and reads no data. None if a key value is damaged.
 pub fn hold_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
     let (schema, name) = (identifier(&table.schema), identifier(&table.name));
     let index = identifier(&table.key.name);
@@ -215,10 +215,10 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
     keys.iter().map(row).collect::<Vec<_>>().join(" OR ")
 }
 
-/// A literal for a BINARY(n), filled up to its width as the column does it.
+/// Pads a literal for BINARY(n) as the column does.
 fn filled(literal: &str, storage: Storage) -> String {
     match storage {
-        // A whole one, as images give them.
+        // Already full width, as in images.
         Storage::Filled(n) if literal.starts_with("x'") && literal.len() == 2 * n as usize + 3 => {
             literal.to_owned()
         }
@@ -227,7 +227,7 @@ fn filled(literal: &str, storage: Storage) -> String {
     }
 }
 
-/// One row of an image query. None when it has not the columns that were asked for.
+/// Decodes one row of an image query. None if it does not have the expected columns.
 pub fn decode(table: &Table, mut values: Vec<Option<Vec<u8>>>) -> Option<Captured> {
     if values.len() != table.columns.len() + key::weight_expressions(table).len() {
         return None;
@@ -236,7 +236,7 @@ pub fn decode(table: &Table, mut values: Vec<Option<Vec<u8>>>) -> Option<Capture
     key::canonical_keys(table, Row(values), &weights)
 }
 
-/// The key values of captured rows, for asking for them again.
+/// The key values of captured rows, for reading them again.
 pub fn keys_of<'r>(table: &Table, rows: impl IntoIterator<Item = &'r Captured>) -> Vec<Vec<Vec<u8>>> {
     rows.into_iter().map(|c| table.key_values(&c.row).into_iter().map(<[u8]>::to_vec).collect()).collect()
 }

@@ -1,9 +1,9 @@
-//! Cuts MySQL and MariaDB text into tokens with byte offsets, as the server's own lexer does.
+//! The MySQL and MariaDB lexer. It produces tokens with byte offsets, following the server's rules.
 //!
-//! It works on bytes, honours `sql_mode`, drops comments, and reads the inside of version comments
-//! (`/*! … */`, `/*M! … */`) as if it stood there, marking every token in it: whether the server runs that text
-//! depends on its version, so whoever protects a statement must refuse marked tokens. Character sets whose
-//! multi-byte characters may contain a quote or backslash byte (gbk, sjis, big5 …) are the caller's to refuse.
+//! It works on bytes, honours `sql_mode` and drops comments. The contents of version comments (`/*! … */`,
+//! `/*M! … */`) are lexed and marked. Whether they run depends on the server version, so a protected
+//! statement must not contain marked tokens. The caller must refuse character sets whose multi-byte
+//! characters may contain a quote or backslash byte (gbk, sjis, big5 …).
 
 use crate::token::{Kind, Token};
 
@@ -16,15 +16,15 @@ pub struct SqlMode {
     pub no_backslash_escapes: bool,
 }
 
-/// The text ends inside a string, quoted name or comment.
+/// An unterminated or malformed string, quoted name, number or comment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the text ends inside the {what} that begins at byte {at}")]
+#[error("a statement with an unterminated or malformed {what} at byte {at}")]
 pub struct LexError {
     what: &'static str,
     at: usize,
 }
 
-/// Cuts `sql` into tokens.
+/// Tokenizes `sql`.
 pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
     let mut lexer =
         Lexer { sql, mode, at: 0, conditional: false, tokens: Vec::with_capacity(sql.len() / 5 + 4) };
@@ -54,13 +54,13 @@ impl Lexer<'_> {
         self.sql.get(self.at + ahead).copied().unwrap_or(0)
     }
 
-    /// Steps over blanks and comments; false at the end of the text.
+    /// Skips whitespace and comments. False at the end of the text.
     fn skip_blank(&mut self) -> Result<bool, LexError> {
         while self.at < self.sql.len() {
-            // Where the server skips a version comment, one that stands in it may not end it as it does here.
+            // A server that skips a version comment may end it elsewhere if it contains another comment.
             let comment = matches!((self.peek(0), self.peek(1)), (b'#', _) | (b'-', b'-') | (b'/', b'*'));
             if self.conditional && comment {
-                return Err(LexError { what: "comment within a version comment", at: self.at });
+                return Err(LexError { what: "nested version comment", at: self.at });
             }
             match (self.peek(0), self.peek(1)) {
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, _) => self.at += 1,
@@ -70,7 +70,7 @@ impl Lexer<'_> {
                 {
                     self.skip_line();
                 }
-                // Some character sets have blanks and control characters there too.
+                // Some character sets have non-ASCII whitespace and control characters.
                 (b'-', b'-') if !self.peek(2).is_ascii() => {
                     return Err(LexError { what: "comment", at: self.at });
                 }
@@ -79,7 +79,7 @@ impl Lexer<'_> {
                 (b'/', b'*') => self.skip_comment()?,
                 (b'*', b'/') if self.conditional => {
                     if !self.tokens.last().is_some_and(|token| token.conditional) {
-                        // Nothing in it tells that it was there; to some versions its digits do.
+                        // No token would mark it, and some versions read its digits as a number.
                         return Err(LexError { what: "empty version comment", at: self.at });
                     }
                     self.conditional = false;
@@ -105,7 +105,7 @@ impl Lexer<'_> {
 
     fn enter_version_comment(&mut self, opening: usize) {
         self.at += opening;
-        // A version has five digits or six; others are a number.
+        // A version has five or six digits. Other digits are a number.
         let digits = self.sql[self.at..].iter().take_while(|b| b.is_ascii_digit()).count();
         self.at += if digits < 5 { 0 } else { digits.min(6) };
         self.conditional = true;
@@ -120,7 +120,7 @@ impl Lexer<'_> {
             b'`' => self.quoted(b'`', Kind::Quoted)?,
             b'?' => self.one(Kind::Param),
             b'@' => self.variable()?,
-            // Behind a dot stands a name.
+            // A dot is followed by a name.
             byte if word_byte(byte) && self.behind_dot() => self.word(),
             b'x' | b'X' | b'b' | b'B' if self.peek(1) == b'\'' => self.digits()?,
             b'n' | b'N' if self.peek(1) == b'\'' => {
@@ -180,8 +180,8 @@ impl Lexer<'_> {
             self.at += 1;
             self.skip(u8::is_ascii_digit);
             if matches!(self.peek(0), b'e' | b'E') && !self.exponent() {
-                // Versions differ in what becomes of it.
-                return Err(LexError { what: "exponent without a digit", at: start });
+                // Server versions differ on this.
+                return Err(LexError { what: "exponent", at: start });
             }
         }
         Ok(Kind::Number)
@@ -193,7 +193,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// Steps over `e12`, `e+12`; false where there is none.
+    /// Skips `e12` or `e+12`. False if there is no exponent.
     fn exponent(&mut self) -> bool {
         let sign = usize::from(matches!(self.peek(1), b'+' | b'-'));
         let is = matches!(self.peek(0), b'e' | b'E') && self.peek(1 + sign).is_ascii_digit();
@@ -204,7 +204,7 @@ impl Lexer<'_> {
         is
     }
 
-    /// `x'0f'`, `b'01'`: the first quote ends it, whatever stands there.
+    /// `x'0f'`, `b'01'`: the first quote always ends it.
     fn digits(&mut self) -> Result<Kind, LexError> {
         let start = self.at;
         let digit =
@@ -212,7 +212,7 @@ impl Lexer<'_> {
         self.at += 2;
         self.skip(digit);
         if self.peek(0) != b'\'' || self.peek(1) == b'\'' {
-            return Err(LexError { what: "literal of digits", at: start });
+            return Err(LexError { what: "hexadecimal or bit literal", at: start });
         }
         self.at += 1;
         Ok(Kind::Number)
@@ -224,7 +224,7 @@ impl Lexer<'_> {
             self.at += 1;
         }
         match self.peek(0) {
-            // To the server it is `@` and then whatever such quotes are elsewhere.
+            // The server lexes `@`, and then the quoted text by the usual rules.
             quote @ (b'\'' | b'"') if quote == b'\'' || !self.mode.ansi_quotes => {
                 self.quoted(quote, Kind::String)?;
             }

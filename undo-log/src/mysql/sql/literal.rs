@@ -1,4 +1,4 @@
-//! Writing names and values so that any `sql_mode` reads them back exactly.
+//! Identifiers and literals that mean the same in every `sql_mode`.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ pub fn identifier(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
-/// `x'…'`: bytes, whatever they are.
+/// Any bytes, as `x'…'`.
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 2 + 3);
     text.push_str("x'");
@@ -18,7 +18,7 @@ pub fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// A string of characters that no `sql_mode` treats specially, in single quotes; None when it holds others.
+/// A single-quoted string. None if it has characters that some `sql_mode` treats specially.
 pub fn quoted(text: &str) -> Option<String> {
     let plain = |b: u8| (b' '..0x7f).contains(&b) && b != b'\'' && b != b'\\';
     text.bytes().all(plain).then(|| format!("'{text}'"))

@@ -1,4 +1,4 @@
-//! MySQL text: cutting it into tokens as the server does, and writing literals it reads back exactly.
+//! MySQL text: the lexer, literals, and conversion to UTF-8.
 
 mod lexer;
 mod literal;

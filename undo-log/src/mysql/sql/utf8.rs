@@ -1,4 +1,4 @@
-//! Text whose strings are not all UTF-8: clients write bytes into it as they are (files, keys of random bytes), or use another
+//! Converts SQL with non-UTF-8 strings. Clients embed raw bytes (files, random keys), or use another
 //! character set.
 //!
 //! Source: MySQL manual, "String Literals" and "Character Set Introducers".
@@ -9,13 +9,13 @@ use super::{
 };
 use crate::token::{Kind, Token};
 
-/// The statement in UTF-8, where such strings are written in digits; None if anything else in it is not UTF-8. `charset` is the
-/// client's character set. Comments may lose characters.
+/// The statement in UTF-8, with such strings as hexadecimal literals. None if anything else is not UTF-8.
+/// `charset` is the client's. Comments may lose characters.
 pub fn in_utf8(sql: &[u8], mode: SqlMode, charset: &str) -> Option<String> {
     in_digits(sql, mode, charset, &|string| std::str::from_utf8(string).is_err())
 }
 
-/// The same of strings with backslashes, which mean the same in every `sql_mode` then.
+/// Rewrites strings with backslashes as hexadecimal literals, which mean the same in every `sql_mode`.
 pub fn without_escapes(sql: &str) -> Option<String> {
     in_digits(sql.as_bytes(), SqlMode::default(), "utf8mb4", &|string| string.contains(&b'\\'))
 }
@@ -38,7 +38,7 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         }
         let before = at.checked_sub(1).map(|at| &tokens[at]);
         let is_string = |token: Option<&Token>| token.is_some_and(|token| token.kind == Kind::String);
-        // Strings side by side are one, digits and a string are not.
+        // Adjacent strings are concatenated, but a hexadecimal literal and a string are not.
         if !is_string(Some(token)) || is_string(before) || is_string(tokens.get(at + 1)) {
             return None;
         }
@@ -47,7 +47,7 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         if introduced {
             text.push(' ');
         } else {
-            // As UTF-8 it is no string. The server takes it all the same, for what it is; but a function may count its characters.
+            // The server accepts invalid UTF-8 as raw bytes, but a function may count its characters.
             let unicode = charset.starts_with("utf8") || charset == "ascii";
             if unicode && open.contains(&true) {
                 return None;
@@ -60,7 +60,7 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
     Some(text)
 }
 
-/// Words before a parenthesis that call nothing.
+/// Keywords before a parenthesis that are not function calls.
 const KEYWORDS: [&str; 17] = [
     "VALUES", "VALUE", "IN", "AND", "OR", "XOR", "NOT", "WHERE", "SET", "ANY", "ALL", "SOME", "BETWEEN",
     "LIKE", "WHEN", "THEN", "ELSE",
@@ -70,14 +70,14 @@ fn calls(sql: &[u8], before: &Token) -> bool {
     matches!(before.kind, Kind::Word | Kind::Quoted) && !KEYWORDS.iter().any(|word| before.is_word(sql, word))
 }
 
-/// What a string in quotes holds; None when it is none.
+/// The unescaped content of a quoted string. None if it is not one.
 pub fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let quote = *literal.first().filter(|quote| matches!(quote, b'\'' | b'"'))?;
     let mut inner = literal.get(1..literal.len().checked_sub(1)?)?.iter().copied();
     let mut bytes = Vec::with_capacity(inner.len());
     while let Some(byte) = inner.next() {
         match byte {
-            // A doubled one.
+            // A doubled quote.
             _ if byte == quote => bytes.push(inner.next()?),
             b'\\' if !mode.no_backslash_escapes => match inner.next()? {
                 b'0' => bytes.push(0),
@@ -86,7 +86,7 @@ pub fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
                 b'r' => bytes.push(b'\r'),
                 b't' => bytes.push(b'\t'),
                 b'Z' => bytes.push(26),
-                // Left to LIKE.
+                // These escapes are kept for LIKE.
                 wildcard @ (b'%' | b'_') => bytes.extend([b'\\', wildcard]),
                 other => bytes.push(other),
             },
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_written_in_digits() {
+    fn non_utf8_strings_become_hex() {
         let told = spelled(b"INSERT INTO t VALUES (1, _binary'\xff\\0\\'''\\%', 'a')", "utf8mb4");
         assert_eq!(told.as_deref(), Some("INSERT INTO t VALUES (1, _binary x'ff0027275c25', 'a')"));
         let told = spelled(b"UPDATE t SET a = '\xc3\xa9' WHERE b = \"\xe9\" /* \xe9 */", "latin1");
@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn backslashes_are_written_in_digits() {
+    fn backslashes_become_hex() {
         let told = without_escapes(r"concat(lower(`a`),_utf8mb4'\'',_utf8mb4'b')");
         assert_eq!(told.as_deref(), Some("concat(lower(`a`),_utf8mb4 x'27',_utf8mb4'b')"));
         assert_eq!(without_escapes("lower(`a`)").as_deref(), Some("lower(`a`)"));
     }
 
     #[test]
-    fn functions_may_count_characters() {
+    fn non_utf8_function_arguments_are_refused() {
         for sql in [&b"DELETE FROM t WHERE id = LEFT('\xe9', 1)"[..], b"UPDATE t SET a = f((1), ('\xe9'))"] {
             assert_eq!(spelled(sql, "utf8mb4"), None, "{sql:?}");
             assert!(spelled(sql, "latin1").is_some(), "{sql:?}");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_else_is_not_utf8_is_not_guessed() {
+    fn other_invalid_utf8_is_refused() {
         for sql in [
             &b"UPDATE t SET \xe9 = 1"[..],
             b"SET a = 'x' '\xe9'",

@@ -1,4 +1,4 @@
-//! What is told of locking reads, and what is not.
+//! Tests of the analysis of locking reads.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn of(sql: &str) -> Locks {
 }
 
 #[test]
-fn tables_that_are_locked_are_told() {
+fn locked_tables_are_reported() {
     for (sql, tables, exclusive) in [
         ("SELECT * FROM t FOR UPDATE", "t:t", true),
         ("select a from s.t as x where a = ? lock in share mode", "s.t:x", false),
@@ -35,7 +35,7 @@ fn tables_that_are_locked_are_told() {
 }
 
 #[test]
-fn what_may_find_other_rows_the_second_time_varies() {
+fn non_repeatable_reads_vary() {
     for (sql, varies) in [
         ("SELECT NOW() FROM t WHERE a = 'now' FOR UPDATE", false),
         ("SELECT * FROM t WHERE a < NOW() FOR UPDATE", true),
@@ -51,7 +51,7 @@ fn what_may_find_other_rows_the_second_time_varies() {
 }
 
 #[test]
-fn what_is_not_sure_is_said() {
+fn ambiguous_reads_are_unclear() {
     for sql in [
         "SELECT * FROM (SELECT * FROM t) x FOR UPDATE",
         "SELECT * FROM (SELECT * FROM t FOR UPDATE) x",
