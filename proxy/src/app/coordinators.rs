@@ -67,7 +67,7 @@ impl Coordinators {
         // A dry run must not report a primary.
         resources.iter_mut().for_each(|resource| resource.primary.clear());
         if let Some(log) = accepts(&self.options(tenant, resources)).await? {
-            try_join_all(backends.values().map(|backend| backend.judge(&log))).await?;
+            try_join_all(backends.values().map(|backend| backend.check_coordinators(&log))).await?;
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
         let backends = served.borrow().clone();
         Box::pin(async move {
             // No database adopts the coordinator until all of them accept it.
-            try_join_all(backends.values().map(|backend| backend.judge(&log))).await?;
+            try_join_all(backends.values().map(|backend| backend.check_coordinators(&log))).await?;
             try_join_all(backends.values().map(|backend| backend.trust(&log))).await.map(drop)
         })
     })
@@ -120,7 +120,7 @@ fn witness(served: watch::Receiver<Backends>) -> LogVerifier {
 fn announced(backends: &Backends) -> Vec<Announced> {
     let announced = |backend: &Arc<Backend>| Announced {
         name: backend.name().to_owned(),
-        primary: backend.sight().primary.to_string(),
+        primary: backend.primary_info().primary.to_string(),
         lineage: Some(backend.lineage()),
         address: format!("{}:{}", backend.account().host, backend.account().port),
     };

@@ -195,7 +195,7 @@ impl Databases {
                     backend
                 }
             };
-            if let Some(other) = seen.insert(backend.sight().primary, database.name.clone()) {
+            if let Some(other) = seen.insert(backend.primary_info().primary, database.name.clone()) {
                 let name = &database.name;
                 return Err(format!(
                     "databases '{other}' and '{name}' are the same server; remove one of them"

@@ -3,7 +3,7 @@
 
 use super::embedded;
 use crate::{
-    backend::{Found, examine},
+    backend::{Finding, examine},
     config::Config,
     net::tls,
 };
@@ -26,44 +26,44 @@ const MAX_CLOCK_SKEW_S: u64 = 5;
 pub async fn run(file: &Path) -> bool {
     let found = match Config::load(file) {
         Ok(config) => {
-            let mut found = vec![Found::Fine(format!("{}: the configuration is valid", file.display()))];
+            let mut found = vec![Finding::Pass(format!("{}: the configuration is valid", file.display()))];
             found.extend(files(&config));
             found.extend(ports(&config).await);
             for database in &config.databases {
                 match database.account() {
                     Ok(account) => found.extend(examine(&database.name, &account).await),
-                    Err(error) => found.push(Found::Mend(error)),
+                    Err(error) => found.push(Finding::Fail(error)),
                 }
             }
             found.extend(coordinators(&config).await);
             found
         }
-        Err(error) => vec![Found::Mend(error)],
+        Err(error) => vec![Finding::Fail(error)],
     };
-    let failures = found.iter().filter(|found| matches!(found, Found::Mend(_))).count();
+    let failures = found.iter().filter(|found| matches!(found, Finding::Fail(_))).count();
     for found in &found {
         match found {
-            Found::Fine(text) => println!("ok    {text}"),
-            Found::Note(text) => println!("note  {text}"),
-            Found::Mend(text) => println!("FAIL  {text}"),
+            Finding::Pass(text) => println!("ok    {text}"),
+            Finding::Note(text) => println!("note  {text}"),
+            Finding::Fail(text) => println!("FAIL  {text}"),
         }
     }
     failures == 0
 }
 
-fn files(config: &Config) -> Vec<Found> {
+fn files(config: &Config) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(own) = &config.tls {
         found.push(match tls::Own::load(&own.certificate, &own.key) {
-            Ok(_) => Found::Fine("[tls]: clients are offered TLS".into()),
-            Err(error) => Found::Mend(error),
+            Ok(_) => Finding::Pass("[tls]: clients are offered TLS".into()),
+            Err(error) => Finding::Fail(error),
         });
     }
     found
 }
 
 /// Checks that each address is free, or used by the proxy that runs with this file.
-async fn ports(config: &Config) -> Vec<Found> {
+async fn ports(config: &Config) -> Vec<Finding> {
     let page = health_page(config.http).await;
     let reports = |what: &str| page.as_ref().is_some_and(|page| page.contains(&format!("\"{what}\"")));
     let mut wanted = vec![("http".to_owned(), config.http, reports("listening"))];
@@ -74,9 +74,9 @@ async fn ports(config: &Config) -> Vec<Found> {
     let mut found = Vec::new();
     for (key, address, ours) in wanted {
         found.push(match TcpListener::bind(address).await {
-            Ok(_) => Found::Fine(format!("{key} {address} is free")),
-            Err(_) if ours => Found::Fine(format!("{key} {address} is used by the running proxy")),
-            Err(error) => Found::Mend(format!(
+            Ok(_) => Finding::Pass(format!("{key} {address} is free")),
+            Err(_) if ours => Finding::Pass(format!("{key} {address} is used by the running proxy")),
+            Err(error) => Finding::Fail(format!(
                 "{key} {address}: {error}; choose another address, or stop the process that uses it"
             )),
         });
@@ -96,19 +96,19 @@ async fn health_page(http: SocketAddr) -> Option<String> {
     tokio::time::timeout(PROBE_TIMEOUT, ask).await.ok()?
 }
 
-async fn coordinators(config: &Config) -> Vec<Found> {
+async fn coordinators(config: &Config) -> Vec<Finding> {
     if let Some(examined) = embedded::examine(config) {
         let mut found =
-            vec![Found::Fine("the coordinator is embedded, because coordinators is not set".into())];
-        found.extend(examined.into_iter().map(|one| one.map_or_else(Found::Mend, Found::Fine)));
+            vec![Finding::Pass("the coordinator is embedded, because coordinators is not set".into())];
+        found.extend(examined.into_iter().map(|one| one.map_or_else(Finding::Fail, Finding::Pass)));
         return found;
     }
     let certificate = match config.certificate() {
         Ok(certificate) => certificate,
-        Err(error) => return vec![Found::Mend(error)],
+        Err(error) => return vec![Finding::Fail(error)],
     };
     let tenant_errors = config.databases.iter().filter_map(|d| d.tenant(certificate.as_deref()).err());
-    let mut found: Vec<Found> = tenant_errors.map(Found::Mend).collect();
+    let mut found: Vec<Finding> = tenant_errors.map(Finding::Fail).collect();
     let mut led = false;
     for address in &config.coordinators {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
@@ -117,22 +117,22 @@ async fn coordinators(config: &Config) -> Vec<Found> {
                 let leads = leader.is_none();
                 led |= leads || leader.is_some_and(|leader| !leader.is_empty());
                 let how = if leads { "leader, accepts this proxy" } else { "follower, reachable" };
-                found.push(Found::Fine(format!("coordinator {address}: {how}")));
+                found.push(Finding::Pass(format!("coordinator {address}: {how}")));
                 if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > MAX_CLOCK_SKEW_S) {
                     let which = if ahead > 0 { "ahead of" } else { "behind" };
-                    found.push(Found::Mend(format!(
+                    found.push(Finding::Fail(format!(
                         "coordinator {address}: its clock is {} s {which} this machine's; \
                              synchronize both with NTP",
                         ahead.unsigned_abs()
                     )));
                 }
             }
-            Err(why) => found.push(Found::Mend(format!("coordinator {address}: {why}"))),
+            Err(why) => found.push(Finding::Fail(format!("coordinator {address}: {why}"))),
         }
     }
     if !led {
         let text = "coordinators: no leader found; see atone cluster status";
-        found.push(Found::Mend(text.into()));
+        found.push(Finding::Fail(text.into()));
     }
     found
 }

@@ -73,9 +73,9 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
     let (mut primaries, mut refused, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
     for (backend, address) in &status_view.backends {
         listening.insert(backend.name().to_owned(), *address);
-        let sight = backend.sight();
-        primaries.insert(backend.name().to_owned(), sight.primary.to_string());
-        refused.extend(sight.refused.map(|why| (backend.name().to_owned(), why)));
+        let primary_info = backend.primary_info();
+        primaries.insert(backend.name().to_owned(), primary_info.primary.to_string());
+        refused.extend(primary_info.refused.map(|why| (backend.name().to_owned(), why)));
     }
     let status = if page.shutdown.is_cancelled() {
         "ending"

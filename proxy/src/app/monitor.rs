@@ -20,7 +20,7 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
     let mut took = Duration::ZERO;
     loop {
         let begun = Instant::now();
-        backend.learn_disguises().await;
+        backend.refresh_side_effects().await;
         // Only two slow reads in a row indicate a large catalog.
         let before = std::mem::replace(&mut took, begun.elapsed());
         tokio::time::sleep(PROBE_INTERVAL.max(took.min(before) * CATALOG_BACKOFF_FACTOR)).await;
@@ -30,14 +30,14 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
 /// Probes the primary every second and after a broken connection, and reports it to the coordinator.
 pub async fn watch(backend: Arc<Backend>, coordinator: Client) {
     loop {
-        if tokio::time::timeout(PROBE_INTERVAL, backend.doubted()).await.is_ok() {
+        if tokio::time::timeout(PROBE_INTERVAL, backend.probe_requested()).await.is_ok() {
             tokio::time::sleep(DEBOUNCE).await;
         }
-        let looked = backend.look().await;
-        backend.metrics().reached(looked.is_ok());
-        match looked {
+        let probed = backend.probe().await;
+        backend.metrics().reached(probed.is_ok());
+        match probed {
             // A refused server is reported too: the previous server is no longer the primary either.
-            Ok(sight) => coordinator.report_primary(backend.name(), &sight.primary),
+            Ok(primary_info) => coordinator.report_primary(backend.name(), &primary_info.primary),
             Err(error) => {
                 tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
                 tokio::time::sleep(RETRY_PAUSE).await;

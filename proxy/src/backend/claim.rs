@@ -1,28 +1,31 @@
-//! One database, one cluster of coordinators. A coordinator inside a proxy is known to that proxy alone: another proxy of the same
-//! database, with one of its own, would know nothing of its locks, and nobody would be told. So such a proxy holds a lock that the
-//! database server keeps for it, for as long as it lives.
+//! The lock that allows only one embedded coordinator per database.
+//!
+//! An embedded coordinator is known only to its own proxy. A second proxy with its own coordinator would not
+//! see the first one's global locks, and nothing would report that. So each such proxy holds a named lock in
+//! the database server for as long as it runs.
 
 use super::{Backend, BackendError, Side};
 use mysql_async::{Conn, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::Client;
 
-/// A proxy that was just killed, or is ending, may hold it for so long.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two looks whether we still hold it.
-const EVERY: Duration = Duration::from_secs(5);
-/// The server lets go of the lock of a proxy that has said nothing for so long: its machine may be without power.
-pub(super) const FORGOTTEN: Duration = Duration::from_secs(15);
-/// The same while we do not.
-const SOON: Duration = Duration::from_secs(1);
-/// One of ours, from before a change of the configuration, may hold it for a while: so many looks are passed over.
-const QUIET: u32 = 60;
+/// How long to wait for the lock. A proxy that was just killed, or is shutting down, may still hold it.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between checks that the lock is still held.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The server drops the lock of a proxy that has been idle this long, because its host may have lost power.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between attempts while the lock is not held.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Failed attempts that are not logged. After a reload, this proxy's old connection may hold the lock for a
+/// while.
+const SILENT_RETRIES: u32 = 60;
 
 /// The connection that holds the lock.
 pub enum Claim {
-    /// On MySQL and MariaDB, by GET_LOCK.
+    /// GET_LOCK.
     MySql(Box<Conn>),
-    /// On PostgreSQL, by an advisory lock.
+    /// An advisory lock.
     Postgres(Client),
 }
 
@@ -34,58 +37,61 @@ impl Claim {
                 Self::Postgres(client) => client.simple_query("").await.is_ok(),
             }
         };
-        tokio::time::timeout(EVERY, asked).await.unwrap_or(false)
+        tokio::time::timeout(CHECK_INTERVAL, asked).await.unwrap_or(false)
     }
 }
 
 impl Backend {
-    /// Claims it for the coordinator inside this process. Err: it is another's, and what to do.
+    /// Takes the lock for the embedded coordinator. Fails if another proxy holds it.
     pub async fn claim(&self) -> Result<Option<Claim>, BackendError> {
-        match self.try_claim(PATIENCE).await {
+        match self.try_claim(TIMEOUT).await {
             Ok(Some(claim)) => Ok(Some(claim)),
-            Ok(None) => Err(BackendError::unfit(&self.name, OTHERS)),
+            Ok(None) => Err(BackendError::misconfigured(&self.name, CONFLICT)),
             Err(error) => {
-                tracing::warn!(resource = self.name, %error, "cannot see whether other proxies serve it with a coordinator of their own");
+                tracing::warn!(resource = self.name, %error, "cannot check whether another proxy serves this database with an embedded coordinator");
                 Ok(None)
             }
         }
     }
 
-    async fn try_claim(&self, patience: Duration) -> Result<Option<Claim>, BackendError> {
+    async fn try_claim(&self, wait: Duration) -> Result<Option<Claim>, BackendError> {
         Ok(match &self.side {
-            Side::MySql(mysql) => mysql.claim(patience).await?.map(|conn| Claim::MySql(Box::new(conn))),
-            Side::Postgres(postgres) => postgres.claim(patience).await?.map(Claim::Postgres),
+            Side::MySql(mysql) => mysql.claim(wait).await?.map(|conn| Claim::MySql(Box::new(conn))),
+            Side::Postgres(postgres) => postgres.claim(wait).await?.map(Claim::Postgres),
         })
     }
 }
 
-const OTHERS: &str = "another proxy serves it with a coordinator of its own, so that neither would know of the other's locks. Set the same \
-    coordinators = [\"host:8091\"] in the configuration of both. If that one is gone, start again: it is forgotten after 15 s";
+const CONFLICT: &str = "another proxy serves it with its own embedded coordinator, so the two would not share global locks. \
+     Set the same coordinators = [\"host:8091\"] in the configuration of both. If the other proxy has \
+     stopped, retry: its lock expires after 15 s";
 
-/// Holds it for ever, on whatever server is the primary.
+/// Holds the lock forever, following the primary across failovers.
 pub async fn keep(backend: Arc<Backend>, mut claim: Option<Claim>) {
-    let mut on = backend.sight().primary;
+    let mut on = backend.primary_info().primary;
     let mut refused = 0;
     loop {
-        tokio::time::sleep(if claim.is_some() { EVERY } else { SOON }).await;
-        let primary = backend.sight().primary;
+        tokio::time::sleep(if claim.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL }).await;
+        let primary = backend.primary_info().primary;
         if let Some(held) = &mut claim
             && primary == on
             && held.holds().await
         {
             continue;
         }
-        // First the old one goes: it may be on the same server.
+        // Drop the old connection first: it may be to the same server.
         drop(claim.take());
         match backend.try_claim(Duration::ZERO).await {
             Ok(None) => {
                 refused += 1;
-                if refused % QUIET == 0 {
-                    tracing::error!(resource = backend.name(), "{OTHERS}");
+                if refused % SILENT_RETRIES == 0 {
+                    tracing::error!(resource = backend.name(), "{CONFLICT}");
                 }
             }
             Ok(new) => (claim, on, refused) = (new, primary, 0),
-            Err(error) => tracing::debug!(resource = backend.name(), %error, "not claimed"),
+            Err(error) => {
+                tracing::debug!(resource = backend.name(), %error, "cannot take the embedded coordinator's lock")
+            }
         }
     }
 }

@@ -1,88 +1,92 @@
-//! Which coordinators decide about a database, and how far their log had come. The database itself keeps it (`atone.coordinators`):
-//! a proxy that starts remembers nothing, and would believe a coordinator that was restored from an old backup, has begun anew, or
-//! is not the one that other proxies of the database ask.
+//! Ties a database to one coordinator cluster and its log position.
+//!
+//! Both are stored in the database (`atone.coordinators`), because a proxy keeps no state across restarts.
+//! Without them it would trust a coordinator that was restored from an old backup, was started empty, or
+//! differs from the one that the database's other proxies use.
 
 use super::{Backend, BackendError, Side};
 use atone_protocol::client::LogPosition;
 use std::{sync::atomic::Ordering, time::Duration};
 
-/// Proxies that have noted nothing for so long are gone. They note every few seconds.
-pub(super) const GONE: Duration = Duration::from_secs(10);
-/// A database that does not answer in time is asked later: clients wait for a new leader meanwhile.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// How long a note may take, for which nobody waits.
-const NOTE: Duration = Duration::from_secs(3);
-/// Of several proxies that come at once with different coordinators one is the first.
-const TURNS: usize = 3;
+/// The record expires after this long without an update. Proxies update it every few seconds.
+pub(super) const EXPIRY: Duration = Duration::from_secs(10);
+/// Short, because clients wait for the new leader meanwhile. A slow database is checked again later.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a background update, which no client waits for.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+/// Attempts to claim the row, when proxies with different coordinators race for it.
+const MAX_ATTEMPTS: usize = 3;
 
-/// What a database knows.
+/// The row of `atone.coordinators`.
 pub(super) struct Known {
-    /// Whose it was,
+    /// The cluster that owns the database.
     pub cluster: String,
-    /// by which leader that was said,
+    /// The leader that reported `entry`.
     pub run: String,
-    /// and how far he had come.
+    /// The log position that it had reached.
     pub entry: u64,
-    /// A proxy has said so a moment ago.
+    /// A proxy updated the row recently.
     pub alive: bool,
-    /// There are undo records that they decide about, if they are not the ones that want to now.
+    /// Undo records exist, and the requesting cluster is not the owner.
     pub open: bool,
 }
 
 impl Backend {
-    /// May coordinators with this log decide about it? Err: why not. One that does not answer speaks against nobody.
-    pub async fn judge(&self, now: &LogPosition) -> Result<(), String> {
-        self.known(now, PATIENCE).await.map(drop)
+    /// Checks that a cluster with this log may serve the database. An unreachable database does not object.
+    pub async fn check_coordinators(&self, now: &LogPosition) -> Result<(), String> {
+        self.known(now, TIMEOUT).await.map(drop)
     }
 
-    /// What it knows, if nothing of it is in their way; None: it did not say.
-    async fn known(&self, now: &LogPosition, patience: Duration) -> Result<Option<Option<Known>>, String> {
+    /// Reads the row, and fails on a conflict. None if the database did not reply.
+    async fn known(&self, now: &LogPosition, wait: Duration) -> Result<Option<Option<Known>>, String> {
         let known = async {
             match &self.side {
                 Side::MySql(mysql) => mysql.coordinators(&now.cluster).await,
                 Side::Postgres(postgres) => postgres.coordinators(&now.cluster).await,
             }
         };
-        let why = match tokio::time::timeout(patience, known).await {
+        let why = match tokio::time::timeout(wait, known).await {
             Ok(Ok(known)) => {
-                self.unasked.store(false, Ordering::Relaxed);
-                let objection = known.as_ref().and_then(|known| objection(&self.name, now, known));
-                return objection.map_or(Ok(Some(known)), Err);
+                self.unverified.store(false, Ordering::Relaxed);
+                let conflict = known.as_ref().and_then(|known| conflict(&self.name, now, known));
+                return conflict.map_or(Ok(Some(known)), Err);
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it does not answer".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
-        self.unasked.store(true, Ordering::Relaxed);
-        tracing::debug!(resource = self.name, why, "which coordinators decide about it will be seen later");
+        self.unverified.store(true, Ordering::Relaxed);
+        tracing::debug!(resource = self.name, why, "cannot read atone.coordinators; will retry");
         Ok(None)
     }
 
-    /// Has them decide about it from now on, if they may. Err: why not.
+    /// Records this cluster as the owner, or explains why it cannot be.
     pub async fn trust(&self, now: &LogPosition) -> Result<(), String> {
-        // One that has just not answered is asked with the next note.
-        if self.unasked.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, PATIENCE).await }
+        // A database that has just timed out is retried by the next background update.
+        if self.unverified.load(Ordering::Relaxed) { Ok(()) } else { self.take(now, TIMEOUT).await }
     }
 
-    async fn take(&self, now: &LogPosition, patience: Duration) -> Result<(), String> {
-        for _ in 0..TURNS {
-            let Some(known) = self.known(now, patience).await? else { return Ok(()) };
+    async fn take(&self, now: &LogPosition, wait: Duration) -> Result<(), String> {
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(known) = self.known(now, wait).await? else { return Ok(()) };
             let before = known.map(|known| known.cluster);
             let noted = async {
                 match (&self.side, &before) {
-                    (Side::MySql(mysql), Some(before)) if *before == now.cluster => mysql.note(now).await,
+                    (Side::MySql(mysql), Some(before)) if *before == now.cluster => {
+                        mysql.record_position(now).await
+                    }
                     (Side::MySql(mysql), before) => mysql.trust(now, before.as_deref()).await,
                     (Side::Postgres(postgres), Some(before)) if *before == now.cluster => {
-                        postgres.note(now).await
+                        postgres.record_position(now).await
                     }
                     (Side::Postgres(postgres), before) => postgres.trust(now, before.as_deref()).await,
                 }
             };
-            match tokio::time::timeout(patience, noted).await {
-                // Somebody else was faster: are they the same?
+            match tokio::time::timeout(wait, noted).await {
+                // Another proxy won the race. Check whether it uses the same cluster.
                 Ok(Ok(false)) => {}
                 Ok(Ok(true)) | Err(_) => return Ok(()),
                 Ok(Err(error)) => {
-                    tracing::warn!(resource = self.name, %error, "cannot note which coordinators decide about it");
+                    tracing::warn!(resource = self.name, %error, "cannot update atone.coordinators");
                     return Ok(());
                 }
             }
@@ -90,50 +94,52 @@ impl Backend {
         Ok(())
     }
 
-    /// Notes how far they have come. False: they must not decide about it.
-    pub async fn note(&self, now: &LogPosition) -> Result<bool, BackendError> {
-        if self.unasked.load(Ordering::Relaxed) {
-            return Ok(self.take(now, NOTE).await.is_ok());
+    /// Records the log position. False if this cluster must not serve the database.
+    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
+        if self.unverified.load(Ordering::Relaxed) {
+            return Ok(self.take(now, RECORD_TIMEOUT).await.is_ok());
         }
         let noted = async {
             match &self.side {
-                Side::MySql(mysql) => mysql.note(now).await,
-                Side::Postgres(postgres) => postgres.note(now).await,
+                Side::MySql(mysql) => mysql.record_position(now).await,
+                Side::Postgres(postgres) => postgres.record_position(now).await,
             }
         };
-        let noted = tokio::time::timeout(NOTE, noted).await;
+        let noted = tokio::time::timeout(RECORD_TIMEOUT, noted).await;
         let noted = noted.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())))?;
-        Ok(noted || self.take(now, NOTE).await.is_ok())
+        Ok(noted || self.take(now, RECORD_TIMEOUT).await.is_ok())
     }
 }
 
-fn objection(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
+fn conflict(name: &str, now: &LogPosition, known: &Known) -> Option<String> {
     let Known { cluster, run, entry, alive, open } = known;
     if now.cluster == *cluster {
         return now.lacks(*entry, run).then(|| {
             format!(
-                "its log lacks entry {entry}, to which it had come when database '{name}' was used last: it \
-                 was restored from an old backup, and would take transactions for undecided that are committed. Start it \
-                 with its newest data. If that is lost, look at the transactions of that time yourself, then run DELETE FROM \
-                 atone.coordinators in the database, and restart all its proxies"
+                "its log lacks entry {entry}, which it had reached when database '{name}' was last \
+                     used: it was restored from an old backup, and would treat committed transactions as \
+                     undecided. Start it with its newest data. If that is lost, check the transactions of \
+                     that period manually, then run DELETE FROM atone.coordinators in the database, and \
+                     restart all its proxies"
             )
         });
     }
     if *alive {
         return Some(format!(
-            "it is of cluster {}, and other proxies of database '{name}' ask coordinators of cluster {cluster}: neither would know of the \
-             other's locks. Set the same coordinators in the configuration of all its proxies; if the others are gone, it is \
-             free after {} s",
+            "it belongs to cluster {}, but other proxies of database '{name}' use cluster {cluster}, \
+                 so they would not share global locks. Set the same coordinators in the configuration of \
+                 all its proxies; if the others have stopped, the database is released after {} s",
             now.cluster,
-            GONE.as_secs()
+            EXPIRY.as_secs()
         ));
     }
     open.then(|| {
         format!(
-            "it is of cluster {}, and database '{name}' has undo records about which cluster {cluster} decides: this one has most likely \
-             begun anew on an empty data_dir. Start the coordinators of {cluster} again. If their data is lost, look yourself \
-             at what was under way (SELECT xid, created_at FROM atone.undo_log WHERE status = 'NORMAL'), then run DELETE FROM \
-             atone.undo_log in the database",
+            "it belongs to cluster {}, but database '{name}' has undo records of cluster {cluster}: \
+                 this coordinator was probably started on an empty data_dir. Start the coordinators of \
+                 {cluster} again. If their data is lost, check the unfinished transactions manually \
+                 (SELECT xid, created_at FROM atone.undo_log WHERE status = 'NORMAL'), then run DELETE \
+                 FROM atone.undo_log in the database",
             now.cluster
         )
     })
@@ -144,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_decide() {
+    fn conflicting_coordinators_are_rejected() {
         let log = |cluster: &str, run: &str, since| LogPosition {
             cluster: cluster.into(),
             entry: since + 100,
@@ -156,12 +162,12 @@ mod tests {
             (log("a", "x", 5), (true, true), None),
             (log("a", "y", 9), (false, true), None),
             (log("a", "y", 6), (false, false), Some("restored from an old backup")),
-            (log("b", "y", 9), (true, false), Some("neither would know of the other's locks")),
-            (log("b", "y", 9), (false, true), Some("begun anew on an empty data_dir")),
+            (log("b", "y", 9), (true, false), Some("would not share global locks")),
+            (log("b", "y", 9), (false, true), Some("probably started on an empty data_dir")),
             (log("b", "y", 1), (false, false), None),
         ] {
             let known = Known { cluster: "a".into(), run: "x".into(), entry: 7, alive, open };
-            let told = objection("orders", &now, &known);
+            let told = conflict("orders", &now, &known);
             assert_eq!(told.is_some(), why.is_some(), "{now}: {told:?}");
             assert!(told.unwrap_or_default().contains(why.unwrap_or_default()), "{now}");
         }

@@ -1,4 +1,4 @@
-//! What a catalogue tells of a table.
+//! Catalog entries: what the proxy knows about a table.
 
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
@@ -6,38 +6,39 @@ use atone_undo_log::{
 };
 use std::collections::BTreeSet;
 
-/// What is known of a table.
+/// The catalog's description of one table.
 #[derive(Debug)]
 pub struct Entry {
-    /// `schema.table`, under which its rows are locked.
+    /// `schema.table`, as lock keys name it.
     pub name: String,
-    /// How to capture it; or why it cannot be captured.
+    /// The table's description, or the reason why it cannot be captured.
     pub table: Result<Table, String>,
     /// MySQL: its storage engine has no transactions.
     pub non_transactional: bool,
-    /// MySQL: how the server would create it.
+    /// MySQL: the output of SHOW CREATE TABLE.
     pub created: String,
-    /// Its triggers that an undo would fire: on MySQL their events, on PostgreSQL their names.
+    /// Triggers that an undo would fire: their events on MySQL, their names on PostgreSQL.
     pub triggers: Vec<String>,
-    /// PostgreSQL: it has triggers that the undo keeps still.
+    /// PostgreSQL: it has triggers that the undo suppresses.
     pub fires: bool,
-    /// PostgreSQL: nothing else is written when its rows are: no triggers, no rules of foreign keys, no functions of users in
-    /// its defaults, constraints, indexes and types.
+    /// PostgreSQL: a write to it has no side effects. It has no triggers, no cascading foreign keys, and no
+    /// user functions in its defaults, constraints, indexes or types.
     pub alone: bool,
-    /// PostgreSQL: triggers of the table can be kept still, and with them the server's checks of these foreign keys.
+    /// PostgreSQL: set if its triggers can be suppressed. That also turns off the server's checks of these
+    /// foreign keys.
     pub quiet: Option<ForeignKeys>,
-    /// Foreign keys of other tables that point here and change rows there on their own.
+    /// Foreign keys of other tables that reference this one and cascade.
     pub cascades: Vec<Reference>,
-    /// Tables that its foreign keys point at, under whose names their rows are locked.
+    /// The tables that its foreign keys reference, as lock keys name them.
     pub parents: Vec<String>,
-    /// PostgreSQL: how its rows come in binary form, when it can be captured.
+    /// PostgreSQL: the binary row format, if the table can be captured.
     pub layout: Option<Layout>,
-    /// PostgreSQL: what its unique indexes hold that no column does, as it was last told.
+    /// PostgreSQL: the expressions and predicates of its unique indexes, as last read.
     pub index_values: IndexValues,
 }
 
 impl Entry {
-    /// Is the table the same, and does the same happen where its rows are written?
+    /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.fires) == (&other.table, &other.triggers, other.fires)
             && (&self.quiet, &self.cascades) == (&other.quiet, &other.cascades)
@@ -45,69 +46,66 @@ impl Entry {
 }
 
 impl Reference {
-    /// Why a table cannot be captured with whose rows this changes others by a value that no image has.
+    /// The reason for refusing the table, if this foreign key cascades on a column that images do not
+    /// contain.
     pub fn unseen(&self, table: &Table) -> Option<String> {
         let (_, column) = self.columns.iter().find(|(_, mine)| table.column(mine).is_none())?;
         let (schema, child) = &self.child;
-        (self.on_delete || self.on_update)
-            .then(|| format!("rows of {schema}.{child} change with its generated column {column}"))
+        (self.on_delete || self.on_update).then(|| {
+            format!("a cascading foreign key of {schema}.{child} references its generated column {column}")
+        })
     }
 }
 
-/// Tables of which all is asked for, as lock keys name them.
+/// Tables to check as a whole, as lock keys name them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// Those that are written.
+    /// Tables that are written.
     pub written: BTreeSet<String>,
-    /// Those whose rows may be referred to now.
+    /// Tables whose rows may have gained references.
     pub referred: BTreeSet<String>,
 }
 
 impl Tables {
-    /// These, in which no row comes to refer to another.
+    /// Written tables, with no new foreign key references.
     pub fn only(written: BTreeSet<String>) -> Self {
         Self { written, referred: BTreeSet::new() }
     }
 
-    /// All of this one was written, as far as is known.
+    /// Treats every row of this table as written.
     pub fn whole(&mut self, entry: &Entry) {
         self.written.insert(entry.name.clone());
         self.referred.extend(entry.parents.iter().cloned());
     }
 
-    /// None.
     pub fn is_empty(&self) -> bool {
         self.written.is_empty() && self.referred.is_empty()
     }
 }
 
-/// What may be written.
+/// The tables that a statement may write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
-    /// No table but these.
     Tables(Tables),
-    /// Anything.
     Everything,
 }
 
 impl Reach {
-    /// Nothing is written.
     pub fn is_nothing(&self) -> bool {
         matches!(self, Self::Tables(tables) if tables.written.is_empty())
     }
 
-    /// As [`Tables::only`].
     pub fn only(written: BTreeSet<String>) -> Self {
         Self::Tables(Tables::only(written))
     }
 }
 
-/// Foreign keys of a table, whether or not they have a rule that writes.
+/// The foreign keys of a table, cascading or not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForeignKeys {
     /// Its own.
     pub parents: Vec<Parent>,
-    /// Those that point here.
+    /// Those that reference this table.
     pub children: Vec<Reference>,
 }
 
@@ -116,19 +114,19 @@ pub struct ForeignKeys {
 pub struct Parent {
     /// The referenced schema and table.
     pub table: (String, String),
-    /// Pairs of its column and the referenced one.
+    /// Pairs of referencing and referenced column.
     pub columns: Vec<(String, String)>,
 }
 
-/// A foreign key of another table that points at this one.
+/// A foreign key of another table that references this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
     /// The referencing schema and table.
     pub child: (String, String),
     /// Pairs of referencing and referenced column.
     pub columns: Vec<(String, String)>,
-    /// A DELETE here changes rows there.
+    /// A DELETE cascades to the child.
     pub on_delete: bool,
-    /// An UPDATE of the referenced columns here changes rows there.
+    /// An UPDATE of the referenced columns cascades to the child.
     pub on_update: bool,
 }

@@ -1,58 +1,57 @@
-//! Why a database could not be asked.
+//! Errors of the service account's database access.
 
 use super::{mysql, postgres};
 use mysql_async::IoError;
 
-/// The database could not be asked.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
-    /// It answered with an error, or not at all.
+    /// The database returned an error, or the connection failed.
     #[error("database '{name}': {source}")]
     Database {
         /// The resource.
         name: String,
-        /// What it said.
         source: Cause,
     },
-    /// No connection in time.
+    /// No connection was available in time.
     #[error("database '{0}' did not answer within 5 s")]
     Timeout(String),
-    /// A new connection reached another server than the one it was for.
-    #[error("database '{0}': another server is behind the address now")]
-    Elsewhere(String),
-    /// What a unique index holds of some rows cannot be computed by our account, which could not write them back either.
+    /// A new connection reached a different server than expected.
+    #[error("database '{0}': the address now leads to a different server")]
+    ServerChanged(String),
+    /// The service account cannot compute the unique index values of some rows, so it could not restore them
+    /// either.
     #[error(
-        "a write to table {0}, whose unique indexes the proxy's account cannot compute ({1}; it needs EXECUTE on their functions, and these a search_path of their own),"
+        "a write to table {0}, whose unique indexes the service account cannot compute ({1}; it \
+             needs EXECUTE on their functions, and those need their own search_path),"
     )]
     Uncomputed(String, String),
-    /// It is not as it must be.
+    /// The database does not meet a requirement.
     #[error("database '{name}': {what}")]
-    Unfit {
+    Misconfigured {
         /// The resource.
         name: String,
-        /// What is wrong, and the mend.
+        /// The problem and its fix.
         what: String,
     },
 }
 
-/// What the client library said.
+/// The driver's error.
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
-    /// Of MySQL; of the network, only what that said.
+    /// For a network error, only the underlying cause is shown.
     #[error("{}", match .0 { mysql_async::Error::Io(IoError::Io(why)) => why.to_string(), other => other.to_string() })]
     MySql(#[from] mysql_async::Error),
-    /// Of PostgreSQL; its own text does not name the reason.
+    /// The driver's own text omits the reason, so its source is appended.
     #[error("{0}{reason}", reason = std::error::Error::source(.0).map(|e| format!(": {e}")).unwrap_or_default())]
     Postgres(#[from] tokio_postgres::Error),
 }
 
 impl BackendError {
-    /// Of the database of this name.
     pub(super) fn database(name: &str, source: impl Into<Cause>) -> Self {
         Self::Database { name: name.to_owned(), source: source.into() }
     }
 
-    /// The data is in the way: another try will not mend it. What the database said.
+    /// The server's message, if the data itself causes the error and a retry cannot help.
     pub fn refusal(&self) -> Option<String> {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
@@ -67,8 +66,8 @@ impl BackendError {
         }
     }
 
-    /// Keys that are taken, rows that are pointed at or to: another order of steps may mend it.
-    pub fn may_pass_later(&self) -> bool {
+    /// A unique or foreign key violation, which a different order of steps may avoid.
+    pub fn is_order_dependent(&self) -> bool {
         match self {
             Self::Database { source: Cause::MySql(mysql_async::Error::Server(error)), .. } => {
                 mysql::ORDER_ERRORS.contains(&error.code)
@@ -80,20 +79,20 @@ impl BackendError {
         }
     }
 
-    /// PostgreSQL: the server has answered that it cannot; the connection can be used again.
-    pub fn is_answer(&self) -> bool {
+    /// PostgreSQL: the server returned an error, so the connection is still usable.
+    pub fn is_server_error(&self) -> bool {
         matches!(self, Self::Database { source: Cause::Postgres(error), .. } if error.as_db_error().is_some())
     }
 
-    /// The same, and not for want of time, locks or memory.
-    pub fn is_lasting(&self) -> bool {
+    /// A server error that is not caused by a timeout, a lock or lack of resources.
+    pub fn is_permanent(&self) -> bool {
         let Self::Database { source: Cause::Postgres(error), .. } = self else { return false };
         let passes =
             |state: &str| ["08", "40", "53", "55", "57"].iter().any(|class| state.starts_with(class));
         error.code().is_some_and(|state| !passes(state.code()))
     }
 
-    /// PostgreSQL: a lock was not free in time.
+    /// PostgreSQL: a lock wait timed out.
     pub fn is_lock_wait(&self) -> bool {
         match self {
             Self::Database { source: Cause::Postgres(error), .. } => {
@@ -103,8 +102,7 @@ impl BackendError {
         }
     }
 
-    /// Of a database that is not as it must be.
-    pub(super) fn unfit(name: &str, what: impl Into<String>) -> Self {
-        Self::Unfit { name: name.to_owned(), what: what.into() }
+    pub(super) fn misconfigured(name: &str, what: impl Into<String>) -> Self {
+        Self::Misconfigured { name: name.to_owned(), what: what.into() }
     }
 }

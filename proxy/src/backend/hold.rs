@@ -1,25 +1,24 @@
-//! Rows that are locked for a moment, so that a read with SKIP LOCKED passes over them: to the database it is as if those who hold
-//! them globally had them locked.
+//! Short-lived row locks that make a SKIP LOCKED read skip globally locked rows.
 //!
-//! Nothing is ever true because of it: what the read then returns is asked about as always. So it may end at any moment, and
-//! does after a while, whatever became of the read: an undo of these rows waits behind it.
+//! They are only an optimization: the rows that the read returns still go through the global lock check. So a
+//! hold may end at any time. It always ends after a time limit, because an undo of these rows waits for it.
 
 use super::{Backend, BackendError, Entry, Tx};
 use atone_undo_log::table::Table;
 use std::{pin::pin, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// No row is held longer.
+/// The longest time that a row is held.
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// Rows held by the service account. Dropped without an end they are let go of too.
+/// Rows locked by the service account. Dropping it releases them too.
 pub struct Hold {
     tx: Option<Tx>,
     until: Instant,
 }
 
 impl Hold {
-    /// Of none yet. The time runs from here.
+    /// Starts an empty hold, and its time limit.
     pub async fn begin(backend: &Backend) -> Result<Self, BackendError> {
         let until = Instant::now() + LONGEST;
         let begun = timeout_at(until, backend.begin_holding()).await;
@@ -27,8 +26,9 @@ impl Hold {
         Ok(Self { tx: Some(tx), until })
     }
 
-    /// Takes rows by key, too, those that nobody has locked: nothing is waited for. `table` describes their keys at least; `weak`
-    /// is a read FOR KEY SHARE, in whose way they are to stand. False: it took too long, and nothing is held any more.
+    /// Adds rows by key, skipping those that are already locked. `table` must describe at least their keys.
+    /// `weak` means that the read is FOR KEY SHARE and must conflict too. False on timeout, which releases
+    /// all rows.
     pub async fn take(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -43,7 +43,7 @@ impl Hold {
         taken.map_or(Ok(false), |taken| taken.map(|()| true))
     }
 
-    /// Runs something while they are held, if any are. It may take longer than they are held.
+    /// Runs a future, and releases the rows if it outlasts the time limit.
     pub async fn during<T>(hold: &mut Option<Self>, run: impl Future<Output = T>) -> T {
         let mut run = pin!(run);
         if let Some(hold) = hold.as_mut().filter(|hold| hold.tx.is_some()) {
@@ -56,10 +56,10 @@ impl Hold {
         run.await
     }
 
-    /// Lets go of them.
+    /// Releases the rows.
     pub async fn end(self) {
         if let Some(tx) = self.tx {
-            // A connection that is lost, or not heard of in time, is rolled back by the server.
+            // If the connection is lost or times out, the server rolls back.
             let _ = timeout_at(self.until, tx.rollback()).await;
         }
     }

@@ -1,36 +1,36 @@
-//! What is said of a database by its identity: drawn once by the proxy that first meets it, and kept in it
-//! (`atone.lineage`), so that whatever is made from it has it too.
+//! The lineage: a database's random identity. The first proxy generates it and stores it in `atone.lineage`,
+//! so replicas and backups inherit it.
 
 use super::BackendError;
 use atone_protocol::Lineage;
 
-/// What a database says of itself.
+/// Parses the stored lineage.
 pub(super) fn read(name: &str, said: Option<&str>) -> Result<Lineage, BackendError> {
-    let unfit = |what: String| BackendError::unfit(name, what);
-    let said = said.ok_or_else(|| {
-        unfit("atone.lineage is empty, so that nobody can tell which server this is".into())
-    })?;
-    said.parse().map_err(|error| unfit(format!("atone.lineage is damaged: {error}")))
+    let misconfigured = |what: String| BackendError::misconfigured(name, what);
+    let said = said
+        .ok_or_else(|| misconfigured("atone.lineage is empty, so the server cannot be identified".into()))?;
+    said.parse().map_err(|error| misconfigured(format!("atone.lineage is damaged: {error}")))
 }
 
-/// A server that takes another's place must have been made from it.
+/// Checks that a replacement server has the same lineage.
 pub(super) fn same(name: &str, ours: Lineage, said: Option<&str>) -> Result<(), BackendError> {
     let Some(said) = said else {
         let what = format!(
-            "it has no table atone.lineage, so that it was made neither from the server that was here before, nor from a \
-             backup of it that has one. If it is to be used, restart this proxy, which gives it an identity; if it is \
-             that server, restored, then run UPDATE atone.lineage SET lineage = '{ours}' in it and restart once more"
+            "it has no table atone.lineage, so it is not a replica or recent backup of the previous \
+                 server. To use it as a new server, restart this proxy, which assigns it an identity. If \
+                 it is a restore of the previous server, then also run UPDATE atone.lineage SET lineage = \
+                 '{ours}' in it and restart once more"
         );
-        return Err(BackendError::unfit(name, what));
+        return Err(BackendError::misconfigured(name, what));
     };
     match read(name, Some(said))? {
         found if found == ours => Ok(()),
-        found => Err(BackendError::unfit(
+        found => Err(BackendError::misconfigured(
             name,
             format!(
-                "it is another server (identity {found}) than the one that was here before (identity {ours}), though it \
-                 bears the same name. If both are kept, give one another name; if it has replaced the other, restart \
-                 this proxy"
+                "it is a different server (identity {found}) from the previous one (identity \
+                     {ours}), with the same resource name. To keep both, rename one; if it has replaced \
+                     the other, restart this proxy"
             ),
         )),
     }

@@ -1,31 +1,31 @@
-//! The proxy's own side of a database: its service account, the catalogue, the undo table.
+//! The service account's side of a database: catalog, undo table and primary.
 //!
-//! Nothing here runs on an application's connection. What differs from dialect to dialect ends here: everybody else
-//! asks a [`Backend`], except sessions, which speak one dialect anyway.
+//! Nothing here runs on an application's connection. [`Backend`] hides the dialect. Only sessions, which have
+//! one dialect anyway, use the types behind it.
 
 mod claim;
 mod coordinators;
+mod doctor;
 mod entry;
 mod error;
-mod examined;
 mod hold;
 mod lineage;
 mod mysql;
 mod postgres;
 mod primary;
-mod remembered;
+mod ttl_cache;
 mod tx;
 
 pub use claim::{Claim, keep};
+pub use doctor::{Finding, examine};
 pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
-pub use examined::{Found, examine};
 pub use hold::Hold;
 pub use mysql::MySql;
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{Follow, HELD_LIMIT, Places, Postgres};
-pub use primary::Sight;
+pub use primary::PrimaryInfo;
 pub use tx::{Stored, Tx};
 
 use crate::{
@@ -43,25 +43,24 @@ use tokio::sync::Notify;
 /// The undo table, in every database.
 pub const UNDO_LOG: &str = "atone.undo_log";
 
-/// How long a dead or absent server may keep anybody waiting for a connection.
+/// How long to wait for a connection to an unresponsive server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long connections that are in use may keep us from ending.
+/// How long shutdown waits for connections that are in use.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A database server as the proxy itself uses it.
+/// A database, as the service account uses it.
 pub struct Backend {
     name: String,
     account: Account,
-    /// Somebody has reason to look again.
-    doubted: Notify,
+    /// Signals that the primary should be probed.
+    probe_requested: Notify,
     metrics: DatabaseMetrics,
-    /// It has not said yet which coordinators decide about it.
-    unasked: AtomicBool,
+    /// `atone.coordinators` has not been read successfully yet.
+    unverified: AtomicBool,
     side: Side,
 }
 
-/// What it speaks.
 enum Side {
     MySql(Arc<MySql>),
     Postgres(Arc<Postgres>),
@@ -77,19 +76,18 @@ impl Backend {
         Ok(Self {
             name: config.name.clone(),
             account,
-            doubted: Notify::new(),
+            probe_requested: Notify::new(),
             metrics: DatabaseMetrics::default(),
-            unasked: AtomicBool::new(false),
+            unverified: AtomicBool::new(false),
             side,
         })
     }
 
-    /// The resource's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Which database it is, of all that may be called so.
+    /// The identity that tells this database from others with the same name.
     pub fn lineage(&self) -> Lineage {
         match &self.side {
             Side::MySql(mysql) => mysql.lineage(),
@@ -97,12 +95,11 @@ impl Backend {
         }
     }
 
-    /// Where it is, and who we are there.
+    /// The address and credentials of the service account.
     pub fn account(&self) -> &Account {
         &self.account
     }
 
-    /// What was measured of it.
     pub fn metrics(&self) -> &DatabaseMetrics {
         &self.metrics
     }
@@ -128,21 +125,21 @@ impl Backend {
         }
     }
 
-    /// Looks for what has come to write or lock rows behind the words of a plain read. If that fails, what is known stays.
-    pub async fn learn_disguises(&self) {
+    /// Reloads the objects through which a plain read can write or lock rows. On failure the old list stays.
+    pub async fn refresh_side_effects(&self) {
         let learn = async {
             match &self.side {
-                Side::MySql(mysql) => mysql.learn_disguises().await,
-                Side::Postgres(postgres) => postgres.learn_disguises().await,
+                Side::MySql(mysql) => mysql.refresh_side_effects().await,
+                Side::Postgres(postgres) => postgres.refresh_side_effects().await,
             }
         };
-        let learnt = tokio::time::timeout(CONNECT_TIMEOUT, learn).await;
-        if let Err(error) = learnt.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
-            tracing::debug!(resource = self.name, %error, "views and routines could not be read");
+        let snapshot = tokio::time::timeout(CONNECT_TIMEOUT, learn).await;
+        if let Err(error) = snapshot.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone()))) {
+            tracing::debug!(resource = self.name, %error, "cannot read view and routine definitions");
         }
     }
 
-    /// Another primary is told to this coordinator before anybody here goes by it.
+    /// Reports each new primary to this coordinator before the proxy uses it.
     pub fn announce_to(&self, coordinator: Client) {
         match &self.side {
             Side::MySql(mysql) => mysql.primary().announce_to(coordinator),
@@ -150,15 +147,15 @@ impl Backend {
         }
     }
 
-    /// Who the primary is, as far as is known.
-    pub fn sight(&self) -> Sight {
+    /// The result of the latest probe.
+    pub fn primary_info(&self) -> PrimaryInfo {
         match &self.side {
-            Side::MySql(mysql) => mysql.primary().sight(),
-            Side::Postgres(postgres) => postgres.primary().sight(),
+            Side::MySql(mysql) => mysql.primary().primary_info(),
+            Side::Postgres(postgres) => postgres.primary().primary_info(),
         }
     }
 
-    /// What a connection asks to learn on which server it is: one row of one text.
+    /// The query that identifies a connection's server. It returns one text value.
     pub fn identity(&self) -> &'static str {
         match &self.side {
             Side::MySql(mysql) => mysql.identity(),
@@ -166,48 +163,49 @@ impl Backend {
         }
     }
 
-    /// Looks who the primary is.
-    pub async fn look(&self) -> Result<Sight, BackendError> {
-        self.look_unless(|_| false).await
+    /// Finds out which server is the primary.
+    pub async fn probe(&self) -> Result<PrimaryInfo, BackendError> {
+        self.probe_unless(|_| false).await
     }
 
-    async fn look_unless(
+    async fn probe_unless(
         &self,
-        unless: impl Fn(&Sight) -> bool + Send + Sync,
-    ) -> Result<Sight, BackendError> {
+        unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
+    ) -> Result<PrimaryInfo, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.look(unless).await,
-            Side::Postgres(postgres) => postgres.look(unless).await,
+            Side::MySql(mysql) => mysql.probe(unless).await,
+            Side::Postgres(postgres) => postgres.probe(unless).await,
         }
     }
 
-    /// Is this server, on which somebody is, the primary? When we know another, we look again.
+    /// Whether this server is the primary. Probes again if a different one is cached.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
-        let same = |sight: &Sight| *sight.primary == *server && sight.refused.is_none();
-        if same(&self.sight()) {
+        let same =
+            |primary_info: &PrimaryInfo| *primary_info.primary == *server && primary_info.refused.is_none();
+        if same(&self.primary_info()) {
             return Ok(true);
         }
-        let sight = self.look_unless(same).await?;
-        match sight.refused {
-            Some(what) if *sight.primary == *server => {
-                Err(BackendError::Unfit { name: self.name.clone(), what })
+        let primary_info = self.probe_unless(same).await?;
+        match primary_info.refused {
+            Some(what) if *primary_info.primary == *server => {
+                Err(BackendError::Misconfigured { name: self.name.clone(), what })
             }
-            _ => Ok(*sight.primary == *server),
+            _ => Ok(*primary_info.primary == *server),
         }
     }
 
-    /// A connection has broken: it may have been a failover.
-    pub fn doubt(&self) {
-        self.doubted.notify_one();
+    /// Requests a probe, because a broken connection may mean a failover.
+    pub fn request_probe(&self) {
+        self.probe_requested.notify_one();
     }
 
-    /// Waits until somebody doubts.
-    pub async fn doubted(&self) {
-        self.doubted.notified().await;
+    /// Waits for [`Self::request_probe`].
+    pub async fn probe_requested(&self) {
+        self.probe_requested.notified().await;
     }
 
-    /// Has a table got triggers or foreign keys that were not known when it was first touched, or other columns? The
-    /// name of one that has.
+    /// The name of a table whose columns, triggers or foreign keys have changed since it was first written,
+    /// if any.
     pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.changed(tables).await,
@@ -215,7 +213,7 @@ impl Backend {
         }
     }
 
-    /// Which connections wait for row locks of which others now.
+    /// The current row lock waits, as pairs of waiting and blocking connection.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.row_lock_waits().await,
@@ -223,7 +221,7 @@ impl Backend {
         }
     }
 
-    /// Closes the connections, or leaves them to the server when they are not given back in time.
+    /// Closes the connections. Those that are not returned in time are left to the server.
     pub async fn close(&self) {
         let closing = async {
             match &self.side {
@@ -234,11 +232,11 @@ impl Backend {
         if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
             tracing::warn!(
                 resource = self.name,
-                "service connections are still in use, and end with this process"
+                "service connections are still in use; they close when the process exits"
             );
         }
     }
 }
 
-/// How long to wait before asking a database again that did not answer.
+/// The pause before retrying a database that did not reply.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -1,136 +1,138 @@
-//! Which server is the primary now: the one that the newest look found behind the configured address.
+//! Tracks the primary: the server that the latest probe found at the configured address.
 //!
-//! A branch is committed on one server, and after a failover another may stand behind the same address, with or
-//! without that commit. So a server has an identity, every connection of ours belongs to exactly one, and what was
-//! learnt or done on one is never taken for true of another. Nothing here decides what follows from that, nor how a
-//! server is asked.
+//! A branch commits on one server. After a failover the address may lead to another, with or without that
+//! commit. So each server has an identity, each service connection belongs to one server, and a result from
+//! one server is never applied to another. The dialects supply the probe, and callers decide what a change
+//! means.
 
 use super::BackendError;
 use atone_protocol::Client;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::Semaphore;
 
-/// What a look found.
+/// The result of a probe.
 #[derive(Debug, Clone)]
-pub struct Sight {
-    /// Who is there.
+pub struct PrimaryInfo {
+    /// The server's identity.
     pub primary: Arc<str>,
     /// Why it cannot be the primary of this resource.
     pub refused: Option<String>,
 }
 
-/// Who the primary is, and our connections to it.
+/// The current primary and its connection pools.
 pub(super) struct Primary<P> {
-    now: Mutex<(Sight, P)>,
-    /// One look at a time: the one that ends last is the newest.
+    now: Mutex<(PrimaryInfo, P)>,
+    /// Serializes probes, so that the last to finish is the newest.
     turn: Semaphore,
-    /// Who is told of another primary before anybody here goes by it.
+    /// Is notified of a new primary before the proxy uses it.
     coordinator: OnceLock<Client>,
 }
 
 impl<P: Clone> Primary<P> {
-    /// As a connection at the start found it.
+    /// Starts with the server found at startup.
     pub(super) fn new(primary: Arc<str>, pools: P) -> Self {
         Self {
-            now: Mutex::new((Sight { primary, refused: None }, pools)),
+            now: Mutex::new((PrimaryInfo { primary, refused: None }, pools)),
             turn: Semaphore::new(1),
             coordinator: OnceLock::new(),
         }
     }
 
-    /// Another primary is told to this coordinator.
     pub(super) fn announce_to(&self, coordinator: Client) {
-        // Set once, at the start.
+        // Set once, at startup.
         let _ = self.coordinator.set(coordinator);
     }
 
-    fn now(&self) -> MutexGuard<'_, (Sight, P)> {
+    fn now(&self) -> MutexGuard<'_, (PrimaryInfo, P)> {
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the newest look found.
-    pub(super) fn sight(&self) -> Sight {
+    pub(super) fn primary_info(&self) -> PrimaryInfo {
         self.now().0.clone()
     }
 
-    /// The connections, whoever they are to.
+    /// The pools, even if their server is refused.
     pub(super) fn connections(&self) -> P {
         self.now().1.clone()
     }
 
-    /// Connections to the primary, and who that is.
+    /// The primary's pools and identity. Fails if the server is refused.
     fn pools(&self, name: &str) -> Result<(P, Arc<str>), BackendError> {
         let now = self.now();
         match &now.0.refused {
-            Some(what) => Err(BackendError::unfit(name, what)),
+            Some(what) => Err(BackendError::misconfigured(name, what)),
             None => Ok((now.1.clone(), now.0.primary.clone())),
         }
     }
 }
 
-/// A server of some dialect, behind one address.
+/// The dialect-specific part of primary tracking.
 pub(super) trait Server: Sync {
     /// The connections of the service account to one server.
     type Pools: Clone + Send + 'static;
 
-    /// The resource's name.
     fn name(&self) -> &str;
 
-    /// Who it is now, and our connections to it.
     fn primary(&self) -> &Primary<Self::Pools>;
 
-    /// Asks who is behind the address: on a new connection, since old ones stay where they are.
-    fn visit(&self, before: &Sight) -> impl Future<Output = Result<Sight, BackendError>> + Send;
+    /// Identifies the server at the address. Uses a new connection, because old ones stay with their server.
+    fn probe_server(
+        &self,
+        before: &PrimaryInfo,
+    ) -> impl Future<Output = Result<PrimaryInfo, BackendError>> + Send;
 
-    /// None yet, to this server.
+    /// Creates empty pools for this server.
     fn pools(&self, primary: &Arc<str>) -> Self::Pools;
 
-    /// Closes them. Connections in use are closed by their users.
+    /// Closes the pools. Connections in use are closed by their users.
     fn disconnect(pools: Self::Pools) -> impl Future<Output = ()> + Send + 'static;
 
-    /// It is another: what was learnt from the old one is void.
+    /// Clears everything cached from the old primary.
     fn forget(&self);
 
-    /// Looks who is behind the address. `unless` is asked once it is our turn: somebody else's look may have served.
-    fn look(
+    /// Probes the address, unless `unless` holds once this probe's turn comes: a concurrent probe may have
+    /// been enough.
+    fn probe(
         &self,
-        unless: impl Fn(&Sight) -> bool + Send + Sync,
-    ) -> impl Future<Output = Result<Sight, BackendError>> + Send {
+        unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
+    ) -> impl Future<Output = Result<PrimaryInfo, BackendError>> + Send {
         async move {
             let (name, primary) = (self.name(), self.primary());
-            let Ok(_turn) = primary.turn.acquire().await else { return Ok(primary.sight()) };
-            let before = primary.sight();
+            let Ok(_turn) = primary.turn.acquire().await else { return Ok(primary.primary_info()) };
+            let before = primary.primary_info();
             if unless(&before) {
                 return Ok(before);
             }
-            let sight = self.visit(&before).await?;
-            if sight.refused.is_some() && sight.refused != before.refused {
+            let primary_info = self.probe_server(&before).await?;
+            if primary_info.refused.is_some() && primary_info.refused != before.refused {
                 tracing::error!(
-                    resource = name, server = %sight.primary, why = sight.refused,
-                    "the server behind the address is not the primary of this resource and is not used"
+                    resource = name, server = %primary_info.primary, why = primary_info.refused,
+                    "the server at the configured address is not this resource's primary; not using it"
                 );
             }
-            if sight.primary == before.primary {
-                primary.now().0 = sight.clone();
-                return Ok(sight);
+            if primary_info.primary == before.primary {
+                primary.now().0 = primary_info.clone();
+                return Ok(primary_info);
             }
-            if sight.refused.is_none() {
-                tracing::warn!(resource = name, old = %before.primary, new = %sight.primary, "the primary has changed");
+            if primary_info.refused.is_none() {
+                tracing::warn!(resource = name, old = %before.primary, new = %primary_info.primary, "the primary has changed");
             }
             if let Some(coordinator) = primary.coordinator.get() {
-                // A commit that somebody asks for because he knows of the new primary comes behind this.
-                coordinator.report_primary(name, &sight.primary);
+                // Report first, so that any commit request based on the new primary is ordered after the
+                // report.
+                coordinator.report_primary(name, &primary_info.primary);
             }
-            let pools = self.pools(&sight.primary);
-            let (_, old) = std::mem::replace(&mut *primary.now(), (sight.clone(), pools));
+            let pools = self.pools(&primary_info.primary);
+            let (_, old) = std::mem::replace(&mut *primary.now(), (primary_info.clone(), pools));
             self.forget();
-            // Whatever was done on the old connections is void or was true before.
+            // Work on the old connections either fails or was valid before the change.
             crate::tasks::spawn("connections to an old primary", Self::disconnect(old));
-            Ok(sight)
+            Ok(primary_info)
         }
     }
 
-    /// A connection to the primary, and who that is; when it reaches another server we look once.
+    /// A connection to the primary, and its identity. If it reaches a different server, probes and retries
+    /// once.
     fn connect<C: Send, F: Future<Output = Result<C, BackendError>> + Send>(
         &self,
         get: impl Fn(Self::Pools) -> F + Send + Sync,
@@ -138,11 +140,11 @@ pub(super) trait Server: Sync {
         async move {
             let (pools, primary) = self.primary().pools(self.name())?;
             match get(pools).await {
-                Err(BackendError::Elsewhere(_)) => {}
+                Err(BackendError::ServerChanged(_)) => {}
                 Err(error) => return Err(error),
                 Ok(conn) => return Ok((conn, primary)),
             }
-            self.look(|sight| sight.primary != primary).await?;
+            self.probe(|primary_info| primary_info.primary != primary).await?;
             let (pools, primary) = self.primary().pools(self.name())?;
             Ok((get(pools).await?, primary))
         }

@@ -1,5 +1,7 @@
-//! What was read of the whole catalogue, for a while: read anew when it is old, or when somebody uses a name that it does
-//! not know. Most such names are columns and words, and each is only looked for once.
+//! A TTL cache for one value derived from the whole catalog.
+//!
+//! It reloads when it expires, or when a statement uses a name that it does not know. Most such names are
+//! columns and keywords, so each causes only one reload.
 
 use dashmap::DashSet;
 use std::{
@@ -11,8 +13,8 @@ use std::{
 };
 use tokio::sync::Mutex;
 
-/// Names that are not there, remembered at once. Of more, what was read a while ago is good enough.
-const STRANGERS: usize = 50_000;
+/// Maximum number of cached unknown names. Beyond it, unknown names no longer force a reload.
+const MAX_UNKNOWN_NAMES: usize = 50_000;
 
 struct Known<T> {
     asked: Instant,
@@ -20,37 +22,37 @@ struct Known<T> {
     all: Arc<T>,
 }
 
-/// The last that was read.
-pub(super) struct Remembered<T> {
-    /// It is trusted for so long at least.
+pub(super) struct TtlCache<T> {
+    /// The minimum time to live.
     fresh: Duration,
     known: RwLock<Option<Known<T>>>,
-    /// How often all was forgotten: what was being read meanwhile is not kept.
-    forgotten: AtomicU64,
-    /// One reads at a time. Those who came before he began take what he has read.
+    /// Incremented on invalidation, so that a load in progress is not stored.
+    generation: AtomicU64,
+    /// One load at a time. Callers that arrived before it started share its result.
     reading: Mutex<()>,
-    /// Names that were asked for, and are not there.
-    strangers: DashSet<String>,
+    /// Names that were looked up and do not exist.
+    unknown_names: DashSet<String>,
 }
 
-impl<T> Remembered<T> {
+impl<T> TtlCache<T> {
     pub fn new(fresh: Duration) -> Self {
-        let (known, forgotten) = (RwLock::new(None), AtomicU64::new(0));
-        Self { fresh, known, forgotten, reading: Mutex::new(()), strangers: DashSet::new() }
+        let (known, generation) = (RwLock::new(None), AtomicU64::new(0));
+        Self { fresh, known, generation, reading: Mutex::new(()), unknown_names: DashSet::new() }
     }
 
-    /// What was read last, however long ago.
+    /// The last value, however old.
     pub fn last(&self) -> Option<Arc<T>> {
         self.known().map(|(_, _, all)| all)
     }
 
     pub fn forget(&self) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        self.forgotten.fetch_add(1, Ordering::Relaxed);
+        self.generation.fetch_add(1, Ordering::Relaxed);
         *known = None;
     }
 
-    /// As of a moment ago; as of now if it is to be, or if names that `missing` finds in it were never asked for before.
+    /// The cached value. Reloads if it has expired, if `now` is set, or if `missing` returns a name not seen
+    /// before.
     pub async fn get<E>(
         &self,
         now: bool,
@@ -60,7 +62,7 @@ impl<T> Remembered<T> {
         let begun = Instant::now();
         if let (Some((asked, fresh, all)), false) = (self.known(), now)
             && asked.elapsed() < fresh
-            && (missing(&all).iter().all(|name| self.strangers.contains(name)) || self.is_full())
+            && (missing(&all).iter().all(|name| self.unknown_names.contains(name)) || self.is_full())
         {
             return Ok(all);
         }
@@ -69,12 +71,12 @@ impl<T> Remembered<T> {
             Some((asked, _, all)) if asked >= begun => all,
             Some(_) | None => {
                 let asked = Instant::now();
-                let before = self.forgotten.load(Ordering::Relaxed);
+                let before = self.generation.load(Ordering::Relaxed);
                 let all = Arc::new(read().await?);
-                // Where that takes long it is done less often.
+                // A slow load is repeated less often.
                 let fresh = self.fresh.max(asked.elapsed() * 3);
                 let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-                if self.forgotten.load(Ordering::Relaxed) == before {
+                if self.generation.load(Ordering::Relaxed) == before {
                     *known = Some(Known { asked, fresh, all: all.clone() });
                 }
                 all
@@ -82,7 +84,7 @@ impl<T> Remembered<T> {
         };
         if !self.is_full() {
             for name in missing(&all) {
-                self.strangers.insert(name);
+                self.unknown_names.insert(name);
             }
         }
         Ok(all)
@@ -94,7 +96,7 @@ impl<T> Remembered<T> {
     }
 
     fn is_full(&self) -> bool {
-        self.strangers.len() >= STRANGERS
+        self.unknown_names.len() >= MAX_UNKNOWN_NAMES
     }
 }
 
@@ -107,8 +109,8 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn a_name_that_is_new_is_looked_for_once() {
-        let all = Remembered::new(Duration::from_secs(3600));
+    async fn an_unknown_name_causes_one_reload() {
+        let all = TtlCache::new(Duration::from_secs(3600));
         let there = RwLock::new(vec!["a"]);
         let reads = AtomicUsize::new(0);
         let get = async |name: &'static str| {

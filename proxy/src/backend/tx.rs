@@ -1,5 +1,5 @@
-//! A transaction of the service account, with what phase two does in it. Which of it is done, and what follows from the
-//! answers, is decided there.
+//! A transaction of the service account, with the operations that phase two needs. The logic is in
+//! `phase_two`.
 
 use super::{Backend, BackendError, Entry, Reference, Side, mysql, postgres};
 use crate::metrics::database::UndoTableStats;
@@ -10,13 +10,13 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// An open transaction on the primary, at READ COMMITTED unless it only reads. Dropped without an end it is rolled back.
+/// An open transaction on the primary, at READ COMMITTED unless it is read-only. Dropping it rolls back.
 pub struct Tx {
     primary: Arc<str>,
     side: Open,
 }
 
-/// The status of an undo record and its parts: how many there should be, and the bytes.
+/// An undo record's status and its parts, each with the expected part count and its bytes.
 pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
 enum Open {
@@ -24,7 +24,7 @@ enum Open {
     Postgres(postgres::Tx),
 }
 
-/// Runs an expression on whichever transaction it is.
+/// Dispatches on the dialect.
 macro_rules! on {
     ($side:expr, $tx:ident => $what:expr) => {
         match $side {
@@ -35,53 +35,57 @@ macro_rules! on {
 }
 
 impl Tx {
-    /// On which primary.
+    /// The identity of its server.
     pub fn primary(&self) -> &Arc<str> {
         &self.primary
     }
 
-    /// The server's number of this session, for [`Backend::end_blockers`].
+    /// The server's id of this session, for [`Backend::end_blockers`].
     pub fn session(&self) -> u64 {
         on!(&self.side, tx => tx.session())
     }
 
-    /// Inserts a guard, unless there is a row already. Waits for an uncommitted one, and is decided by its end. Was it
-    /// inserted?
+    /// Inserts a guard row unless the branch has a row, and returns whether it did. Waits for the outcome of
+    /// an uncommitted row.
     pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
         on!(&mut self.side, tx => tx.insert_guard(xid, branch).await)
     }
 
-    /// The status of the branch's row, which is locked by that.
+    /// Locks the branch's row and returns its status.
     pub async fn status(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
         on!(&mut self.side, tx => tx.status(xid, branch).await)
     }
 
-    /// The rows of the branch's undo record in order, locked: how many there should be, and the bytes.
+    /// Locks the parts of the undo record and returns them in order, each with the expected part count.
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
         on!(&mut self.side, tx => tx.parts(xid, branch).await)
     }
 
-    /// The status of the branch's undo record, as [`Tx::parts`] finds it, and the record; nothing of it is locked.
-    pub async fn look(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
-        on!(&mut self.side, tx => tx.look(xid, branch).await)
+    /// Reads the undo record and its status without locking.
+    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+        on!(&mut self.side, tx => tx.read_record(xid, branch).await)
     }
 
-    /// Values as people read them, each of a column of its kind.
-    pub async fn words(&mut self, values: &[(&ColumnKind, &[u8])]) -> Result<Vec<String>, BackendError> {
-        on!(&mut self.side, tx => tx.words(values).await)
+    /// Formats values for an operator.
+    pub async fn display_values(
+        &mut self,
+        values: &[(&ColumnKind, &[u8])],
+    ) -> Result<Vec<String>, BackendError> {
+        on!(&mut self.side, tx => tx.display_values(values).await)
     }
 
-    /// Keeps the record's first row as the mark that the branch is undone.
+    /// Deletes the record except for its first row, which marks the branch as undone.
     pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
         on!(&mut self.side, tx => tx.mark_undone(xid, branch).await)
     }
 
-    /// A table as it is now; None when there is none.
+    /// The table's current entry, bypassing the cache. None if it does not exist.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         on!(&mut self.side, tx => tx.entry(schema, table).await)
     }
 
-    /// Rows by key, locked unless this transaction only reads, in any order; those that are not there are missing. None when a key is not of its type.
+    /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are
+    /// omitted. None if a key does not match its type.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -90,8 +94,8 @@ impl Tx {
         on!(&mut self.side, tx => tx.rows(entry, keys).await)
     }
 
-    /// Locks those of these rows that nobody has locked. `table` describes their keys at least; `weak` is a read FOR KEY SHARE,
-    /// in whose way they are to stand.
+    /// Locks these rows with SKIP LOCKED. `table` must describe at least their keys. `weak` means that the
+    /// lock must conflict with FOR KEY SHARE too.
     pub(super) async fn hold(
         &mut self,
         (entry, table): (&Entry, &Table),
@@ -104,17 +108,16 @@ impl Tx {
         }
     }
 
-    /// Before the steps of an undo: constraints that can be are checked at their end only, so that the order of steps
-    /// does not matter to them.
+    /// Defers deferrable constraints, so that the order of the undo's steps does not matter to them.
     pub async fn defer_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {
-            // It has none that can be deferred.
+            // MySQL has no deferrable constraints.
             Open::MySql(_) => Ok(()),
             Open::Postgres(tx) => tx.set_constraints("DEFERRED").await,
         }
     }
 
-    /// After the steps of an undo.
+    /// Checks the deferred constraints.
     pub async fn check_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(_) => Ok(()),
@@ -122,8 +125,8 @@ impl Tx {
         }
     }
 
-    /// Takes a step of an undo. After an error for which [`BackendError::may_pass_later`] the transaction is as it was
-    /// before the step.
+    /// Runs one step of an undo. After an error for which [`BackendError::is_order_dependent`] holds, the
+    /// transaction is as it was before the step.
     pub async fn take(&mut self, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.take(step).await,
@@ -131,8 +134,8 @@ impl Tx {
         }
     }
 
-    /// The table that this row points at by one of its own foreign keys and where there is no such row; rows that are
-    /// there are held. Nothing is asked where the server checks itself.
+    /// A parent table that lacks the row which this row references. Parents that exist are locked. Does
+    /// nothing where the server checks foreign keys itself.
     pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
         match &mut self.side {
             Open::MySql(_) => Ok(None),
@@ -140,17 +143,17 @@ impl Tx {
         }
     }
 
-    /// After a delete was refused because of a foreign key: if that is because the row points at itself, and no other row
-    /// points at it, deletes it after all. Whether it did.
-    pub async fn delete_pointing_at_itself(
+    /// Retries a DELETE that a foreign key refused, if the row is referenced only by itself. Returns whether
+    /// it was deleted.
+    pub async fn delete_self_referencing(
         &mut self,
         entry: &Entry,
         step: &Step<'_>,
     ) -> Result<bool, BackendError> {
-        on!(&mut self.side, tx => tx.delete_pointing_at_itself(entry, step).await)
+        on!(&mut self.side, tx => tx.delete_self_referencing(entry, step).await)
     }
 
-    /// Does another row of the referencing table point at this row? One is locked, if so.
+    /// Whether another row references this one. If so, one such row is locked.
     pub async fn has_child(
         &mut self,
         entry: &Entry,
@@ -160,7 +163,7 @@ impl Tx {
         on!(&mut self.side, tx => tx.has_child(entry, reference, row).await)
     }
 
-    /// The rows of the referencing table, as `child` describes it, that point at this row; None when that cannot be told.
+    /// The rows of `child` that reference this row. None if they cannot be determined.
     pub async fn children(
         &mut self,
         entry: &Entry,
@@ -174,24 +177,21 @@ impl Tx {
         }
     }
 
-    /// Commits.
     pub async fn commit(self) -> Result<(), BackendError> {
         on!(self.side, tx => tx.commit().await)
     }
 
-    /// Rolls back.
     pub async fn rollback(self) -> Result<(), BackendError> {
         on!(self.side, tx => tx.rollback().await)
     }
 }
 
 impl Backend {
-    /// Begins a transaction.
     pub async fn begin(&self) -> Result<Tx, BackendError> {
         self.begin_as(false).await
     }
 
-    /// Begins a transaction that sees one state of the database, and neither writes nor locks.
+    /// Begins a read-only transaction on one snapshot.
     pub async fn begin_reading(&self) -> Result<Tx, BackendError> {
         self.begin_as(true).await
     }
@@ -210,7 +210,7 @@ impl Backend {
         Ok(Tx { primary, side })
     }
 
-    /// Begins a transaction that only holds rows.
+    /// Begins a transaction for a hold.
     pub(super) async fn begin_holding(&self) -> Result<Tx, BackendError> {
         let (side, primary) = match &self.side {
             Side::MySql(mysql) => {
@@ -225,7 +225,8 @@ impl Backend {
         Ok(Tx { primary, side })
     }
 
-    /// Ends the sessions that keep a session of ours waiting on that primary, except the proxies' own; which they were.
+    /// Terminates the sessions that block `waiter` on that primary, except the service account's. Returns
+    /// their ids.
     pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.end_blockers(waiter, primary).await,
@@ -233,7 +234,7 @@ impl Backend {
         }
     }
 
-    /// Deletes the undo records of committed branches: how many rows there were, and on which primary.
+    /// Deletes the undo records of committed branches. Returns the row count and the primary's identity.
     pub async fn delete_records(
         &self,
         branches: &[(Xid, BranchId)],
@@ -244,7 +245,7 @@ impl Backend {
         }
     }
 
-    /// What the undo table holds; cheap, whatever it is.
+    /// Statistics of the undo table. The cost is bounded, whatever its size.
     pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.undo_rows().await,
@@ -252,16 +253,16 @@ impl Backend {
         }
     }
 
-    /// Some transactions that have guards or undone records here, in order, from behind this one on.
-    pub async fn with_leftovers(&self, behind: &str, most: usize) -> Result<Vec<String>, BackendError> {
+    /// The next xids after `cursor` that have guards or undone records.
+    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.with_leftovers(behind, most).await,
-            Side::Postgres(postgres) => postgres.with_leftovers(behind, most).await,
+            Side::MySql(mysql) => mysql.with_leftovers(cursor, most).await,
+            Side::Postgres(postgres) => postgres.with_leftovers(cursor, most).await,
         }
     }
 
-    /// Removes undone records of these finished transactions; and their guards, where every database transaction that is
-    /// older than the guard has ended.
+    /// Deletes the undone records of these finished transactions. Deletes a guard once every database
+    /// transaction older than it has ended.
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         match &self.side {
             Side::MySql(mysql) => mysql.sweep(finished).await,

@@ -42,8 +42,8 @@ pub enum AuthOutcome {
 /// Which of the two connections use TLS.
 pub fn legs(client: &Packets, database: &Packets) -> Legs {
     match (client.is_tls(), database.is_tls()) {
-        (false, true) => Legs::BareClient,
-        (true, false) => Legs::BareDatabase,
+        (false, true) => Legs::PlaintextClient,
+        (true, false) => Legs::PlaintextDatabase,
         _ => Legs::Alike,
     }
 }

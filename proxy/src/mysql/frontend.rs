@@ -65,7 +65,7 @@ impl Frontend {
             Err(_) => tracing::debug!(resource = name, "client handshake timed out"),
         }
         // The server blocks the proxy's host after `max_connect_errors` aborted handshakes. A probe authenticates, which resets the count.
-        backend.doubt();
+        backend.request_probe();
         None
     }
 }

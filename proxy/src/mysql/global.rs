@@ -201,7 +201,7 @@ impl Session {
         let run_multi_statement = may_be_multi_statement(text);
         if command.code() == command::QUERY
             && (run_multi_statement && !self.server.multi_statements
-                || !run_multi_statement && analyze::may_be_wrong(text, mode))
+                || !run_multi_statement && analyze::may_be_syntax_error(text, mode))
             && let Some(error) = self.syntax_error(text).await?
             && code_of(&error) == Some(SYNTAX)
         {

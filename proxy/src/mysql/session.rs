@@ -116,7 +116,7 @@ impl Session {
             End::Done => {}
             End::Broken(error) => {
                 tracing::debug!(resource = self.resource.backend.name(), %error, "session ended with an I/O error");
-                self.resource.backend.doubt();
+                self.resource.backend.request_probe();
             }
         }
         // The server rolls back an uncommitted branch when its connection closes.
@@ -161,7 +161,7 @@ impl Session {
                     let statement_text = self.server.packets.arrived().len();
                     self.server.packets.pass_on(statement_text, &mut self.client).await?;
                     if last {
-                        self.resource.backend.doubt();
+                        self.resource.backend.request_probe();
                         return Err(End::Done)
                     }
                 }
@@ -310,7 +310,7 @@ impl Session {
         }
         if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
             // It may have been DDL. Other sessions must not wait for the catalog cache to expire.
-            self.frontend.mysql.catalogue.forget();
+            self.frontend.mysql.catalog.forget();
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Both directions at once. A side that is slow to take bytes must not keep us from taking the other's: each may be
+//! Full-duplex relay. A side that is slow to read must not stop the other direction, because each side may be
 //! waiting for the other to read.
 
 use super::Packets;
@@ -11,29 +11,28 @@ use std::{
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
-/// Bytes held for one direction; then its source waits.
+/// Bytes buffered per direction before its source is paused.
 const HELD: usize = 256 << 10;
 const READ_SIZE: usize = 16 << 10;
 
-/// What happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
-    /// The first side said something.
-    FirstSaid,
-    /// The second side said something.
-    SecondSaid,
-    /// Bytes of the first side went on.
+    /// Bytes arrived from the first side.
+    FirstReceived,
+    /// Bytes arrived from the second side.
+    SecondReceived,
+    /// Bytes of the first side were forwarded.
     FirstPassed(usize),
-    /// Bytes of the second side went on.
+    /// Bytes of the second side were forwarded.
     SecondPassed(usize),
-    /// The first side has ended.
+    /// The first side closed.
     FirstEnded,
-    /// The second side has ended.
+    /// The second side closed.
     SecondEnded,
 }
 
-/// Moves bytes that are free to go, and reads more, whichever is possible first. `free` bytes of what has arrived from each
-/// side may go on to the other. May be dropped while waiting without losing bytes.
+/// Forwards or reads, whichever is possible first. `free` is the number of buffered bytes of each side that
+/// may be forwarded. Cancel safe.
 pub async fn duplex(first: &mut Packets, second: &mut Packets, free: (usize, usize)) -> io::Result<Event> {
     poll_fn(|cx| {
         if let Poll::Ready(passed) = pass(cx, first, second, free.0) {
@@ -43,10 +42,10 @@ pub async fn duplex(first: &mut Packets, second: &mut Packets, free: (usize, usi
             return Poll::Ready(passed.map(Event::SecondPassed));
         }
         if let Poll::Ready(more) = read(cx, second) {
-            return Poll::Ready(more.map(|m| if m { Event::SecondSaid } else { Event::SecondEnded }));
+            return Poll::Ready(more.map(|m| if m { Event::SecondReceived } else { Event::SecondEnded }));
         }
         if let Poll::Ready(more) = read(cx, first) {
-            return Poll::Ready(more.map(|m| if m { Event::FirstSaid } else { Event::FirstEnded }));
+            return Poll::Ready(more.map(|m| if m { Event::FirstReceived } else { Event::FirstEnded }));
         }
         Poll::Pending
     })
@@ -54,7 +53,7 @@ pub async fn duplex(first: &mut Packets, second: &mut Packets, free: (usize, usi
 }
 
 fn pass(cx: &mut Context<'_>, from: &mut Packets, to: &mut Packets, free: usize) -> Poll<io::Result<usize>> {
-    // What an encrypted stream holds back must go before anything else can.
+    // Flush what the TLS layer has buffered before anything else.
     if to.unflushed {
         ready!(Pin::new(&mut to.stream).poll_flush(cx))?;
         to.unflushed = false;

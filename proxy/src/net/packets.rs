@@ -1,4 +1,4 @@
-//! A stream read by frames. The buffer holds what arrived and was not yet taken; taking never copies.
+//! A buffered stream, read by frames. Consuming buffered bytes never copies them.
 
 use super::Stream;
 use crate::wire::{
@@ -10,30 +10,30 @@ use std::{io, time::Duration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const READ_SIZE: usize = 16 << 10;
-/// Answers held while a question is still being sent.
-const ANSWERS_LIMIT: usize = 256 << 20;
-/// How long a client that has gone already is served as if it were there.
-const MOMENT: Duration = Duration::from_millis(200);
-/// A buffer that grew beyond this for one large packet is given back.
+/// Maximum replies buffered while a request is still being sent.
+const REPLY_BUFFER_LIMIT: usize = 256 << 20;
+/// How long a client that has disconnected is still served.
+const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
+/// A buffer that grew beyond this for one large packet is freed.
 const KEEP_SIZE: usize = 256 << 10;
 
 /// One side of a session.
 pub struct Packets {
     pub(super) stream: Stream,
     pub(super) buffer: BytesMut,
-    /// The stream holds bytes back that were written to it.
+    /// The stream has unflushed bytes.
     pub(super) unflushed: bool,
-    /// So many bytes must arrive before anything can be done.
+    /// The number of bytes needed to make progress.
     pub(super) wanted: usize,
-    /// What is written is kept in the last of these instead, if there is one.
+    /// A stack of capture buffers. If it is not empty, writes go to the last one instead of the stream.
     held: Vec<Held>,
 }
 
-/// What is held back.
+/// Writes that are held back.
 struct Held {
     bytes: Vec<u8>,
     limit: usize,
-    /// It was not more than the limit.
+    /// The limit was not exceeded.
     whole: bool,
 }
 
@@ -53,12 +53,10 @@ impl Held {
 pub struct Packet {
     /// The sequence number of its last frame.
     pub sequence: u8,
-    /// The payload.
     pub payload: Bytes,
 }
 
 impl Packets {
-    /// Nothing has been read from the stream yet.
     pub fn new(stream: Stream) -> Self {
         Self {
             stream,
@@ -69,31 +67,31 @@ impl Packets {
         }
     }
 
-    /// What has arrived.
+    /// The buffered bytes.
     pub fn arrived(&self) -> &[u8] {
         &self.buffer
     }
 
-    /// The stream, to begin TLS on it; None when bytes arrived that nobody has read.
+    /// The stream, for a TLS handshake. None if unread bytes are buffered.
     pub fn into_stream(self) -> Option<Stream> {
         self.buffer.is_empty().then_some(self.stream)
     }
 
-    /// Is it encrypted?
     pub fn is_tls(&self) -> bool {
         self.stream.is_tls()
     }
 
-    /// Reads more; false at the end of the stream. May be dropped while waiting without losing bytes.
+    /// Reads more. False at the end of the stream. Cancel safe.
     pub async fn fill(&mut self) -> io::Result<bool> {
         self.make_room(READ_SIZE);
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
-    /// Waits until the other end is gone, of one who waits for longer than a moment: a client may say its last word and go
-    /// without reading the answer. What it says meanwhile is kept, up to a bound; behind that it is not seen to go.
+    /// Waits for the peer to disconnect, after a grace period: a client may send a last command and leave
+    /// without reading the reply. Bytes that arrive meanwhile are buffered up to a limit, beyond which a
+    /// disconnect is not detected.
     pub async fn gone(&mut self) {
-        tokio::time::sleep(MOMENT).await;
+        tokio::time::sleep(DISCONNECT_GRACE).await;
         while self.buffer.len() < KEEP_SIZE {
             if !self.fill().await.unwrap_or(false) {
                 return;
@@ -102,7 +100,7 @@ impl Packets {
         std::future::pending().await
     }
 
-    /// Room for more bytes; what was needed for a large packet once is given back.
+    /// Reserves buffer space, and frees the excess left by a large packet.
     pub(super) fn make_room(&mut self, bytes: usize) {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_SIZE {
             self.buffer = BytesMut::with_capacity(READ_SIZE);
@@ -110,12 +108,12 @@ impl Packets {
         self.buffer.reserve(bytes);
     }
 
-    /// So many bytes must arrive before anything can be done with them.
+    /// Sets the number of bytes needed to make progress.
     pub fn want(&mut self, bytes: usize) {
         self.wanted = bytes;
     }
 
-    /// Reads until so many bytes have arrived.
+    /// Reads until this many bytes are buffered.
     pub async fn fill_to(&mut self, length: usize) -> io::Result<()> {
         while self.buffer.len() < length {
             self.buffer.reserve(length - self.buffer.len());
@@ -126,17 +124,17 @@ impl Packets {
         Ok(())
     }
 
-    /// Takes bytes that have arrived.
+    /// Consumes buffered bytes.
     pub fn take(&mut self, length: usize) -> Bytes {
         self.buffer.split_to(length).freeze()
     }
 
-    /// Reads one frame and nothing behind it: a client that asks for TLS may send the handshake's first bytes along.
+    /// Reads exactly one frame. A client that requests TLS may send the start of the handshake with it.
     pub async fn lone_packet(&mut self, limit: usize) -> io::Result<Packet> {
         self.fill_exactly(HEADER).await?;
         let (length, _) = header(&self.buffer).unwrap_or_default();
         if length > limit.min(MAX_PAYLOAD - 1) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a packet over {limit} bytes")));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("packet exceeds {limit} bytes")));
         }
         self.fill_exactly(HEADER + length).await?;
         self.packet(limit).await
@@ -161,7 +159,7 @@ impl Packets {
             if whole.as_ref().map_or(0, BytesMut::len) + length > limit {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("a packet over {limit} bytes"),
+                    format!("packet exceeds {limit} bytes"),
                 ));
             }
             self.fill_to(HEADER + length).await?;
@@ -177,7 +175,7 @@ impl Packets {
         }
     }
 
-    /// Writes bytes that are frames already.
+    /// Writes bytes that are already framed.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if let Some(held) = self.held.last_mut() {
             held.add(bytes);
@@ -187,27 +185,27 @@ impl Packets {
         self.stream.flush().await
     }
 
-    /// From here on what is written is held back, also within what is.
+    /// Holds back all further writes. Calls can nest.
     pub fn hold(&mut self) {
         self.hold_up_to(usize::MAX);
     }
 
-    /// The same, up to so many bytes.
+    /// Like [`Self::hold`], with a size limit.
     pub fn hold_up_to(&mut self, limit: usize) {
         self.held.push(Held { bytes: Vec::new(), limit, whole: true });
     }
 
-    /// Gives back what was held since the last [`Self::hold`].
+    /// Returns the writes held since the last [`Self::hold`].
     pub fn release(&mut self) -> Vec<u8> {
         self.held.pop().map_or_else(Vec::new, |held| held.bytes)
     }
 
-    /// The same; None if it was more than the limit.
+    /// Like [`Self::release`], but None if the limit was exceeded.
     pub fn release_whole(&mut self) -> Option<Vec<u8>> {
         self.held.pop().filter(|held| held.whole).map(|held| held.bytes)
     }
 
-    /// Moves what has arrived here on to the other side.
+    /// Forwards buffered bytes to the other side.
     pub async fn pass_on(&mut self, length: usize, to: &mut Self) -> io::Result<()> {
         if length > 0 {
             to.write(&self.buffer[..length]).await?;
@@ -222,14 +220,13 @@ impl Packets {
         self.write(&bytes).await
     }
 
-    /// Ends the connection.
     pub async fn close(&mut self) {
-        // The peer may be gone already, which is what is wanted.
+        // An error means that the peer has already closed.
         let _ = self.stream.shutdown().await;
     }
 
-    /// Closes, and waits until the peer has too: a server does when its statement is over.
-    pub async fn outlast(&mut self) {
+    /// Closes, and waits for the peer to close too. A server does so when its statement has ended.
+    pub async fn close_and_wait(&mut self) {
         self.close().await;
         while self.fill().await.unwrap_or(false) {
             self.buffer.clear();
@@ -237,9 +234,9 @@ impl Packets {
     }
 }
 
-/// The same for PostgreSQL's messages.
+/// PostgreSQL messages.
 impl Packets {
-    /// Reads a whole message of at most `limit` bytes. May be dropped while waiting without losing bytes.
+    /// Reads a whole message of at most `limit` bytes. Cancel safe.
     pub async fn message(&mut self, limit: usize) -> io::Result<Message> {
         let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         self.fill_to(postgres::message::HEADER).await?;
@@ -249,27 +246,24 @@ impl Packets {
             None => return Err(io::ErrorKind::UnexpectedEof.into()),
         };
         if length > limit {
-            return Err(invalid(format!("a message over {limit} bytes")));
+            return Err(invalid(format!("message exceeds {limit} bytes")));
         }
         self.fill_to(length).await?;
         Ok(Message { tag, frame: self.take(length) })
     }
 
-    /// Reads one packet of a startup, its length included, and nothing behind it.
+    /// Reads exactly one startup packet, including its length.
     pub async fn startup(&mut self, limit: usize) -> io::Result<Vec<u8>> {
         self.fill_exactly(4).await?;
         let length = self.buffer.first_chunk::<4>().map_or(0, |l| u32::from_be_bytes(*l)) as usize;
         if !(8..=limit).contains(&length) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "a startup packet whose length cannot be",
-            ));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid startup packet length"));
         }
         self.fill_exactly(length).await?;
         Ok(self.take(length).to_vec())
     }
 
-    /// Writes, and reads what comes meanwhile: the other side may not read on before its answers are taken.
+    /// Writes while buffering replies, because the peer may stop reading until its replies are consumed.
     pub async fn write_while_reading(&mut self, bytes: &[u8]) -> io::Result<()> {
         let (mut reading, mut writing) = tokio::io::split(&mut self.stream);
         let write = async {
@@ -283,12 +277,12 @@ impl Packets {
                 biased;
                 done = &mut write => return done,
                 read = reading.read_buf(&mut self.buffer) => {
-                    // What was said before the end is still worth reading.
+                    // Bytes that arrived before the close are still readable.
                     if read? == 0 {
                         return Ok(());
                     }
-                    if self.buffer.len() > ANSWERS_LIMIT {
-                        return Err(io::Error::other("answers over 256 MiB while the question is still being sent"));
+                    if self.buffer.len() > REPLY_BUFFER_LIMIT {
+                        return Err(io::Error::other("replies exceed 256 MiB while the request is still being sent"));
                     }
                 }
             }

@@ -1,5 +1,5 @@
-//! RSA for passwords: our own key, for clients without TLS before a database with TLS, and the database's key the other
-//! way round. The padding is OAEP with SHA-1, as MySQL has it.
+//! RSA password exchange. The proxy's own key serves plaintext clients of a TLS database. The database's key
+//! is used in the opposite case. The padding is OAEP with SHA-1, as in MySQL.
 
 use aws_lc_rs::{
     encoding::{AsDer, PublicKeyX509Der},
@@ -11,7 +11,7 @@ use aws_lc_rs::{
 };
 use std::{io, sync::OnceLock};
 
-/// Our key; made when it is first needed, and anew in each process.
+/// The proxy's key, generated on first use in each process.
 #[derive(Default)]
 pub struct PasswordKey(OnceLock<Option<Pair>>);
 
@@ -22,17 +22,17 @@ struct Pair {
 
 impl PasswordKey {
     fn pair(&self) -> io::Result<&Pair> {
-        // A tenth of a second, once.
+        // Takes about 0.1 s, once.
         let pair = self.0.get_or_init(|| tokio::task::block_in_place(|| generate().ok()));
-        pair.as_ref().ok_or_else(|| io::Error::other("no RSA key could be made"))
+        pair.as_ref().ok_or_else(|| io::Error::other("cannot generate an RSA key"))
     }
 
-    /// The public half, as the server would send its own.
+    /// The public key, in the format that the server sends.
     pub fn pem(&self) -> io::Result<&str> {
         Ok(&self.pair()?.pem)
     }
 
-    /// Reads what was encrypted with the public half; None when it was not.
+    /// Decrypts a password. None if it was not encrypted with this key.
     pub fn decrypt(&self, bytes: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let own = &self.pair()?.own;
         let mut room = vec![0; own.min_output_size()];
@@ -49,7 +49,7 @@ fn generate() -> Result<Pair, Unspecified> {
     Ok(Pair { own: OaepPrivateDecryptingKey::new(own)?, pem })
 }
 
-/// Encrypts with a server's public key; None when that is not a key.
+/// Encrypts with a server's public key. None if the key is invalid.
 pub fn encrypt(key: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
     let key = PublicEncryptingKey::from_der(pem::parse(key).ok()?.contents()).ok()?;
     let key = OaepPublicEncryptingKey::new(key).ok()?;

@@ -1,4 +1,4 @@
-//! A connection that may become TLS while it lives.
+//! A connection that can be upgraded to TLS.
 
 use std::{
     io,
@@ -11,18 +11,15 @@ use tokio::{
 };
 use tokio_rustls::{client, server};
 
-/// Either side's connection.
 pub enum Stream {
-    /// As it was accepted or opened.
     Plain(TcpStream),
-    /// TLS with a client of ours.
+    /// TLS with a client.
     Client(Box<server::TlsStream<TcpStream>>),
     /// TLS with a database.
     Database(Box<client::TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// Is it encrypted?
     pub fn is_tls(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

@@ -1,4 +1,4 @@
-//! TLS settings: our certificate towards clients, and trust towards databases.
+//! TLS settings for client and database connections.
 
 use std::{
     io,
@@ -17,7 +17,7 @@ use tokio_rustls::{
     },
 };
 
-/// Our certificate towards clients, in PEM files that may be renewed.
+/// The proxy's certificate, from PEM files that can be reloaded.
 #[derive(Debug)]
 pub struct Own {
     certificate: PathBuf,
@@ -32,7 +32,7 @@ impl Own {
         Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), now })
     }
 
-    /// Reads them again, for clients who come from now on.
+    /// Reloads the files, for new connections.
     pub fn renew(&self) -> Result<(), String> {
         let new = read(&self.certificate, &self.key)?;
         *self.now.write().unwrap_or_else(PoisonError::into_inner) = new;
@@ -53,14 +53,14 @@ fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
         .map_err(|e| wrong(certificate, &e));
     let chain = chain?;
     if chain.is_empty() {
-        return Err(format!("{}: holds no certificate", certificate.display()));
+        return Err(format!("{}: contains no certificate", certificate.display()));
     }
     let private = PrivateKeyDer::from_pem_file(key).map_err(|e| wrong(key, &e))?;
     let both = CertifiedKey::from_der(chain, private, &aws_lc_rs::default_provider());
     both.map(Arc::new).map_err(|e| wrong(certificate, &e))
 }
 
-/// An acceptor for clients, and the protocols that may be agreed on inside (ALPN).
+/// An acceptor for clients, with these ALPN protocols.
 pub fn acceptor(own: Arc<Own>, protocols: &[&[u8]]) -> Result<TlsAcceptor, String> {
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
@@ -70,8 +70,8 @@ pub fn acceptor(own: Arc<Own>, protocols: &[&[u8]]) -> Result<TlsAcceptor, Strin
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// A connector for databases. Like the databases' own clients by default, it encrypts without asking who the
-/// other side is: a private server's certificate is its own.
+/// A connector for databases. Like the databases' own clients by default, it encrypts without verifying the
+/// certificate, because private servers usually have self-signed ones.
 pub fn connector() -> io::Result<TlsConnector> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
@@ -83,7 +83,7 @@ pub fn connector() -> io::Result<TlsConnector> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// The name sent to a database in the handshake.
+/// The server name (SNI) sent to a database.
 pub fn server_name(host: &str) -> ServerName<'static> {
     ServerName::try_from(host.to_owned())
         .unwrap_or(ServerName::IpAddress(std::net::Ipv4Addr::LOCALHOST.into()))

@@ -1,4 +1,4 @@
-//! After a commit the undo records are deleted, many branches in one statement.
+//! Deletes the undo records of committed branches, in batches.
 
 use crate::backend::{Backend, BackendError};
 use atone_protocol::{BranchId, Xid};
@@ -7,14 +7,14 @@ use std::sync::Arc;
 /// Branches deleted at once.
 pub(super) const BATCH: usize = 200;
 
-/// Deletes the records of committed branches; on which primary.
+/// Deletes the records, and returns the primary's identity.
 pub(super) async fn forget(
     backend: &Backend,
     branches: &[(Xid, BranchId)],
 ) -> Result<Arc<str>, BackendError> {
     let (deleted, primary) = backend.delete_records(branches).await?;
     if deleted < branches.len() as u64 {
-        // Usual when a task is repeated after a lost report; otherwise the database lost a durable commit.
+        // Normal when a task is repeated after a lost report. Otherwise the database lost a durable commit.
         tracing::warn!(
             resource = backend.name(),
             asked = branches.len(),

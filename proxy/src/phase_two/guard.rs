@@ -1,7 +1,8 @@
-//! The guard insert, the only probe of a branch: it waits for a zombie's uncommitted undo row and is decided by
-//! its end; once it is committed the branch can never commit.
+//! The guard row, which determines whether a branch committed locally.
 //!
-//! Never a SELECT … FOR UPDATE first: on MySQL two of them on a missing row deadlock when they insert.
+//! Inserting it waits for the outcome of any uncommitted undo record of the branch. Once the guard is
+//! committed, the branch can never commit. There is no SELECT … FOR UPDATE first: on MySQL, two of those on a
+//! missing row deadlock when both insert.
 
 use crate::backend::{Backend, BackendError, Tx};
 use atone_protocol::{BranchId, Xid};
@@ -10,18 +11,18 @@ use std::{sync::Arc, time::Duration};
 /// What the guard insert found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// There is a guard: the branch never committed and never will.
+    /// A guard exists: the branch never committed and never will.
     Guarded,
-    /// The undo record is there: the branch is locally committed.
+    /// The undo record exists: the branch is locally committed.
     Committed,
     /// The branch was committed and has been undone.
     Undone,
 }
 
-/// A guard insert that waits this long waits for an open transaction of a dead client.
+/// A guard insert that waits this long is assumed to be blocked by a dead client's transaction.
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
 
-/// Decides an unknown branch; on which primary is part of the answer, which says nothing of another.
+/// Resolves a branch with an unknown outcome. The result holds only for the returned primary.
 pub async fn resolve(
     backend: &Backend,
     xid: Xid,
@@ -34,7 +35,7 @@ pub async fn resolve(
     Ok((probe, primary))
 }
 
-/// The guard insert inside an open transaction; the row found or made is locked by it.
+/// Inserts the guard in an open transaction, and locks the row that it finds or creates.
 pub(super) async fn place(
     backend: &Backend,
     tx: &mut Tx,
@@ -48,12 +49,12 @@ pub(super) async fn place(
         Some("NORMAL") => Probe::Committed,
         Some("UNDONE") => Probe::Undone,
         Some(_) => Probe::Guarded,
-        // Deleted in between, which only happens to finished transactions: nothing is left to decide here.
+        // Deleted meanwhile. That happens only to finished transactions, so nothing is left to resolve.
         None => Probe::Undone,
     })
 }
 
-/// The insert; whoever keeps it waiting for long is ended.
+/// Runs the insert, and terminates sessions that block it for too long.
 async fn insert(backend: &Backend, tx: &mut Tx, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
     let (waiter, primary) = (tx.session(), tx.primary().clone());
     let insert = tx.insert_guard(xid, branch);
@@ -66,17 +67,17 @@ async fn insert(backend: &Backend, tx: &mut Tx, xid: Xid, branch: BranchId) -> R
     }
 }
 
-/// Ends the session whose open transaction holds the undo row that our guard insert waits for.
+/// Terminates the session whose uncommitted undo row blocks the guard insert.
 async fn end_zombie(backend: &Backend, waiter: u64, primary: &str, xid: Xid) {
     let resource = backend.name();
     match backend.end_blockers(waiter, primary).await {
         Ok(sessions) => {
             for session in sessions {
-                tracing::warn!(%xid, resource, session, "ended a dead client's session that held an undecided undo record");
+                tracing::warn!(%xid, resource, session, "terminated a stale session that held an uncommitted undo record");
             }
         }
         Err(error) => {
-            tracing::warn!(%xid, resource, %error, "cannot end who holds an undecided undo record")
+            tracing::warn!(%xid, resource, %error, "cannot terminate the session that holds an uncommitted undo record")
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A person looks at a branch: its rows as they were before it, as it left them, and as they are now. One state of the
-//! database is read, nothing is locked, and what is told are words.
+//! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
+//! It reads one snapshot and takes no locks.
 
 use super::restore::{decode, rows_of, same_table};
 use crate::backend::{Backend, BackendError, Tx};
@@ -11,10 +11,9 @@ use atone_undo_log::{
 };
 use std::{mem::size_of, sync::Arc};
 
-/// Rows told at most.
-const MOST_ROWS: u32 = 1_000;
-/// Bytes of words told at most: an answer must stay far under what a frame to the coordinator may have.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_ROWS: u32 = 1_000;
+/// Keeps the reply well below the frame size limit of the coordinator.
+const MAX_BYTES: usize = 1 << 20;
 
 /// A row's three images.
 struct Images<'r> {
@@ -23,35 +22,35 @@ struct Images<'r> {
     current: Option<&'r Row>,
 }
 
-/// What is told of the branch, and on which primary it was seen.
-pub(super) async fn look(
+/// Inspects the branch, and returns the primary's identity.
+pub(super) async fn inspect(
     backend: &Backend,
     (xid, branch): (Xid, BranchId),
     (rows, all): (u32, bool),
 ) -> Result<(Inspection, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
-    let looked = look_in(&mut tx, (xid, branch), rows.min(MOST_ROWS) as usize, all).await?;
+    let inspection = inspect_in(&mut tx, (xid, branch), rows.min(MAX_ROWS) as usize, all).await?;
     tx.rollback().await?;
-    Ok((looked, primary))
+    Ok((inspection, primary))
 }
 
-async fn look_in(
+async fn inspect_in(
     tx: &mut Tx,
     (xid, branch): (Xid, BranchId),
     rows: usize,
     all: bool,
 ) -> Result<Inspection, BackendError> {
-    let Some((status, parts)) = tx.look(xid, branch).await? else {
+    let Some((status, parts)) = tx.read_record(xid, branch).await? else {
         return Ok(Inspection { record: "none".into(), ..Inspection::default() });
     };
-    let mut looked = Inspection { record: status.to_lowercase(), ..Inspection::default() };
+    let mut inspection = Inspection { record: status.to_lowercase(), ..Inspection::default() };
     if status != "NORMAL" {
-        return Ok(looked);
+        return Ok(inspection);
     }
     let record = match decode(parts) {
         Ok(record) => record,
-        Err(why) => return Ok(Inspection { trouble: why, ..looked }),
+        Err(why) => return Ok(Inspection { trouble: why, ..inspection }),
     };
     let mut current = vec![None; record.rows.len()];
     let mut known = Vec::with_capacity(record.tables.len());
@@ -62,32 +61,32 @@ async fn look_in(
         };
         known.push(read.is_ok());
         if let Err(why) = read {
-            let and = if looked.trouble.is_empty() { "" } else { "; " };
-            looked.trouble += &format!("{and}{why}");
+            let and = if inspection.trouble.is_empty() { "" } else { "; " };
+            inspection.trouble += &format!("{and}{why}");
         }
     }
-    tell(tx, &record, &current, &known, &mut looked, (rows, all)).await?;
-    Ok(looked)
+    add_rows(tx, &record, &current, &known, &mut inspection, (rows, all)).await?;
+    Ok(inspection)
 }
 
-/// Counts all rows and tells those that were asked for, those in the way first.
-async fn tell(
+/// Counts all rows and adds the requested ones, conflicting rows first.
+async fn add_rows(
     tx: &mut Tx,
     record: &UndoRecord,
     current: &[Option<Row>],
     known: &[bool],
-    looked: &mut Inspection,
+    inspection: &mut Inspection,
     (most, all): (usize, bool),
 ) -> Result<(), BackendError> {
     let (mut asked, mut others) = (Vec::new(), Vec::new());
-    for (at, (touched, before)) in record.rows.iter().zip(first_images(record)).enumerate() {
-        let images = Images { before, after: touched.after.as_ref(), current: current[at].as_ref() };
-        let state = if known[touched.table as usize] { state(&images) } else { "unknown" };
+    for (at, (row_entry, before)) in record.rows.iter().zip(first_images(record)).enumerate() {
+        let images = Images { before, after: row_entry.after.as_ref(), current: current[at].as_ref() };
+        let state = if known[row_entry.table as usize] { state(&images) } else { "unknown" };
         let fine = match state {
-            "as_left" => &mut looked.as_left,
-            "as_before" => &mut looked.as_before,
-            "unknown" => &mut looked.unknown,
-            _ => &mut looked.in_the_way,
+            "as_left" => &mut inspection.as_left,
+            "as_before" => &mut inspection.as_before,
+            "unknown" => &mut inspection.unknown,
+            _ => &mut inspection.in_the_way,
         };
         *fine += 1;
         match state {
@@ -100,18 +99,18 @@ async fn tell(
     }
     let mut bytes = 0;
     for (at, images, state) in &asked {
-        if looked.rows.len() == most || bytes > MOST_BYTES {
+        if inspection.rows.len() == most || bytes > MAX_BYTES {
             break;
         }
-        let row = told(tx, record, *at, images, state).await?;
+        let row = inspected_row(tx, record, *at, images, state).await?;
         bytes += size(&row);
-        looked.rows.push(row);
+        inspection.rows.push(row);
     }
-    looked.more = (asked.len() - looked.rows.len()) as u64;
+    inspection.more = (asked.len() - inspection.rows.len()) as u64;
     Ok(())
 }
 
-/// The same questions that an undo asks of a row.
+/// The same comparison as in the dirty-write check.
 fn state(images: &Images<'_>) -> &'static str {
     match (images.after, images.current) {
         (after, current) if after == current => "as_left",
@@ -122,21 +121,21 @@ fn state(images: &Images<'_>) -> &'static str {
     }
 }
 
-async fn told(
+async fn inspected_row(
     tx: &mut Tx,
     record: &UndoRecord,
     at: usize,
     images: &Images<'_>,
     state: &str,
 ) -> Result<InspectedRow, BackendError> {
-    let touched = &record.rows[at];
-    let shape = &record.tables[touched.table as usize];
+    let row_entry = &record.rows[at];
+    let shape = &record.tables[row_entry.table as usize];
     let all = [images.before, images.after, images.current];
     let mut asked: Vec<(&ColumnKind, &[u8])> = Vec::new();
     for (at, column) in shape.columns.iter().enumerate() {
         asked.extend(all.iter().filter_map(|image| Some((&column.kind, image_value(*image, at)?))));
     }
-    let mut words = tx.words(&asked).await?.into_iter();
+    let mut words = tx.display_values(&asked).await?.into_iter();
     let mut columns = Vec::with_capacity(shape.columns.len());
     for (at, column) in shape.columns.iter().enumerate() {
         let mut word = |image| image_value(image, at).and_then(|_| words.next());
@@ -150,7 +149,7 @@ async fn told(
     }
     Ok(InspectedRow {
         table: format!("{}.{}", shape.schema, shape.name),
-        key: touched.shown.clone(),
+        key: row_entry.shown.clone(),
         state: state.to_owned(),
         before: images.before.is_some(),
         after: images.after.is_some(),
@@ -159,12 +158,12 @@ async fn told(
     })
 }
 
-/// A column's value in an image; None for NULL and for no row.
+/// A column's value in an image. None for NULL or a missing row.
 fn image_value(image: Option<&Row>, at: usize) -> Option<&[u8]> {
     image.and_then(|row| row.0.get(at)).and_then(Option::as_deref)
 }
 
-/// About how many bytes a row takes.
+/// The approximate size of a row, in bytes.
 fn size(row: &InspectedRow) -> usize {
     let word = |word: &Option<String>| word.as_ref().map_or(0, String::len);
     let column = |c: &InspectedColumn| {

@@ -1,7 +1,7 @@
-//! What a database needs all the time: undo records of committed branches deleted as they come, guards and undone ones swept,
-//! the rows counted, the coordinators' log noted. It ends when this is dropped.
+//! Background tasks of one database: deleting the undo records of committed branches, sweeping guards and
+//! undone records, counting undo rows, and recording the coordinator's log position.
 
-use super::{LIMIT, forget, on_this_primary, runner::again, sweep::sweep, under_way::UnderWay};
+use super::{LIMIT, forget, in_flight::InFlight, on_this_primary, runner::retry_reason, sweep::sweep};
 use crate::backend::{Backend, BackendError, RETRY_PAUSE};
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::{
@@ -10,54 +10,52 @@ use std::{
 };
 use tokio::{sync::mpsc, task::JoinSet};
 
-/// Deletions that may wait; more are asked for again later.
-const WAITING: usize = 10_000;
-/// Rollbacks and resolutions under way at once: a database that does not answer is in the way of no other.
-const AT_ONCE: usize = 16;
-/// How long deletions are gathered.
-const GATHER: Duration = Duration::from_millis(20);
-/// Between two looks how much is in an undo table.
+/// Maximum queued deletions. The coordinator resends the rest later.
+const MAX_QUEUED: usize = 10_000;
+/// Concurrent rollbacks and resolutions per database, so that an unresponsive database delays no other.
+const MAX_CONCURRENT: usize = 16;
+/// How long deletions are collected into a batch.
+const BATCH_WINDOW: Duration = Duration::from_millis(20);
 const COUNT_EVERY: Duration = Duration::from_secs(15);
-/// Between two looks for guards and undone records.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// Between two notes of how far the coordinators' log has come.
+/// Interval between updates of `atone.coordinators`.
 const NOTE_EVERY: Duration = Duration::from_secs(3);
 
 type Deletion = (TaskId, Xid, BranchId);
 
-/// The upkeep of one database.
-pub(super) struct Upkeep {
+/// The background tasks of one database. Dropping it stops them.
+pub(super) struct Maintenance {
     pub backend: Arc<Backend>,
-    pub under_way: UnderWay,
+    pub in_flight: InFlight,
     deletions: mpsc::Sender<Deletion>,
     _tasks: JoinSet<()>,
 }
 
-impl Upkeep {
+impl Maintenance {
     pub(super) fn begin(backend: Arc<Backend>, coordinator: &Client) -> Self {
-        let (deletions, waiting) = mpsc::channel(WAITING);
+        let (deletions, waiting) = mpsc::channel(MAX_QUEUED);
         let mut tasks = JoinSet::new();
         tasks.spawn(delete(backend.clone(), coordinator.clone(), waiting));
-        tasks.spawn(count_for_ever(backend.clone()));
-        tasks.spawn(sweep_for_ever(backend.clone(), coordinator.clone()));
-        tasks.spawn(note_for_ever(backend.clone(), coordinator.clone()));
-        Self { backend, under_way: UnderWay::new(AT_ONCE), deletions, _tasks: tasks }
+        tasks.spawn(count_loop(backend.clone()));
+        tasks.spawn(sweep_loop(backend.clone(), coordinator.clone()));
+        tasks.spawn(record_position_loop(backend.clone(), coordinator.clone()));
+        Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
     }
 
-    /// An undo record is to be deleted soon; false when too many are.
+    /// Queues the deletion of an undo record. False if the queue is full.
     pub(super) fn forget(&self, task: &Task) -> bool {
         self.deletions.try_send((task.id, task.xid, task.branch)).is_ok()
     }
 }
 
-/// Deletes undo records as they come, as many as are waiting in one statement.
+/// Deletes queued undo records in batches.
 async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::Receiver<Deletion>) {
     let mut batch = Vec::with_capacity(forget::BATCH);
     while let Some(first) = waiting.recv().await {
         batch.push(first);
-        // Nobody waits for this: a moment later there is more to delete in the same statement.
-        tokio::time::sleep(GATHER).await;
+        // No client waits for this, and a short delay makes the batch larger.
+        tokio::time::sleep(BATCH_WINDOW).await;
         while batch.len() < forget::BATCH
             && let Ok(next) = waiting.try_recv()
         {
@@ -67,7 +65,7 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
         let begun = Instant::now();
         let forgotten = on_this_primary(&backend, forget::forget(&backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
-        backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(again));
+        backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
         for (task, _, _) in batch.drain(..) {
             match &result {
                 Ok(primary) => coordinator.report(task, TaskOutcome::Done, primary),
@@ -75,44 +73,44 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
             }
         }
         if let Err(error) = result {
-            tracing::warn!(resource = backend.name(), %error, "undo records will be deleted later");
+            tracing::warn!(resource = backend.name(), %error, "cannot delete undo records; will retry");
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }
 
-async fn count_for_ever(backend: Arc<Backend>) {
+async fn count_loop(backend: Arc<Backend>) {
     loop {
         backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
     }
 }
 
-async fn note_for_ever(backend: Arc<Backend>, coordinator: Client) {
+async fn record_position_loop(backend: Arc<Backend>, coordinator: Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
         let Some(log) = coordinator.log_position() else { continue };
-        match backend.note(&log).await {
+        match backend.record_position(&log).await {
             Ok(true) => {}
-            // The database says why, when it is asked with the next stream.
+            // The reason is reported when the next stream to the coordinator checks the database.
             Ok(false) => coordinator.reverify(),
             Err(error) => {
-                tracing::debug!(resource = backend.name(), %error, "the coordinators' log is not noted");
+                tracing::debug!(resource = backend.name(), %error, "cannot record the coordinator's log position");
             }
         }
     }
 }
 
-async fn sweep_for_ever(backend: Arc<Backend>, coordinator: Client) {
-    let mut behind = String::new();
+async fn sweep_loop(backend: Arc<Backend>, coordinator: Client) {
+    let mut cursor = String::new();
     loop {
         tokio::time::sleep(SWEEP_EVERY).await;
-        match tokio::time::timeout(LIMIT, sweep(&backend, &coordinator, &mut behind)).await {
+        match tokio::time::timeout(LIMIT, sweep(&backend, &coordinator, &mut cursor)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::debug!(resource = backend.name(), %error, "sweeping will be tried again");
+                tracing::debug!(resource = backend.name(), %error, "undo table sweep failed; will retry");
             }
-            Err(_) => tracing::debug!(resource = backend.name(), "sweeping took too long"),
+            Err(_) => tracing::debug!(resource = backend.name(), "undo table sweep timed out"),
         }
     }
 }

@@ -1,9 +1,11 @@
-//! After the decision: delete undo records, or write the rows back. Any proxy that reaches the database can do it,
-//! on its own connections, any number of times.
+//! Phase two: deletes undo records after a commit, or restores rows after a rollback. It is idempotent, and
+//! any proxy that serves the database can run it on its service connections.
 
 mod forget;
 mod guard;
-mod look;
+mod in_flight;
+mod inspect;
+mod maintenance;
 mod restore;
 mod rollback_signal;
 mod runner;
@@ -11,8 +13,6 @@ mod steps;
 mod sweep;
 #[cfg(test)]
 mod tests;
-mod under_way;
-mod upkeep;
 
 pub use guard::{Probe, resolve};
 pub use rollback_signal::{RollbackSignals, Subscription};
@@ -21,14 +21,14 @@ pub use runner::{Backends, Runner};
 use crate::backend::Backend;
 use std::time::Duration;
 
-/// Whatever is asked of a database for longer is given up, and done again.
+/// A database operation that takes longer is abandoned and retried.
 pub(crate) const LIMIT: Duration = Duration::from_secs(600);
 
-/// None: meanwhile another server has taken the place of the one where it was begun, which may never answer.
+/// Runs `doing`, or returns None if the primary changes first. The old server may never reply.
 async fn on_this_primary<T>(backend: &Backend, doing: impl Future<Output = T>) -> Option<T> {
-    let begun_on = backend.sight().primary;
+    let begun_on = backend.primary_info().primary;
     let replaced = async {
-        while backend.sight().primary == begun_on {
+        while backend.primary_info().primary == begun_on {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };

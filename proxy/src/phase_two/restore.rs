@@ -1,5 +1,5 @@
-//! Undoing one branch: one local transaction that locks its rows, compares them, writes them back, reads them
-//! again, and marks the record undone.
+//! The undo of one branch. One local transaction locks its rows, checks them for dirty writes, restores them,
+//! verifies the result and marks the record undone.
 
 use super::guard::{self, Probe};
 use crate::backend::{Backend, BackendError, Entry, Tx};
@@ -15,30 +15,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Who has waited for so long may find other tables than he had looked at.
-const LONG: Duration = Duration::from_millis(50);
+/// After a lock wait this long, the table definitions may have changed.
+const RECHECK_AFTER: Duration = Duration::from_millis(50);
 
 /// How a branch is undone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Only while each row is as the branch left it, or as it was before.
-    Careful,
-    /// Whatever stands in its rows now.
+    /// Only if each row matches its after image or its before image.
+    Checked,
+    /// Overwrites whatever the rows contain now.
     Forced,
-    /// Not at all: its record is marked undone, so that it can never be applied later.
+    /// Leaves the rows alone and marks the record undone, so that it can never be applied later.
     Keep,
 }
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Restored {
-    /// Nothing of the branch is left, or ever can be.
+    /// The branch has no remaining effect, and never will.
     Done,
-    /// A person is needed; nothing was changed.
+    /// An operator must resolve it. Nothing was changed.
     Blocked(String),
 }
 
-/// Why an attempt broke off. Nothing was changed.
+/// Why an attempt was aborted. Nothing was changed.
 pub(super) enum Stop {
     Blocked(String),
     Failed(BackendError),
@@ -50,7 +50,7 @@ impl From<BackendError> for Stop {
     }
 }
 
-/// Undoes the branch, on the primary that is named. An error means: try again later.
+/// Undoes the branch, and returns the primary's identity. After an error, retry later.
 pub(super) async fn restore(
     backend: &Backend,
     xid: Xid,
@@ -72,7 +72,7 @@ async fn restore_in(
         if guard::place(backend, &mut tx, xid, branch).await? == Probe::Committed {
             let mut undo = Undo { tx: &mut tx, xid, branch, unchecked: BTreeSet::new() };
             match mode {
-                Mode::Careful => undo.run(false).await?,
+                Mode::Checked => undo.run(false).await?,
                 Mode::Forced => undo.run(true).await?,
                 Mode::Keep => tx.mark_undone(xid, branch).await?,
             }
@@ -101,12 +101,12 @@ async fn restore_in(
     }
 }
 
-/// An undo under way.
+/// An undo in progress.
 pub(super) struct Undo<'a> {
     pub(super) tx: &'a mut Tx,
     xid: Xid,
     branch: BranchId,
-    /// Tables, by their place in the record, of whose rows the server has not checked foreign keys.
+    /// Indexes of the record's tables for which the server's foreign key checks were off.
     pub(super) unchecked: BTreeSet<usize>,
 }
 
@@ -117,8 +117,8 @@ impl Undo<'_> {
         let tables: Vec<Table> = entries.iter().filter_map(|e| e.table.as_ref().ok().cloned()).collect();
         let begun = Instant::now();
         let current = self.current(&record, &entries).await?;
-        if begun.elapsed() > LONG {
-            // The rows' locks keep the tables as they are now; while they were waited for these may have become others.
+        if begun.elapsed() > RECHECK_AFTER {
+            // The row locks now prevent DDL, but the tables may have been altered during the wait.
             let now = self.entries(&record).await?;
             if let Some((entry, _)) = entries.iter().zip(&now).find(|(before, now)| !before.acts_like(now)) {
                 return Err(Stop::Failed(BackendError::Timeout(entry.name.clone())));
@@ -152,7 +152,8 @@ impl Undo<'_> {
         decode(self.tx.parts(self.xid, self.branch).await?).map_err(Stop::Blocked)
     }
 
-    /// The record's tables as they are now: same columns, same key, nothing that fires.
+    /// The current entries of the record's tables. Columns and key must be unchanged, and no trigger may
+    /// fire.
     async fn entries(&mut self, record: &UndoRecord) -> Result<Vec<Arc<Entry>>, Stop> {
         let mut entries = Vec::new();
         for shape in &record.tables {
@@ -181,15 +182,15 @@ impl Undo<'_> {
         Ok(current)
     }
 
-    /// Restoring must be exact: what was written is read again before it is committed.
+    /// Reads the rows again before the commit, to verify that they were restored exactly.
     async fn check_restored(&mut self, record: &UndoRecord, entries: &[Arc<Entry>]) -> Result<(), Stop> {
         let now = self.current(record, entries).await?;
-        for ((touched, now), first) in record.rows.iter().zip(&now).zip(first_images(record)) {
+        for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(first_images(record)) {
             if now.as_ref() != first {
-                let shape = &record.tables[touched.table as usize];
+                let shape = &record.tables[row_entry.table as usize];
                 return Err(Stop::Blocked(format!(
-                    "{}.{} row {} does not read back as it was before",
-                    shape.schema, shape.name, touched.shown
+                    "{}.{} row {} does not match its before image after the undo",
+                    shape.schema, shape.name, row_entry.shown
                 )));
             }
         }
@@ -197,7 +198,7 @@ impl Undo<'_> {
     }
 }
 
-/// The record in its parts; or what is wrong with it.
+/// Joins and decodes the parts of a record, or describes the damage.
 pub(super) fn decode(parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
     let expected = parts.first().map_or(0, |p| usize::from(p.0));
     if parts.len() != expected {
@@ -207,26 +208,26 @@ pub(super) fn decode(parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
     UndoRecord::decode(&bytes).map_err(|e| e.to_string())
 }
 
-/// A table of a record as it is now; or why its rows cannot be compared.
+/// The current entry of a record's table, or why its rows cannot be compared.
 pub(super) async fn same_table(
     tx: &mut Tx,
     shape: &Shape,
 ) -> Result<Result<Arc<Entry>, String>, BackendError> {
     let name = format!("{}.{}", shape.schema, shape.name);
     let Some(entry) = tx.entry(&shape.schema, &shape.name).await? else {
-        return Ok(Err(format!("table {name} is gone")));
+        return Ok(Err(format!("table {name} no longer exists")));
     };
     let changed = match &entry.table {
         Err(why) => Some(why.clone()),
         Ok(table) => shape.difference(table),
     };
     Ok(match changed {
-        Some(why) => Err(format!("table {name} is not as it was: {why}")),
+        Some(why) => Err(format!("table {name} was altered: {why}")),
         None => Ok(entry),
     })
 }
 
-/// The record's rows of one table as they are now, put into their places; or what is wrong with the record.
+/// Reads the record's rows of one table into `current`, or describes what is wrong.
 pub(super) async fn rows_of(
     tx: &mut Tx,
     record: &UndoRecord,
@@ -242,10 +243,10 @@ pub(super) async fn rows_of(
     for row in rows {
         current[row] = found.remove(&record.rows[row].canonical);
     }
-    // One that was found by a key of the record and bears another: it must not be taken for gone.
+    // A row matched a key of the record but has a different canonical key. It must not be treated as deleted.
     if !found.is_empty() {
-        let why = "keys compare otherwise than they did, as with another collation";
-        return Ok(Err(format!("table {} is not as it was: {why}", entry.name)));
+        let why = "its keys compare differently, for example after a collation change";
+        return Ok(Err(format!("table {} was altered: {why}", entry.name)));
     }
     Ok(Ok(()))
 }

@@ -1,11 +1,13 @@
-//! Carries out the coordinator's tasks, each on its own; deletions of undo records are gathered in `upkeep`.
+//! Runs the coordinator's phase-two tasks concurrently. Deletions of undo records are batched in
+//! `maintenance`.
 
 use super::{
     RollbackSignals, forget,
     guard::{Probe, resolve},
-    look, on_this_primary,
+    inspect,
+    maintenance::Maintenance,
+    on_this_primary,
     restore::{Mode, Restored, restore},
-    upkeep::Upkeep,
 };
 use crate::{
     backend::{Backend, BackendError},
@@ -18,13 +20,12 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Looks for people under way at once.
-const LOOKS: usize = 4;
+/// Maximum concurrent inspections.
+const MAX_INSPECTIONS: usize = 4;
 
 /// Databases by name.
 pub type Backends = BTreeMap<String, Arc<Backend>>;
 
-/// Everything phase two needs.
 pub struct Runner {
     coordinator: Client,
     backends: watch::Receiver<Backends>,
@@ -32,7 +33,6 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// For these databases, which may change.
     pub fn new(
         coordinator: Client,
         backends: watch::Receiver<Backends>,
@@ -41,49 +41,51 @@ impl Runner {
         Self { coordinator, backends, rollback_signals }
     }
 
-    /// Goes on with the databases that are served now.
-    fn agree(&mut self, kept_up: &mut BTreeMap<String, Upkeep>) {
+    /// Starts and stops maintenance to match the databases that are served now.
+    fn sync_backends(&mut self, maintained: &mut BTreeMap<String, Maintenance>) {
         let now = self.backends.borrow_and_update().clone();
-        kept_up.retain(|name, upkeep| now.get(name).is_some_and(|b| Arc::ptr_eq(b, &upkeep.backend)));
+        maintained
+            .retain(|name, maintenance| now.get(name).is_some_and(|b| Arc::ptr_eq(b, &maintenance.backend)));
         for (name, backend) in now {
-            kept_up.entry(name).or_insert_with(|| Upkeep::begin(backend, &self.coordinator));
+            maintained.entry(name).or_insert_with(|| Maintenance::begin(backend, &self.coordinator));
         }
     }
 
-    /// Runs until the coordinator's client ends. Dropping it is safe at any point: every task comes again.
+    /// Runs until the coordinator's client ends. It is safe to drop at any point, because the coordinator
+    /// resends every task.
     pub async fn run(mut self, mut tasks: Tasks) {
         let mut running = JoinSet::new();
-        let looks = Arc::new(Semaphore::new(LOOKS));
-        let mut kept_up = BTreeMap::new();
-        self.agree(&mut kept_up);
+        let inspections = Arc::new(Semaphore::new(MAX_INSPECTIONS));
+        let mut maintained = BTreeMap::new();
+        self.sync_backends(&mut maintained);
         loop {
             let task = tokio::select! {
                 task = tasks.next() => task,
                 Ok(()) = self.backends.changed() => {
-                    self.agree(&mut kept_up);
+                    self.sync_backends(&mut maintained);
                     continue;
                 }
             };
             let Some(task) = task else { return };
             while running.try_join_next().is_some() {}
-            let Some(upkeep) = kept_up.get(&task.resource) else {
+            let Some(maintenance) = maintained.get(&task.resource) else {
                 let why = format!("this proxy does not serve '{}'", task.resource);
                 self.coordinator.report(task.id, TaskOutcome::Retry(why), "");
                 continue;
             };
-            let backend = upkeep.backend.clone();
+            let backend = maintenance.backend.clone();
             if task.kind == TaskKind::Forget {
-                if !upkeep.forget(&task) {
+                if !maintenance.forget(&task) {
                     backend.metrics().task(task.kind, Instant::now(), Err(RetryReason::Busy));
-                    let why = TaskOutcome::Retry("too many deletions are waiting".into());
+                    let why = TaskOutcome::Retry("too many undo record deletions are queued".into());
                     self.coordinator.report(task.id, why, "");
                 }
                 continue;
             }
-            // Each look is answered for itself: two people may want to know.
+            // Inspections are not deduplicated: each may come from a different operator.
             if matches!(task.kind, TaskKind::Inspect { .. }) {
-                let Ok(place) = looks.clone().try_acquire_owned() else {
-                    let why = TaskOutcome::Retry("its proxy shows rows to others now".into());
+                let Ok(place) = inspections.clone().try_acquire_owned() else {
+                    let why = TaskOutcome::Retry("the proxy is busy with other inspections".into());
                     self.coordinator.report(task.id, why, "");
                     continue;
                 };
@@ -108,19 +110,19 @@ impl Runner {
                 let done = on_this_primary(&backend, Box::pin(perform(&backend, &task))).await;
                 done.unwrap_or_else(|| {
                     backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
-                    (TaskOutcome::Retry("the primary has changed meanwhile".into()), "".into())
+                    (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
                 })
             };
-            if !upkeep.under_way.begin(&mut running, named, perform, report) {
-                upkeep.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
-                let why = TaskOutcome::Retry("too many rollbacks are waiting".into());
+            if !maintenance.in_flight.begin(&mut running, named, perform, report) {
+                maintenance.backend.metrics().task(kind, Instant::now(), Err(RetryReason::Busy));
+                let why = TaskOutcome::Retry("too many rollbacks are queued".into());
                 self.coordinator.report(id, why, "");
             }
         }
     }
 }
 
-/// Carries out a task: how it ended, and on which primary.
+/// Runs a task, and returns its outcome and the primary's identity.
 async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
     let Task { xid, branch, .. } = *task;
     let begun = Instant::now();
@@ -129,7 +131,7 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         let outcome = match restored {
             Restored::Done => TaskOutcome::Done,
             Restored::Blocked(why) => {
-                tracing::error!(%xid, %branch, resource = backend.name(), why, "rollback is blocked: a person must decide");
+                tracing::error!(%xid, %branch, resource = backend.name(), why, "rollback is blocked: an operator must resolve it");
                 TaskOutcome::Blocked(why)
             }
         };
@@ -140,28 +142,28 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
             Probe::Committed => (TaskOutcome::Committed, primary),
             Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),
         }),
-        TaskKind::RollBack => undo(Mode::Careful).await,
+        TaskKind::RollBack => undo(Mode::Checked).await,
         TaskKind::Restore => undo(Mode::Forced).await,
         TaskKind::Keep => undo(Mode::Keep).await,
-        TaskKind::Inspect { rows, all } => look::look(backend, (xid, branch), (rows, all))
+        TaskKind::Inspect { rows, all } => inspect::inspect(backend, (xid, branch), (rows, all))
             .await
-            .map(|(looked, primary)| (TaskOutcome::Inspection(Box::new(looked)), primary)),
+            .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
         TaskKind::Forget => {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }
     };
-    backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(again));
+    backend.metrics().task(task.kind, begun, result.as_ref().map(drop).map_err(retry_reason));
     result.unwrap_or_else(|error| {
-        tracing::warn!(%xid, %branch, resource = backend.name(), %error, "phase two will be tried again");
+        tracing::warn!(%xid, %branch, resource = backend.name(), %error, "phase two failed; will retry");
         (TaskOutcome::Retry(error.to_string()), "".into())
     })
 }
 
-/// Why a task will be tried again, in the few words by which it is counted.
-pub(super) fn again(error: &BackendError) -> RetryReason {
+/// The metric label for a retry.
+pub(super) fn retry_reason(error: &BackendError) -> RetryReason {
     match error {
         BackendError::Database { .. } | BackendError::Uncomputed(..) => RetryReason::Database,
         BackendError::Timeout(_) => RetryReason::NoConnection,
-        BackendError::Elsewhere(_) | BackendError::Unfit { .. } => RetryReason::NotPrimary,
+        BackendError::ServerChanged(_) | BackendError::Misconfigured { .. } => RetryReason::NotPrimary,
     }
 }

@@ -1,4 +1,4 @@
-//! The steps of an undo, in an order that keys let pass.
+//! Runs the steps of an undo in an order that unique and foreign keys allow.
 
 use super::restore::{Stop, Undo};
 use crate::backend::{Entry, Reference};
@@ -9,21 +9,23 @@ use atone_undo_log::{
 };
 use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
-/// How steps are taken: from the second on only where nothing else goes on.
+/// How steps are run. Each later strategy is used only when the earlier ones make no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum How {
-    /// As the server likes.
+enum Strategy {
+    /// With all of the server's checks.
     Plain,
-    /// A cascade may change rows of the record: they are restored after that.
-    OwnMayChange,
-    /// Rows that point at each other in a circle: foreign keys are checked when all is restored.
-    Quiet,
+    /// A cascade may change rows of the record, which are restored afterwards.
+    AllowOwnCascades,
+    /// For cyclic references: foreign keys are checked after all rows are restored.
+    ReplicaRole,
 }
 
 impl Undo<'_> {
-    /// Takes the steps in order. One that foreign or unique keys do not let pass yet, or that would change rows that point
-    /// at its own, waits, with the later ones of its rows, for the others. When a round brings nothing the next is taken
-    /// otherwise; then one row after the other gives up its unique values for a while, and at last the undo is refused.
+    /// Runs the steps in order. A step is postponed, together with later steps on its rows, if it violates a
+    /// key or would cascade to other rows.
+    ///
+    /// A round without progress switches to the next strategy. After that, rows give up their unique values
+    /// temporarily, one at a time. If that fails too, the undo is blocked.
     pub(super) async fn take(
         &mut self,
         record: &UndoRecord,
@@ -32,7 +34,7 @@ impl Undo<'_> {
         steps: &[Step<'_>],
     ) -> Result<(), Stop> {
         let mut pending: Vec<Cow<'_, Step<'_>>> = steps.iter().map(Cow::Borrowed).collect();
-        let mut how = How::Plain;
+        let mut how = Strategy::Plain;
         while !pending.is_empty() {
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
             let count = pending.len();
@@ -49,7 +51,7 @@ impl Undo<'_> {
                 let Some(why) = why else { continue };
                 waiting.extend(&step.rows);
                 later.push(step);
-                // What would change rows of others says more than the order of steps.
+                // A cascade to other rows is a more useful reason than a key violation.
                 if refusal.is_none() || matches!(why, Stop::Blocked(_)) {
                     refusal = Some(why);
                 }
@@ -58,8 +60,8 @@ impl Undo<'_> {
                 Some(why) if later.len() == count => {
                     let quiet = later.iter().any(|step| entry_of(record, entries, step).1.quiet.is_some());
                     how = match (how, &why) {
-                        (How::Plain, Stop::Blocked(_)) => How::OwnMayChange,
-                        (How::Plain | How::OwnMayChange, _) if quiet => How::Quiet,
+                        (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
+                        (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::ReplicaRole,
                         _ => {
                             let mut places = later.iter().enumerate();
                             let found = places.find_map(|(at, step)| {
@@ -68,27 +70,27 @@ impl Undo<'_> {
                             });
                             let Some((at, parts)) = found else { return Err(why) };
                             later.splice(at..=at, parts.map(Cow::Owned));
-                            How::Plain
+                            Strategy::Plain
                         }
                     };
                 }
-                _ => how = How::Plain,
+                _ => how = Strategy::Plain,
             }
             pending = later;
         }
         Ok(())
     }
 
-    /// Takes a step; or says why it must wait.
+    /// Runs a step, or returns why it must be postponed.
     async fn step(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
         step: &Step<'_>,
-        how: How,
+        how: Strategy,
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
-        let quiet = entry.quiet.is_some() && (entry.fires || how == How::Quiet);
+        let quiet = entry.quiet.is_some() && (entry.fires || how == Strategy::ReplicaRole);
         match self.tx.take(step, quiet).await {
             Ok(()) => {
                 if quiet {
@@ -96,26 +98,26 @@ impl Undo<'_> {
                 }
                 Ok(None)
             }
-            Err(error) if error.may_pass_later() => {
-                // InnoDB keeps a row that points at itself.
-                let gone = self.tx.delete_pointing_at_itself(entry, step).await?;
+            Err(error) if error.is_order_dependent() => {
+                // InnoDB refuses to delete a self-referencing row.
+                let gone = self.tx.delete_self_referencing(entry, step).await?;
                 Ok((!gone).then_some(Stop::Failed(error)))
             }
             Err(error) => Err(Stop::Failed(error)),
         }
     }
 
-    /// Deleting or moving a row that others have come to point at would delete or change theirs; says so. Where our own rows
-    /// may change, only others count, if it is a move.
+    /// The reason to postpone a step that would cascade to rows that now reference its row. If the strategy
+    /// allows it, an UPDATE may cascade to the record's own rows.
     async fn cascade(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
         step: &Step<'_>,
-        how: How,
+        how: Strategy,
     ) -> Result<Option<String>, Stop> {
-        let Some(touched) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
-        let entry = &entries[touched.table as usize];
+        let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
+        let entry = &entries[row_entry.table as usize];
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
         let differs =
             |to: &Row, column: &String| table.column(column).is_some_and(|at| from.0.get(at) != to.0.get(at));
@@ -132,7 +134,7 @@ impl Undo<'_> {
                 entry.table.as_ref().is_ok_and(named)
             };
             if let (true, Some(at)) =
-                (how != How::Plain && step.to.is_some(), entries.iter().position(|e| child(&e)))
+                (how != Strategy::Plain && step.to.is_some(), entries.iter().position(|e| child(&e)))
             {
                 let own = record.rows.iter().filter(|row| row.table as usize == at);
                 let own: BTreeSet<&[u8]> = own.map(|row| &*row.canonical).collect();
@@ -142,9 +144,9 @@ impl Undo<'_> {
                 }
             }
             return Ok(Some(format!(
-                "{} row {} is to be deleted or changed, but rows of {}.{} have come to point at it",
+                "{} row {} must be deleted or updated, but rows of {}.{} now reference it",
                 table.full_name(),
-                touched.shown,
+                row_entry.shown,
                 reference.child.0,
                 reference.child.1
             )));
@@ -152,25 +154,27 @@ impl Undo<'_> {
         Ok(None)
     }
 
-    /// Where triggers kept still the server has not checked foreign keys either.
+    /// Checks foreign keys where triggers were suppressed, because the server then skips those checks too.
     pub(super) async fn check_references(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
     ) -> Result<(), Stop> {
-        for (touched, first) in record.rows.iter().zip(first_images(record)) {
-            let entry = &entries[touched.table as usize];
+        for (row_entry, first) in record.rows.iter().zip(first_images(record)) {
+            let entry = &entries[row_entry.table as usize];
             let (Some(keys), Ok(table)) = (&entry.quiet, &entry.table) else { continue };
-            if !self.unchecked.contains(&(touched.table as usize)) {
+            if !self.unchecked.contains(&(row_entry.table as usize)) {
                 continue;
             }
-            let row = format!("{} row {}", table.full_name(), touched.shown);
+            let row = format!("{} row {}", table.full_name(), row_entry.shown);
             if let Some(first) = first
                 && let Some(parent) = self.tx.missing_parent(entry, first).await?
             {
-                return Err(Stop::Blocked(format!("{row} would point at a row of {parent} that is gone")));
+                return Err(Stop::Blocked(format!(
+                    "{row} would reference a row of {parent} that no longer exists"
+                )));
             }
-            let Some(after) = &touched.after else { continue };
+            let Some(after) = &row_entry.after else { continue };
             let value =
                 |row: &Row, column: &String| table.column(column).and_then(|at| row.0.get(at).cloned());
             for reference in &keys.children {
@@ -179,9 +183,7 @@ impl Undo<'_> {
                 };
                 if !reference.columns.iter().all(stays) && self.tx.has_child(entry, reference, after).await? {
                     let (schema, name) = &reference.child;
-                    return Err(Stop::Blocked(format!(
-                        "rows of {schema}.{name} have come to point at {row}"
-                    )));
+                    return Err(Stop::Blocked(format!("rows of {schema}.{name} now reference {row}")));
                 }
             }
         }
@@ -189,7 +191,7 @@ impl Undo<'_> {
     }
 }
 
-/// The table that a step writes, and its place in the record.
+/// The table that a step writes, and its index in the record.
 fn entry_of<'e>(record: &UndoRecord, entries: &'e [Arc<Entry>], step: &Step<'_>) -> (usize, &'e Entry) {
     let row = step.rows.last().and_then(|row| record.rows.get(*row));
     let at = row.map_or(0, |row| row.table as usize);

@@ -12,7 +12,7 @@ use crate::{
 };
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    record::{Change, Shape, Touched, UndoRecord},
+    record::{Change, RowEntry, Shape, UndoRecord},
     table::Captured,
 };
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ impl World {
         Self { scratch, backend }
     }
 
-    /// A branch of these writes, each with the table it writes and whether it deletes, as a session makes one.
+    /// Runs these writes as a branch, as a session would. Each comes with its table and whether it deletes.
     async fn branch(&self, number: u64, writes: &[(&str, bool, &str)]) {
         let record = self.record(&self.scratch.client, writes).await;
         insert(&self.scratch.client, number, &record).await;
@@ -69,7 +69,7 @@ impl World {
             for row in left {
                 let before = before.iter().find(|b| b.key.bytes == row.key.bytes).map(|b| b.row.clone());
                 record.changes.push(Change { row: record.rows.len() as u32, before, moved_to: None });
-                record.rows.push(Touched {
+                record.rows.push(RowEntry {
                     table: record.tables.len() as u32 - 1,
                     key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
                     canonical: row.key.bytes.clone(),
@@ -82,7 +82,7 @@ impl World {
     }
 
     async fn undo(&self, number: u64) -> Restored {
-        self.end(number, Mode::Careful).await
+        self.end(number, Mode::Checked).await
     }
 
     async fn end(&self, number: u64, mode: Mode) -> Restored {
@@ -110,7 +110,7 @@ impl World {
     }
 }
 
-/// In two parts, the first last.
+/// Stores the record in two parts, inserted in reverse order.
 async fn insert(client: &Client, number: u64, record: &UndoRecord) {
     let bytes = record.encode();
     let (first, second) = bytes.split_at(bytes.len() / 2);
@@ -148,10 +148,10 @@ async fn needs_server_rows_of_all_types_come_back_as_they_were() {
     assert_eq!(world.undo(1).await, Restored::Done);
     assert_eq!(world.content("kinds").await, before);
     assert_eq!(world.leftovers().await, "1UNDONE 2UNDONE");
-    // Again: nothing happens.
+    // A repeated undo changes nothing.
     assert_eq!(world.undo(1).await, Restored::Done);
 
-    // More rows than one query asks for.
+    // More rows than fit in one query.
     world
         .branch(3, &[("kinds", false, "INSERT INTO kinds (i2) SELECT g FROM generate_series(1, 1200) g")])
         .await;
@@ -161,7 +161,7 @@ async fn needs_server_rows_of_all_types_come_back_as_they_were() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
-async fn needs_server_keys_that_stand_in_one_anothers_way_find_an_order() {
+async fn needs_server_conflicting_keys_are_reordered() {
     let world = World::new(
         "orders",
         "CREATE TABLE p (id int PRIMARY KEY, u int UNIQUE);
@@ -204,7 +204,7 @@ async fn needs_server_keys_that_stand_in_one_anothers_way_find_an_order() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
-async fn needs_server_what_is_in_the_way_blocks_and_changes_nothing() {
+async fn needs_server_conflicts_block_and_change_nothing() {
     let world = World::new(
         "blocked",
         "CREATE TABLE p (id int PRIMARY KEY, u int UNIQUE); CREATE TABLE c (id int PRIMARY KEY, p int REFERENCES p ON DELETE CASCADE);
@@ -228,7 +228,7 @@ async fn needs_server_what_is_in_the_way_blocks_and_changes_nothing() {
     world.branch(2, &[("p", false, "INSERT INTO p VALUES (1, 1)")]).await;
     world.scratch.run("INSERT INTO c VALUES (1, 1)").await;
     let why = world.blocked(2).await;
-    assert!(why.contains("rows of public.c have come to point at it"), "{why}");
+    assert!(why.contains("rows of public.c now reference it"), "{why}");
     assert_eq!(world.content("c").await, "(1,1)");
     world.branch(3, &[("p", true, "DELETE FROM p WHERE id = 5")]).await;
     world.scratch.run("INSERT INTO p VALUES (6, 50)").await;
@@ -274,14 +274,15 @@ async fn needs_server_a_guard_waits_for_an_open_branch_and_ends_a_dead_one() {
     assert!(application.batch_execute("COMMIT").await.is_err());
     assert_eq!(world.content("t").await, "(1,2) (2,1)");
 
-    // A guard stays while an older transaction is open; committed branches are forgotten in one go.
+    // A guard stays while an older transaction is open. Records of committed branches are deleted in one
+    // statement.
     let older = world.scratch.another("atone_app").await;
     older.batch_execute("BEGIN").await.unwrap();
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert_eq!(probe(4).await, Probe::Guarded);
     let primary =
         forget(&world.backend, &[(xid(), BranchId::new(1)), (xid(), BranchId::new(9))]).await.unwrap();
-    assert_eq!(primary, world.backend.sight().primary);
+    assert_eq!(primary, world.backend.primary_info().primary);
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(world.backend.with_leftovers("", 10).await.unwrap(), [xid().to_string()]);
     world.backend.sweep(&[xid()]).await.unwrap();

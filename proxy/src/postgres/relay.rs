@@ -52,8 +52,8 @@ fn advance(missing: &mut usize, free: &mut usize, buffered: usize) -> bool {
 impl Session {
     pub fn on_event(&mut self, event: Event) -> Result<(), End> {
         match event {
-            Event::FirstSaid => Ok(()),
-            Event::SecondSaid => self.scan_server(),
+            Event::FirstReceived => Ok(()),
+            Event::SecondReceived => self.scan_server(),
             Event::FirstPassed(bytes) => {
                 self.relay.free.0 -= bytes;
                 Ok(())

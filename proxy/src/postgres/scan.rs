@@ -40,12 +40,12 @@ const WRITES: &str = "WITH INSERT UPDATE DELETE MERGE SELECT VALUES EXPLAIN DECL
 
 /// The first word after whitespace and comments; empty if something else comes first.
 pub fn first_word(text: &[u8]) -> &[u8] {
-    let text = behind_comments(text);
+    let text = skip_comments(text);
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
 /// Skips leading whitespace, semicolons and nested comments. Empty if a comment is not closed.
-fn behind_comments(text: &[u8]) -> &[u8] {
+fn skip_comments(text: &[u8]) -> &[u8] {
     let mut rest = text.trim_ascii_start();
     loop {
         if let Some(behind) = rest.strip_prefix(b";") {
@@ -104,9 +104,9 @@ pub fn may_lock(text: &[u8]) -> bool {
 
 /// Whether an unparsed statement must be counted.
 pub fn counts(text: &str) -> bool {
-    let mut rest = behind_comments(text.as_bytes());
+    let mut rest = skip_comments(text.as_bytes());
     while let Some(inside) = rest.strip_prefix(b"(") {
-        rest = behind_comments(inside);
+        rest = skip_comments(inside);
     }
     let word = String::from_utf8_lossy(first_word(rest)).to_ascii_uppercase();
     WRITES.split(' ').any(|verb| verb == word) || word == "CREATE" && fills_table(rest)
@@ -156,9 +156,8 @@ fn keeps_names(text: &[u8]) -> bool {
     let is = |word: &str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
     let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
     let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
-    let said = behind_comments(text)
-        .split(|b| b.is_ascii_whitespace() || *b == b'=')
-        .filter(|word| !word.is_empty());
+    let said =
+        skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());
     let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
     let own = said.skip(1).find(|word| !range(word)).is_some_and(is_own);
     one && (is("SET") || is("RESET")) && (own || !names.iter().any(|name| says(name)))

@@ -2,7 +2,7 @@
 
 use super::statements::ENCODING;
 use crate::wire::postgres::startup::Startup;
-use atone_undo_log::postgres::Wide;
+use atone_undo_log::postgres::Multibyte;
 use std::{collections::BTreeMap, time::Duration};
 
 /// One session's settings.
@@ -31,8 +31,8 @@ impl SessionSettings {
     }
 
     /// The client encoding, if its multibyte characters may contain ASCII bytes.
-    pub fn wide(&self) -> Option<Wide> {
-        Wide::named(self.parameters.get(ENCODING)?)
+    pub fn wide(&self) -> Option<Multibyte> {
+        Multibyte::named(self.parameters.get(ENCODING)?)
     }
 }
 

@@ -138,8 +138,8 @@ impl ClientError {
             BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
             BackendError::Database { .. }
             | BackendError::Timeout(_)
-            | BackendError::Elsewhere(_)
-            | BackendError::Unfit { .. } => Self::new(ErrorKind::Unavailable, error.to_string()),
+            | BackendError::ServerChanged(_)
+            | BackendError::Misconfigured { .. } => Self::new(ErrorKind::Unavailable, error.to_string()),
         }
     }
 

@@ -166,7 +166,7 @@ impl<L: Local> PhaseOne<'_, L> {
     }
 
     async fn attempt(&mut self, mut branch: Branch) -> Result<CommitOutcome, CommitError> {
-        if *self.backend.sight().primary != *self.primary {
+        if *self.backend.primary_info().primary != *self.primary {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
         }
@@ -304,8 +304,8 @@ impl<L: Local> PhaseOne<'_, L> {
         while asked.elapsed() < IN_DOUBT_LIMIT {
             // After a failover the old server must not be asked, even if it still replies.
             let resolved = async {
-                let sight = self.backend.look().await?;
-                self.coordinator.report_primary(self.backend.name(), &sight.primary);
+                let primary_info = self.backend.probe().await?;
+                self.coordinator.report_primary(self.backend.name(), &primary_info.primary);
                 resolve(self.backend, xid, id).await
             };
             match tokio::time::timeout(IN_DOUBT_LIMIT, resolved).await {

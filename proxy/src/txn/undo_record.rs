@@ -6,7 +6,7 @@ use super::{
     phase_one::CommitError,
 };
 use atone_undo_log::{
-    record::{Change as Undo, Shape, Touched, UndoRecord},
+    record::{Change as Undo, RowEntry, Shape, UndoRecord},
     table::{Captured, Row},
 };
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ impl Builder<'_> {
         let after = self.after.get(&id).map(|c| c.row.clone());
         let rows = &mut self.record.rows;
         let place = self.rows.entry(id).or_insert_with(|| {
-            rows.push(Touched {
+            rows.push(RowEntry {
                 table: shape,
                 key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
                 canonical: row.key.bytes.clone(),

@@ -163,7 +163,7 @@ async fn a_coordinator_that_has_lost_its_disk_is_refused_while_there_is_somethin
         let newest = place.coordinator.data().with_extension("newest");
         copy(&place.coordinator.data(), &newest);
         place.start_on(Path::new("/nowhere"));
-        place.refuses(&place.proxy, "begun anew on an empty data_dir").await;
+        place.refuses(&place.proxy, "probably started on an empty data_dir").await;
         place.kill();
         place.start_on(&newest);
         place.begins(&place.proxy).await;
@@ -190,14 +190,14 @@ async fn proxies_of_one_database_ask_the_same_coordinators() {
         place.begins(&place.proxy).await;
         let others = Coordinator::start(Profile::Debug).unwrap();
         let stranger = Proxy::start(Profile::Debug, Some(&others.grpc()), &[&place.database]).unwrap();
-        place.refuses(&stranger, "neither would know of the other's locks").await;
+        place.refuses(&stranger, "would not share global locks").await;
         place.begins(&place.proxy).await;
         place.kill();
         place.begins(&stranger).await;
         // One that comes back finds the place taken.
         place.coordinator.restart().unwrap();
         place.proxy.restart().unwrap();
-        place.refuses(&place.proxy, "neither would know of the other's locks").await;
+        place.refuses(&place.proxy, "would not share global locks").await;
     })
     .await;
 }

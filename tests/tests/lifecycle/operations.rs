@@ -234,7 +234,9 @@ async fn a_doctor_says_what_to_mend() {
     assert!(code == 1 && out.contains(&reported), "another program has the port: {out}");
     let (code, out) = doctor(&text);
     assert!(code == 0 && !out.contains("FAIL"), "of a proxy that runs: {out}");
-    for fine in ["is used by the running proxy", "'accounts': reached as 'service'", "'ledger': reached as"] {
+    for fine in
+        ["is used by the running proxy", "'accounts': connected as 'service'", "'ledger': connected as"]
+    {
         assert!(out.contains(fine), "{fine}: {out}");
     }
     assert!(proxy.stop().unwrap().success());
@@ -430,7 +432,7 @@ async fn a_database_has_one_coordinator() {
         let mut first = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
         let second = Proxy::start(Profile::Debug, None, &[&database]).err().unwrap().to_string();
         assert!(
-            second.contains("another proxy serves it with a coordinator of its own"),
+            second.contains("another proxy serves it with its own embedded coordinator"),
             "{kind:?}: {second}"
         );
         if KINDS.contains(&kind) {

@@ -192,7 +192,7 @@ async fn a_server_that_is_another_does_not_take_the_place_of_one_that_runs() {
             health["refused"][kind.resource()].as_str().map(str::to_owned).ok_or("it is not")
         })
         .await;
-        assert!(why.contains("it is another server (identity "), "{kind:?}: {why}");
+        assert!(why.contains("it is a different server (identity "), "{kind:?}: {why}");
         forwarder.fail_over(first.port());
         wait::until("it is committed", async || match coordinator.api().commit(&xid) {
             Ok((200, _)) => Ok(()),

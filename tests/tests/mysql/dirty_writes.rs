@@ -120,8 +120,8 @@ async fn a_table_that_changed_in_between() {
             ("ALTER TABLE t DROP COLUMN v", None, "column v"),
             ("ALTER TABLE t RENAME COLUMN v TO w", Some("ALTER TABLE t RENAME COLUMN w TO v"), "column v"),
             ("ALTER TABLE t MODIFY v VARCHAR(20)", Some("ALTER TABLE t MODIFY v INT"), "column v"),
-            ("RENAME TABLE t TO t2", Some("RENAME TABLE t2 TO t"), "is gone"),
-            ("DROP TABLE t", None, "is gone"),
+            ("RENAME TABLE t TO t2", Some("RENAME TABLE t2 TO t"), "no longer exists"),
+            ("DROP TABLE t", None, "no longer exists"),
         ] {
             schema.prepare(kind, TABLES).await.unwrap();
             let before = schema.dump(kind).await;

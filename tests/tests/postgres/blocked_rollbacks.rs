@@ -218,7 +218,7 @@ async fn what_the_database_forbids_keeps_even_a_restore_blocked_and_nothing_chan
             (
                 "INSERT INTO t VALUES (5, 50)",
                 "CREATE TABLE child (id int PRIMARY KEY, t int REFERENCES t); INSERT INTO child VALUES (1, 5)",
-                "child have come to point at",
+                "child now reference",
                 "DROP TABLE child",
             ),
         ] {

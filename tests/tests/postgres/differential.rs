@@ -213,7 +213,7 @@ async fn local_writes_inside() {
             // In the server's words: what an account may not read it cannot have returned.
             ("tables that hide their rows", "violates row-level security policy"),
             ("temporary tables and new ones", "CREATE"),
-            ("columns and tables of odd kinds", "no binary form"),
+            ("columns and tables of odd kinds", "no usable binary format"),
             ("definitions among writes", "CREATE"),
             ("procedures that end transactions", "CALL or DO"),
             ("locking reads that do not tell their rows", "anything but plain tables"),

@@ -101,8 +101,8 @@ async fn a_table_that_changed_in_between() {
             ("ALTER TABLE t DROP v", None, "column v"),
             ("ALTER TABLE t RENAME v TO w", Some("ALTER TABLE t RENAME w TO v"), "column v"),
             ("ALTER TABLE t ALTER v TYPE bigint", Some("ALTER TABLE t ALTER v TYPE int"), "column v"),
-            ("ALTER TABLE t RENAME TO t2", Some("ALTER TABLE t2 RENAME TO t"), "is gone"),
-            ("DROP TABLE t CASCADE", None, "is gone"),
+            ("ALTER TABLE t RENAME TO t2", Some("ALTER TABLE t2 RENAME TO t"), "no longer exists"),
+            ("DROP TABLE t CASCADE", None, "no longer exists"),
         ] {
             let schema = schema(kind, "dirty_shape", TABLE).await;
             let before = schema.dump().await;

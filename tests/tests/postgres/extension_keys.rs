@@ -222,7 +222,7 @@ async fn other_keys_of_extensions_are_refused() {
             raw.one("SELECT atone_begin()").await.unwrap();
             let (state, message) = error_of(&mut raw, &format!("INSERT INTO {table} VALUES ({value})")).await;
             assert_eq!(state, "0A000", "{kind:?}: {table}: {message}");
-            assert!(message.contains("no key that names rows exactly"), "{kind:?}: {table}: {message}");
+            assert!(message.contains("no key that identifies rows exactly"), "{kind:?}: {table}: {message}");
         }
     }
 }

@@ -101,13 +101,13 @@ async fn references_to_rows_restored_quietly_or_not() {
                 "UPDATE fires SET k = 'b' WHERE id = 1",
                 "DELETE FROM kind WHERE k = 'a'",
                 "INSERT INTO kind VALUES ('a')",
-                "kind that is gone",
+                "kind that no longer exists",
             ),
             (
                 "INSERT INTO fires VALUES (9, 'b')",
                 "INSERT INTO leans VALUES (1, 9)",
                 "DELETE FROM leans",
-                "leans have come to point",
+                "leans now reference",
             ),
         ] {
             let schema = schema(kind, "quietly", tables).await;

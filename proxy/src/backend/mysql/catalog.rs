@@ -1,7 +1,7 @@
-//! Tables as the database's catalogue describes them, remembered for a second.
+//! Table descriptions from `information_schema`, cached for a second.
 
 use super::{derived, footprint::Footprint, foreign_keys::of_table, writers::Writers};
-use crate::backend::{Entry, ForeignKeys, Reference, remembered::Remembered};
+use crate::backend::{Entry, ForeignKeys, Reference, ttl_cache::TtlCache};
 use atone_undo_log::{
     mysql::sql::identifier,
     postgres::IndexValues,
@@ -14,33 +14,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A change of schema made elsewhere is seen after this long at most; inside a local transaction that has touched
-/// the table, the server's own metadata lock keeps the schema still.
-const FRESH: Duration = Duration::from_secs(1);
-/// Names remembered at once.
+/// A schema change made elsewhere is seen after at most this long. Once a local transaction has used a table,
+/// the server's metadata lock prevents changes to it.
+const TTL: Duration = Duration::from_secs(1);
+/// Maximum number of cached tables.
 const CAPACITY: usize = 10_000;
 
 type Known<T> = (Instant, T);
 
-/// The cache.
-pub struct Catalogue {
+pub struct Catalog {
     mariadb: bool,
     tables: Cache<(String, String), Known<Arc<Entry>>>,
-    /// Which names may write although they stand in a read.
-    pub(super) writers: Remembered<Writers>,
-    /// What statements may reach.
-    pub(super) footprint: Remembered<Footprint>,
+    /// Names through which a read may write.
+    pub(super) writers: TtlCache<Writers>,
+    /// The dependencies between tables, views and routines.
+    pub(super) footprint: TtlCache<Footprint>,
 }
 
-impl Catalogue {
-    /// Nothing is known yet of this kind of server.
+impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
-        let (writers, footprint) = (Remembered::new(FRESH), Remembered::new(FRESH));
+        let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
         Self { mariadb, tables: Cache::new(CAPACITY), writers, footprint }
     }
 
-    /// Is the table as the entry knows it? Asked while our local transaction holds the table's metadata lock, so that the answer stays
-    /// true until its end. Before it got that, perhaps waiting for an ALTER TABLE, everything may have changed.
+    /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
+    /// lock, so that the result stays true until the transaction ends. Before it got that lock, perhaps after
+    /// waiting for an ALTER TABLE, anything may have changed.
     pub(super) async fn unchanged(&self, conn: &mut Conn, entry: &Entry) -> Result<bool, mysql_async::Error> {
         let Ok(table) = &entry.table else { return Ok(false) };
         let named = (table.schema.as_str(), table.name.as_str());
@@ -55,22 +54,21 @@ impl Catalogue {
 
     pub(super) fn recent(&self, schema: &str, table: &str) -> Option<Arc<Entry>> {
         let known = self.tables.get(&(schema.to_owned(), table.to_owned()))?;
-        (known.0.elapsed() < FRESH).then_some(known.1)
+        (known.0.elapsed() < TTL).then_some(known.1)
     }
 
-    /// Forgets everything: the schema was changed.
+    /// Clears the cache after a schema change.
     pub fn forget(&self) {
         self.tables.clear();
         self.writers.forget();
         self.footprint.forget();
     }
 
-    /// Were there views that write or lock when they were last asked for? Perhaps, if they never were.
+    /// Whether the last load found views that write or lock. True if there was no load yet.
     pub fn had_writing_views(&self) -> bool {
         self.writers.last().is_none_or(|known| known.has_views())
     }
 
-    /// Asks the database.
     pub async fn load(
         &self,
         conn: &mut Conn,
@@ -80,7 +78,7 @@ impl Catalogue {
         let asked = Instant::now();
         let entry = read(conn, self.mariadb, schema, table).await?.map(Arc::new);
 
-        // One that is not there is asked for each time: it may be made at any moment, and be written to at once.
+        // A missing table is not cached: it may be created and written at any moment.
         if let Some(entry) = &entry {
             self.tables.insert((schema.to_owned(), table.to_owned()), (asked, entry.clone()));
         }
@@ -104,7 +102,7 @@ pub(super) async fn read(
         .await?;
     let Some((schema, table, kind, engine)) = found else { return Ok(None) };
     let named = (schema.as_str(), table.as_str());
-    // Before the rest: what changes in between is found out later.
+    // Read this first, so that a change during the other queries is detected later.
     let created = match engine.as_deref() {
         Some("InnoDB") => created(conn, named).await?,
         Some(_) | None => String::new(),
@@ -135,10 +133,10 @@ pub(super) async fn read(
     let mut table = match (kind.as_str(), engine.as_deref()) {
         ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb),
         ("BASE TABLE", engine) => {
-            Err(format!("its engine {} has no transactions", engine.unwrap_or("(none)")))
+            Err(format!("its engine {} is not transactional", engine.unwrap_or("(none)")))
         }
         ("SYSTEM VERSIONED", _) => {
-            Err("it is system-versioned: its history would keep what was undone".into())
+            Err("it is system-versioned: its history would keep rolled-back rows".into())
         }
         (other, _) => Err(format!("it is a {}, not a base table", other.to_lowercase())),
     };
@@ -166,7 +164,7 @@ pub(super) async fn read(
     }))
 }
 
-/// Those that change rows of other tables on their own.
+/// The foreign keys that cascade to other tables.
 fn cascades(keys: &ForeignKeys) -> Vec<Reference> {
     keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect()
 }
@@ -175,7 +173,7 @@ pub(super) fn locked_as(parent: &crate::backend::Parent) -> String {
     format!("{}.{}", parent.table.0, parent.table.1)
 }
 
-/// What the table's foreign keys refer to, and what is referred to here. Those over generated columns are [`derived::links`].
+/// Adds the table's referencing and referenced keys. [`derived::links`] handles those on generated columns.
 fn link(table: &mut Table, keys: &ForeignKeys) {
     let place = |own: &String| table.columns.iter().position(|c| c.name.to_lowercase() == own.to_lowercase());
     let key = |pairs: &mut dyn Iterator<Item = (&String, &String)>| {
@@ -194,15 +192,15 @@ fn link(table: &mut Table, keys: &ForeignKeys) {
     (table.referenced, table.parents) = (referenced, parents);
 }
 
-/// Name, type, character set, extra, nullable, default, type in full, and what it is generated from.
+/// Name, type, character set, extra, nullability, default, full type and generation expression.
 pub(super) type ColumnRow =
     (String, String, Option<String>, String, String, Option<String>, String, Option<String>);
 
-/// A column of a unique index: the index, its name, how much of it is in the index, and on MySQL the expression that it is instead.
+/// A column of a unique index: index name, column name, prefix length and, on MySQL, the expression.
 pub(super) type KeyRow = (String, Option<String>, Option<u32>, Option<String>);
 
-/// How the server would create the table: its columns, keys and options in one cheap answer, which waits for no ALTER TABLE. The next number
-/// that it would give is left out.
+/// SHOW CREATE TABLE without the AUTO_INCREMENT counter. It gives columns, keys and options in one cheap
+/// query that does not wait for an ALTER TABLE.
 async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<String, mysql_async::Error> {
     let query = format!("SHOW CREATE TABLE {}.{}", identifier(schema), identifier(table));
     let (_, text): (String, String) = conn.query_first(query).await?.unwrap_or_default();
@@ -211,7 +209,7 @@ async fn created(conn: &mut Conn, (schema, table): (&str, &str)) -> Result<Strin
 
 fn without_next(mut text: String) -> String {
     const NEXT: &str = " AUTO_INCREMENT=";
-    // Columns stand on lines of their own, and a comment behind the number.
+    // Columns are on their own lines, and the table comment follows the counter.
     let options = text.find("\n) ").unwrap_or(text.len());
     if let Some(at) = text[options..].find(NEXT).map(|at| options + at) {
         let digits = text[at + NEXT.len()..].bytes().take_while(u8::is_ascii_digit).count();
@@ -240,7 +238,7 @@ fn describe(
         rows.iter().filter(|r| !generated(&r.3))
     {
         let kind = ColumnKind::of(data_type, charset.as_deref(), full_type).ok_or_else(|| {
-            format!("its column {column} has type {data_type}, which is not captured exactly")
+            format!("its column {column} has type {data_type}, which cannot be captured exactly")
         })?;
         if extra.to_lowercase().contains("auto_increment") {
             auto_increment = Some(columns.len());
@@ -253,7 +251,7 @@ fn describe(
     let mut uniques: Vec<Key> = Vec::new();
     let mut unusable = Vec::new();
     for (index, column, prefix, _) in keys {
-        // A generated column or an expression has no stored value to find by.
+        // A generated column or an expression has no stored value to search by.
         let Some(at) = column.as_ref().and_then(|c| columns.iter().position(|k| k.name == *c)) else {
             unusable.push(index);
             continue;
@@ -275,7 +273,8 @@ fn describe(
         })
     };
     let chosen = uniques.iter().position(names_rows).ok_or(
-        "it has no primary key (nor a unique key without NULLs) of a type that names rows exactly (TIMESTAMP, JSON and spatial types do not)",
+        "it has no primary key or NOT NULL unique key of a supported type (TIMESTAMP, JSON and \
+             spatial types are not supported in keys)",
     )?;
     let key = uniques.remove(chosen);
     let visible = |extra: &str| !extra.to_uppercase().contains("INVISIBLE");
@@ -304,7 +303,7 @@ fn generated(extra: &str) -> bool {
 
 fn stored(data_type: &str, full_type: &str) -> Storage {
     let full_type = full_type.to_lowercase();
-    // The numbers in its brackets: a width, digits in all and behind the point, digits of a second.
+    // The type's arguments: a width, precision and scale, or fractional seconds.
     let inside =
         full_type.split_once('(').and_then(|(_, rest)| rest.split_once(')')).map_or("", |(inside, _)| inside);
     let numbers: Vec<u32> = inside.split(',').map_while(|number| number.trim().parse().ok()).collect();
@@ -321,8 +320,8 @@ fn stored(data_type: &str, full_type: &str) -> Storage {
     }
 }
 
-/// The literal of a default. MariaDB writes it as SQL; MySQL writes a string's bare characters, and marks expressions
-/// in `extra`. None where the two could be confused.
+/// The literal of a default. MariaDB reports SQL. MySQL reports a string without quotes, and marks
+/// expressions in `extra`. None if it is ambiguous.
 fn default_literal(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Option<String> {
     if extra.to_uppercase().contains("DEFAULT_GENERATED") {
         return None;
@@ -343,18 +342,18 @@ mod tests {
     use super::{Moment, Storage, stored, without_next};
 
     #[test]
-    fn the_next_number_is_no_part_of_a_table() {
+    fn auto_increment_value_is_ignored() {
         let table = |next: &str| {
             let column = "  `id` int NOT NULL AUTO_INCREMENT COMMENT ' AUTO_INCREMENT=1'";
             format!("CREATE TABLE `t` (\n{column}\n) ENGINE=InnoDB{next} COMMENT=' AUTO_INCREMENT=2'")
         };
         assert_eq!(without_next(table(" AUTO_INCREMENT=12345")), table(""));
-        // Nothing else is left out.
+        // Nothing else is removed.
         assert_ne!(without_next(table(" AUTO_INCREMENT=7")), without_next(table(" ROW_FORMAT=COMPRESSED")));
     }
 
     #[test]
-    fn types_tell_how_values_are_stored() {
+    fn storage_follows_from_the_type() {
         let both = |digits| Storage::Moment(Moment::Both, digits);
         for (data_type, full_type, storage) in [
             ("int", "int(11)", Storage::Plain),

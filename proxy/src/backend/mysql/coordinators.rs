@@ -1,9 +1,9 @@
-//! Which coordinators decide about this server, as it says itself.
+//! Reads and updates `atone.coordinators` on MySQL and MariaDB.
 
 use super::MySql;
 use crate::backend::{
     BackendError, UNDO_LOG,
-    coordinators::{GONE, Known},
+    coordinators::{EXPIRY, Known},
 };
 use atone_protocol::client::LogPosition;
 use mysql_async::prelude::Queryable;
@@ -13,18 +13,18 @@ impl MySql {
         let query = format!(
             "SELECT cluster, run, entry, UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) < {}, \
              cluster <> ? AND EXISTS (SELECT 1 FROM {UNDO_LOG} WHERE status = 'NORMAL') FROM atone.coordinators WHERE one = 1",
-            GONE.as_secs()
+            EXPIRY.as_secs()
         );
-        let (mut conn, _) = self.question().await?;
+        let (mut conn, _) = self.query_connection().await?;
         let found: Option<(String, String, u64, bool, bool)> =
             conn.exec_first(query, (asker,)).await.map_err(|e| self.wrap(e))?;
         Ok(found.map(|(cluster, run, entry, alive, open)| Known { cluster, run, entry, alive, open }))
     }
 
-    /// Unless others than `before` have been noted meanwhile, or these again.
+    /// Records the owner, unless the row has changed from `before` or was refreshed meanwhile.
     pub async fn trust(&self, now: &LogPosition, before: Option<&str>) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, .. } = now;
-        let (mut conn, _) = self.question().await?;
+        let (mut conn, _) = self.query_connection().await?;
         let done = match before {
             None => {
                 let insert = "INSERT IGNORE INTO atone.coordinators (one, cluster, run, entry, seen) VALUES (1, ?, ?, ?, NOW(6))";
@@ -34,7 +34,7 @@ impl MySql {
                 let update = format!(
                     "UPDATE atone.coordinators SET cluster = ?, run = ?, entry = ?, seen = NOW(6) \
                      WHERE one = 1 AND cluster = ? AND UNIX_TIMESTAMP() - UNIX_TIMESTAMP(seen) >= {}",
-                    GONE.as_secs()
+                    EXPIRY.as_secs()
                 );
                 conn.exec_drop(update, (cluster, run, entry, before)).await
             }
@@ -43,12 +43,12 @@ impl MySql {
         Ok(conn.affected_rows() > 0)
     }
 
-    pub async fn note(&self, now: &LogPosition) -> Result<bool, BackendError> {
+    pub async fn record_position(&self, now: &LogPosition) -> Result<bool, BackendError> {
         let LogPosition { cluster, entry, run, since, .. } = now;
-        // Each assignment sees those before it. What a leader of before had come to is not put over what a later one has.
+        // Each assignment sees the earlier ones. An old leader's position never overwrites a newer leader's.
         let update = "UPDATE atone.coordinators SET run = IF(entry <= ?, ?, run), entry = IF(run = ?, GREATEST(entry, ?), entry), \
             seen = NOW(6) WHERE one = 1 AND cluster = ?";
-        let (mut conn, _) = self.question().await?;
+        let (mut conn, _) = self.query_connection().await?;
         conn.exec_drop(update, (since, run, run, entry, cluster)).await.map_err(|e| self.wrap(e))?;
         Ok(conn.affected_rows() > 0)
     }

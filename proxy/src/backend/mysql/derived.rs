@@ -1,13 +1,13 @@
-//! Unique indexes and foreign keys with generated columns or expressions in them.
+//! Unique indexes and foreign keys on generated columns or expressions.
 
-use super::catalogue::{ColumnRow, KeyRow, locked_as};
+use super::catalog::{ColumnRow, KeyRow, locked_as};
 use crate::backend::ForeignKeys;
 use atone_undo_log::{
     mysql::sql::{identifier, without_escapes},
     table::{ANY_VALUE, ColumnKind, Derived, DerivedPart, Locked, Table, referenced_key},
 };
 
-/// Such an index. Of one over the elements of an array, which gives a row many values, all values are one lock.
+/// Describes such an index. A multi-valued index has many values per row, so all its values share one lock.
 pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived {
     let keys = || keys.iter().filter(|key| key.0 == name);
     let part = |(_, name, prefix, expression): &KeyRow| match expression {
@@ -27,7 +27,7 @@ pub(super) fn index(name: &str, keys: &[KeyRow], rows: &[ColumnRow]) -> Derived 
     of_parts(format!("{name}{ANY_VALUE}"), Locked::WhenChanged, parts, rows)
 }
 
-/// The foreign keys that have a generated column at this table's end.
+/// The foreign keys with a generated column on this table's side.
 pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Vec<Derived> {
     let link = |(name, locked, columns): End<'_>| {
         let parts = columns.into_iter().map(|name| column(name, rows)).collect::<Option<_>>()?;
@@ -36,13 +36,13 @@ pub(super) fn links(table: &Table, keys: &ForeignKeys, rows: &[ColumnRow]) -> Ve
     ends(table, keys).filter_map(link).collect()
 }
 
-/// Does the table know all of these?
+/// Whether the table's description has all such foreign keys.
 pub(super) fn has_links(table: &Table, keys: &ForeignKeys) -> bool {
     ends(table, keys)
         .all(|(name, locked, _)| table.derived.iter().any(|key| key.name == name && key.locked == locked))
 }
 
-/// The name of a foreign key's lock, how that is taken, and the table's columns in its order.
+/// A foreign key's lock name, its lock mode, and the table's columns in key order.
 type End<'k> = (String, Locked, Vec<&'k String>);
 
 fn ends<'k>(table: &Table, keys: &'k ForeignKeys) -> impl Iterator<Item = End<'k>> {
@@ -62,7 +62,7 @@ fn column(name: &str, rows: &[ColumnRow]) -> Option<DerivedPart> {
     Some(DerivedPart { value: identifier(&row.0), kind: Some(kind), prefix: None })
 }
 
-/// The columns that may stand in a text: rather too many.
+/// The columns that a text may mention. Over-approximates.
 fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r ColumnRow> + use<'r> {
     let text = text.to_lowercase();
     let within = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -70,13 +70,13 @@ fn mentioned<'r>(text: &str, rows: &'r [ColumnRow]) -> impl Iterator<Item = &'r 
         let whole = |(at, name): (usize, &str)| {
             !text[..at].ends_with(within) && !text[at + name.len()..].starts_with(within)
         };
-        // The catalogue may spell other names in another way.
+        // The catalog may spell other names differently.
         !row.0.chars().all(within) || text.match_indices(&row.0.to_lowercase()).any(whole)
     })
 }
 
 fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[ColumnRow]) -> Derived {
-    // What they are made of, and what that is made of.
+    // Follow generated columns to their inputs, transitively.
     let mut open: Vec<_> = parts.iter().flat_map(|part| mentioned(&part.value, rows)).collect();
     let mut seen = Vec::new();
     while let Some(row) = open.pop() {
@@ -90,7 +90,7 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
     Derived { name, locked, parts, condition: None, from, timed }
 }
 
-/// An index's expression as it can be asked, whatever the session's sql_mode. The catalogue has a backslash before each quote and backslash
+/// An index expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash
 /// in it.
 fn expression_of(text: &str) -> Option<String> {
     let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_are_asked_as_the_catalogue_has_them() {
+    fn catalog_expressions_are_unescaped() {
         let asked = expression_of(r"concat(`a`,_utf8mb4\'\\\'\')");
         assert_eq!(asked.as_deref(), Some("(concat(`a`,_utf8mb4 x'27'))"));
         assert_eq!(expression_of("cast(json_extract(`a`,_utf8mb4\\'$.b\\') as unsigned array)"), None);

@@ -1,50 +1,51 @@
-//! A look at a MySQL or MariaDB server that is not served yet, by the checks of the start.
+//! The `doctor` checks for MySQL and MariaDB.
 
-use super::{BackendError, MySql, connected, leave, privileges, schema, server};
-use crate::{backend::examined::Found, config::Account};
+use super::{BackendError, MySql, close_quietly, connected, privileges, schema, server};
+use crate::{backend::doctor::Finding, config::Account};
 use mysql_async::{Conn, prelude::Queryable};
 
 impl MySql {
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,
-    ) -> Result<Vec<Found>, BackendError> {
+    ) -> Result<Vec<Finding>, BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = connected(Conn::new(super::options(account)), name).await?;
         let version: Option<String> = conn.query_first("SELECT VERSION()").await.map_err(wrap)?;
         let flushed: Option<u8> =
             conn.query_first("SELECT @@global.innodb_flush_log_at_trx_commit").await.map_err(wrap)?;
-        // MariaDB, and MySQL before it always had a certificate.
+        // Only MariaDB and older MySQL have this variable. Newer MySQL always has a certificate.
         let tls: Option<(String, String)> =
             conn.query_first("SHOW GLOBAL VARIABLES LIKE 'have_ssl'").await.map_err(wrap)?;
-        let is = format!("reached as '{}', version {}", account.user, version.unwrap_or_default());
+        let is = format!("connected as '{}', version {}", account.user, version.unwrap_or_default());
         let found = vec![
-            Found::of(name, Ok(()), &is),
-            Found::of(
+            Finding::of(name, Ok(()), &is),
+            Finding::of(
                 name,
                 privileges::check(&mut conn, name).await,
-                "the account has the privileges it needs",
+                "the service account has the required privileges",
             ),
-            Found::of(name, server::writable(&mut conn, name).await, "it takes writes"),
-            Found::of(
+            Finding::of(name, server::writable(&mut conn, name).await, "it is writable"),
+            Finding::of(
                 name,
-                schema::look(&mut conn, name).await,
-                "the schema atone is as it must be, or will be made at the start",
+                schema::verify(&mut conn, name).await,
+                "the schema atone is valid, or will be created at startup",
             ),
-            Found::unless(
+            Finding::unless(
                 name,
                 flushed == Some(1),
-                "commits are on disk when they are answered",
-                "innodb_flush_log_at_trx_commit is not 1: a crash of the machine loses commits, of global transactions too",
+                "commits are durable",
+                "innodb_flush_log_at_trx_commit is not 1: a host crash can lose commits, including \
+                     those of global transactions",
             ),
-            Found::unless(
+            Finding::unless(
                 name,
                 tls.is_none_or(|(_, have)| have == "YES"),
                 "it offers TLS, which sessions use",
-                "it offers no TLS: what sessions say to it can be read on the way",
+                "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
-        leave(conn).await;
+        close_quietly(conn).await;
         Ok(found)
     }
 }

@@ -1,5 +1,5 @@
-//! What a statement that is not captured may write: the tables it names, and those that the views, routines, triggers and
-//! foreign keys behind these names reach. Rather too many than one too few.
+//! The tables that an uncaptured statement may write: those that it names, and those reached through views,
+//! routines, triggers and foreign keys. The result over-approximates.
 
 use super::{
     foreign_keys::{self, Link},
@@ -15,32 +15,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A schema and a name, in lower case.
 type Named = (String, String);
-/// The names in a definition; None when it cannot be read.
+/// The names in a definition, or None if it cannot be read.
 type Body = Option<Names>;
 
-/// All tables but the server's own, and what reaches from one to another.
+/// The dependency graph of all user tables.
 #[derive(Debug, Default)]
 pub struct Footprint {
     /// As lock keys name them.
     tables: BTreeMap<Named, BTreeSet<String>>,
-    /// Views, routines and, under their table, triggers.
+    /// Views and routines by name, triggers by table.
     bodies: BTreeMap<Named, Vec<Body>>,
-    /// Tables whose foreign keys change rows on their own, by the table they point at.
+    /// The children of each table with cascading foreign keys.
     children: BTreeMap<Named, Vec<Named>>,
-    /// What the foreign keys of each table point at.
+    /// The tables that each table references.
     parents: BTreeMap<Named, Vec<Named>>,
-    /// Procedures, of whatever schema, that may end the local transaction, or call one that may.
+    /// Procedures of any schema that may end the local transaction, directly or through a call.
     committing: BTreeSet<String>,
-    /// Routines and views, likewise, in which a read locks rows.
+    /// Routines and views of any schema that contain a locking read, directly or indirectly.
     locking: BTreeSet<String>,
 }
 
-/// Words by which a text runs another that is not in it.
+/// Keywords of dynamic SQL.
 const DYNAMIC: [&str; 2] = ["execute", "prepare"];
 
 impl Footprint {
-    /// What a statement with these names may write; `schema` is the session's default, in lower case. Where it only `deletes`, rows
-    /// refer to others anew only by what triggers and routines write.
+    /// The tables that a statement with these names may write. `schema` is the session's default, in lower
+    /// case. If it only `deletes`, new references can come only from triggers and routines.
     pub fn reach(&self, names: &Names, schema: Option<&str>, deletes: bool) -> Reach {
         let mut found = Tables::default();
         let mut seen: BTreeSet<(Named, bool)> = BTreeSet::new();
@@ -69,23 +69,23 @@ impl Footprint {
         Reach::Tables(found)
     }
 
-    /// May a statement with these names call what commits?
+    /// Whether a statement with these names may call a procedure that commits.
     pub fn commits(&self, names: &Names) -> bool {
-        // The one procedure of the schema sys that runs whatever it is given.
+        // The only procedure in `sys` that runs arbitrary SQL.
         names.all.iter().any(|name| self.committing.contains(name) || name == "execute_prepared_stmt")
     }
 
-    /// May it, or what it calls, lock rows by a read?
+    /// Whether the statement, or anything that it calls, may run a locking read.
     pub fn locks(&self, names: &Names) -> bool {
         locks(names) || names.all.iter().any(|name| self.locking.contains(name))
     }
 
-    /// The tables of a name.
+    /// The tables with this lower-case name, as the catalog spells them.
     fn spelt(&self, named: &Named) -> impl Iterator<Item = String> {
         self.tables.get(named).into_iter().flatten().cloned()
     }
 
-    /// Those of these names that are unknown: columns and words, or what was made since.
+    /// The unknown names: columns, keywords, or objects created since the last load.
     pub fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let schemas = schema.into_iter().chain(names.qualifiers.iter().map(String::as_str));
         let schemas: BTreeSet<&str> = schemas.collect();
@@ -98,7 +98,7 @@ impl Footprint {
         pairs.filter(|pair| !known(pair)).map(|(schema, name)| format!("{schema}.{name}")).collect()
     }
 
-    /// Everything that these names may be the names of; false when they do not tell.
+    /// Adds every object that these names may denote. False if that cannot be determined.
     fn name(&self, names: &Names, schema: Option<&str>, refers: bool, open: &mut Vec<(Named, bool)>) -> bool {
         if names.all.iter().any(|n| DYNAMIC.contains(&n.as_str()))
             || names.qualifiers.iter().any(|q| q == "sys")
@@ -119,12 +119,12 @@ impl Footprint {
     }
 }
 
-/// Are these two words those of a statement that takes tables which it does not name?
+/// Whether two adjacent words drop a schema, and so affect tables that the statement does not name.
 fn drops_schema(words: &[String]) -> bool {
     matches!((words[0].as_str(), words[1].as_str()), ("drop" | "replace", "database" | "schema"))
 }
 
-/// A number stands among the names, since the server would take it for one in some places.
+/// Numbers are listed among the names, because in some positions the server reads them as names.
 pub(super) fn is_number(name: &str) -> bool {
     let number = name.starts_with("0x") || name.starts_with("0b") || name.parse::<f64>().is_ok();
     number && name.starts_with(|c: char| c.is_ascii_digit())
@@ -132,7 +132,6 @@ pub(super) fn is_number(name: &str) -> bool {
 
 const OURS: &str = "NOT IN ('sys', 'mysql', 'information_schema', 'performance_schema')";
 
-/// Asks the database.
 pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, mysql_async::Error> {
     let mut all = Footprint::default();
     let tables: Vec<(String, String)> = conn
@@ -186,13 +185,12 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
     Ok(all)
 }
 
-/// All the ways in which the session that made a definition may have read it.
+/// Every `sql_mode` under which a definition may have been created.
 fn modes() -> impl Iterator<Item = SqlMode> {
     let modes = [(false, false), (true, false), (false, true), (true, true)];
     modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode { ansi_quotes, no_backslash_escapes })
 }
 
-/// The names in a definition.
 fn names_of(text: &str) -> Option<Names> {
     modes().filter_map(|mode| names_in(text.as_bytes(), mode)).reduce(|mut all, more| {
         all.called.extend(more.called);
@@ -215,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_read_as_any_session_may_have_written_them() {
+    fn definitions_are_read_in_every_sql_mode() {
         let found = names_of("BEGIN UPDATE \"t\" SET v = 'a\\'; UPDATE u SET v = 'b'; END").unwrap();
         assert!(["t", "u"].iter().all(|name| found.all.contains(&(*name).to_owned())), "{found:?}");
     }
 
     #[test]
-    fn what_stands_behind_a_name_is_followed() {
+    fn dependencies_are_followed() {
         let mut all = Footprint::default();
         let named = |name: &str| ("shop".to_owned(), name.to_owned());
         for table in ["T", "parent", "child", "log", "other"] {

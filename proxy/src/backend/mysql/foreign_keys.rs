@@ -1,7 +1,7 @@
-//! Foreign keys of a table: those that point at it, with what they change there on their own, and its own.
+//! The foreign keys from and to a table, with their cascade rules.
 //!
-//! MySQL is asked through its dictionary's views. MariaDB opens every table of every schema for the same views (and
-//! has been seen to die of it), so that InnoDB's own dictionary is read there.
+//! On MySQL they come from the data dictionary's views. For the same views MariaDB opens every table of every
+//! schema, and has been seen to crash, so InnoDB's own dictionary is read there.
 
 use crate::backend::{ForeignKeys, Parent, Reference};
 use mysql_async::{Conn, prelude::Queryable};
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const ON_DELETE: u32 = 1 | 2;
 const ON_UPDATE: u32 = 4 | 8;
 
-/// Both.
+/// The foreign keys in both directions.
 pub(super) async fn of_table(
     conn: &mut Conn,
     mariadb: bool,
@@ -20,15 +20,15 @@ pub(super) async fn of_table(
     if mariadb { of_innodb(conn, named).await } else { of_dictionary(conn, named).await }
 }
 
-/// A foreign key without its columns: schemas and tables.
+/// A foreign key's tables, without its columns.
 pub(super) struct Link {
     pub child: (String, String),
     pub parent: (String, String),
-    /// It changes rows of the child on its own.
+    /// It cascades to the child.
     pub writes: bool,
 }
 
-/// All that there are.
+/// All foreign keys of the server.
 pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, mysql_async::Error> {
     let query = if mariadb {
         let [child_schema, child, schema, table] =
@@ -52,13 +52,13 @@ pub(super) async fn links(conn: &mut Conn, mariadb: bool) -> Result<Vec<Link>, m
     Ok(rows.into_iter().map(link).collect())
 }
 
-/// Names are stored as `schema/table`, both spelt as file names are: the server reads its own spelling.
+/// Names are stored as `schema/table` in the filename encoding, which the server can decode.
 fn part(name: &str, at: i8) -> String {
     format!("CONVERT(CONVERT(SUBSTRING_INDEX({name}, '/', {at}) USING binary) USING filename)")
 }
 
 async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
-    // One query for each end: the dictionary has no index for both.
+    // One query per direction: the dictionary has no index for both.
     let query = |schema: &str, table: &str| {
         format!(
             "SELECT r.CONSTRAINT_SCHEMA, r.CONSTRAINT_NAME, r.TABLE_NAME, r.DELETE_RULE, r.UPDATE_RULE, k.COLUMN_NAME, \
@@ -121,7 +121,7 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
     Ok(sorted(found.into_iter(), named))
 }
 
-/// A foreign key with both its ends, and pairs of referring and referenced column.
+/// A foreign key with both tables, and pairs of referencing and referenced column.
 struct Key {
     child: (String, String),
     parent: (String, String),
@@ -130,7 +130,7 @@ struct Key {
     on_update: bool,
 }
 
-/// Which end of each is this table? It may be both.
+/// Sorts foreign keys by direction. A self-reference counts as both.
 fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
     let mut found = ForeignKeys::default();
     let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;

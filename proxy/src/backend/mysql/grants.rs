@@ -1,5 +1,5 @@
-//! Application accounts may insert into the undo table, because the undo record must be part of their own local
-//! transaction, and may do nothing else with it.
+//! Grants application accounts INSERT on the undo table, and nothing else. They need it because the undo
+//! record is part of their own local transaction.
 
 use dashmap::DashSet;
 use mysql_async::{Conn, prelude::Queryable};
@@ -13,19 +13,22 @@ impl Grants {
         self.0.contains(account)
     }
 
-    /// Another server may know other privileges.
+    /// Called after a failover: the new server may have different grants.
     pub(super) fn forget(&self) {
         self.0.clear();
     }
 
-    /// `account` is what CURRENT_USER() says: `user@host`.
+    /// `account` is the result of CURRENT_USER(): `user@host`.
     pub(super) async fn give(&self, conn: &mut Conn, account: &str) -> Result<(), String> {
         let (user, host) =
-            account.rsplit_once('@').ok_or_else(|| format!("'{account}' is not an account"))?;
+            account.rsplit_once('@').ok_or_else(|| format!("'{account}' is not of the form user@host"))?;
         let quote = |text: &str| format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"));
         let grant = format!("GRANT INSERT ON atone.undo_log TO {}@{}", quote(user), quote(host));
         conn.query_drop(&grant).await.map_err(|error| {
-            format!("the proxy's account may not let {account} insert undo records ({error}). Let a DBA run: {grant}")
+            format!(
+                "the service account cannot grant {account} INSERT on atone.undo_log ({error}). Ask a \
+                 DBA to run: {grant}"
+            )
         })?;
         self.0.insert(account.to_owned());
         Ok(())

@@ -1,19 +1,18 @@
-//! What a person is told of a branch, on MySQL or MariaDB.
+//! Reads and formats a branch for an operator, on MySQL and MariaDB.
 
 use super::tx::Tx;
 use crate::backend::{BackendError, Stored, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    display::{Word, bytes, text, word},
+    display::{Formatted, bytes, formatted, text},
     table::ColumnKind,
 };
 use mysql_async::{Row, Value, prelude::Queryable};
 
-/// Expressions in one question.
-const AT_ONCE: usize = 200;
+const VALUES_PER_QUERY: usize = 200;
 
 impl Tx {
-    pub async fn look(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
+    pub async fn read_record(&mut self, xid: Xid, branch: BranchId) -> Result<Option<Stored>, BackendError> {
         let query = format!(
             "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part"
         );
@@ -23,30 +22,33 @@ impl Tx {
         Ok(status.map(|status| (status, rows.into_iter().map(|row| (row.1, row.2)).collect())))
     }
 
-    pub async fn words(&mut self, values: &[(&ColumnKind, &[u8])]) -> Result<Vec<String>, BackendError> {
+    pub async fn display_values(
+        &mut self,
+        values: &[(&ColumnKind, &[u8])],
+    ) -> Result<Vec<String>, BackendError> {
         let mut words = Vec::with_capacity(values.len());
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for (at, (kind, value)) in values.iter().enumerate() {
-            words.push(match word(kind, value) {
-                Word::Said(said) => said,
-                Word::Computed(expression) => {
-                    asked.push((at, expression));
+            words.push(match formatted(kind, value) {
+                Formatted::Ready(said) => said,
+                Formatted::Computed(expression) => {
+                    pending.push((at, expression));
                     bytes(value)
                 }
-                Word::Printed(..) => bytes(value),
+                Formatted::Printed(..) => bytes(value),
             });
         }
-        for asked in asked.chunks(AT_ONCE) {
-            let list: Vec<&str> = asked.iter().map(|(_, expression)| expression.as_str()).collect();
+        for pending in pending.chunks(VALUES_PER_QUERY) {
+            let list: Vec<&str> = pending.iter().map(|(_, expression)| expression.as_str()).collect();
             let row = match self.conn.query_first::<Row, _>(format!("SELECT {}", list.join(", "))).await {
                 Ok(row) => row,
-                // One that it cannot convert: they stay bytes.
+                // The server cannot convert a value. Show them as bytes.
                 Err(mysql_async::Error::Server(_)) => continue,
                 Err(error) => return Err(self.wrap(error)),
             };
-            for ((at, _), value) in asked.iter().zip(row.map(Row::unwrap).unwrap_or_default()) {
-                if let Value::Bytes(told) = value {
-                    words[*at] = text(&String::from_utf8_lossy(&told));
+            for ((at, _), value) in pending.iter().zip(row.map(Row::unwrap).unwrap_or_default()) {
+                if let Value::Bytes(printed) = value {
+                    words[*at] = text(&String::from_utf8_lossy(&printed));
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! What the proxy's account must be able to see. A trigger, routine or foreign key that the catalogue hides from it
-//! would be one whose writes nobody captures, so that the start fails instead.
+//! The privileges that the service account needs. If the catalog hid a trigger, routine or foreign key from
+//! it, those writes would go uncaptured, so startup fails instead.
 
 use crate::backend::BackendError;
 use mysql_async::{Conn, prelude::Queryable};
@@ -7,7 +7,7 @@ use mysql_async::{Conn, prelude::Queryable};
 const NEEDED: [&str; 8] =
     ["SELECT", "INSERT", "UPDATE", "DELETE", "TRIGGER", "PROCESS", "SHOW VIEW", "CREATE"];
 
-/// Fails when a privilege on everything (`*.*`) is missing.
+/// Fails if a global (`*.*`) privilege is missing.
 pub(super) async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     let grants: Vec<String> =
         conn.query("SHOW GRANTS").await.map_err(|source| BackendError::database(name, source))?;
@@ -16,19 +16,19 @@ pub(super) async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendErro
         return Ok(());
     }
     if missing.is_empty() {
-        let what = "the proxy's account may not let applications insert undo records. Let a DBA run: GRANT ALL ON atone.* TO \
-            <the account in url> WITH GRANT OPTION";
-        return Err(BackendError::unfit(name, what));
+        let what = "the service account lacks GRANT OPTION, so it cannot let applications insert undo records. \
+             Ask a DBA to run: GRANT ALL ON atone.* TO <the account in url> WITH GRANT OPTION";
+        return Err(BackendError::misconfigured(name, what));
     }
     let what = format!(
-        "the proxy's account lacks {0} on *.*, without which it cannot see or undo everything. Let a DBA run: \
-         GRANT {0} ON *.* TO <the account in url>",
+        "the service account lacks {0} on *.*, which it needs to capture and undo every write. Ask a \
+             DBA to run: GRANT {0} ON *.* TO <the account in url>",
         missing.join(", ")
     );
-    Err(BackendError::unfit(name, what))
+    Err(BackendError::misconfigured(name, what))
 }
 
-/// Each application's account is given INSERT on the undo table.
+/// Needed to grant each application account INSERT on the undo table.
 fn may_grant(grants: &[String]) -> bool {
     let there = |grant: &&String| grant.contains(" ON *.* TO ") || grant.contains(" ON `atone`.* TO ");
     grants.iter().filter(there).any(|grant| grant.ends_with(" WITH GRANT OPTION"))
@@ -50,7 +50,7 @@ mod tests {
     use super::{may_grant, missing};
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_privileges_are_listed() {
         let all = ["GRANT ALL PRIVILEGES ON *.* TO `a`@`%` WITH GRANT OPTION".to_owned()];
         assert!(missing(&all).is_empty() && may_grant(&all));
         let some = [

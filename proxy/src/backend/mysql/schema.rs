@@ -1,5 +1,5 @@
-//! The schema `atone` in each database server: created when missing, checked when there. On a server that takes
-//! another's place it must be there, since it came from that other.
+//! Creates or verifies the schema `atone`. After a failover it must already exist, because the new primary is
+//! a copy of the old one.
 
 use crate::backend::{BackendError, lineage};
 use atone_protocol::Lineage;
@@ -24,13 +24,13 @@ const CREATE: [&str; 3] = [
     ) ENGINE = InnoDB COMMENT 'The one name under which proxies know this server.'",
 ];
 
-/// Installations of before have everything else.
+/// Created separately, because older installations lack it.
 const LINEAGE: &str = "CREATE TABLE IF NOT EXISTS atone.lineage (
         one TINYINT NOT NULL PRIMARY KEY,
         lineage CHAR(16) CHARACTER SET ascii COLLATE ascii_bin NOT NULL
     ) ENGINE = InnoDB COMMENT 'By which proxies tell this server, and all that is made from it, from others of its name.'";
 
-/// They do not have this one either.
+/// Older installations lack this table too.
 const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
         one TINYINT NOT NULL PRIMARY KEY,
         cluster VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -43,7 +43,7 @@ const COORDINATORS: &str = "CREATE TABLE IF NOT EXISTS atone.coordinators (
 const EXPECTED: &str = "xid char(26), branch_id bigint unsigned, part smallint unsigned, parts smallint unsigned, \
     status enum('NORMAL','GUARD','UNDONE'), record longblob, created_at timestamp(6)";
 
-/// Creates or checks everything, and records the resource's name; which server it is.
+/// Creates or verifies the schema, records the resource's name, and returns the lineage.
 pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, BackendError> {
     let database = |source| BackendError::database(name, source);
     if !has(conn, "resource").await.map_err(database)? {
@@ -56,58 +56,62 @@ pub(super) async fn prepare(conn: &mut Conn, name: &str) -> Result<Lineage, Back
         .await
         .map_err(database)?;
     check(conn, name).await?;
-    let mut said = said(conn).await.map_err(database)?;
-    if said.is_none() {
+    let mut read_lineage = read_lineage(conn).await.map_err(database)?;
+    if read_lineage.is_none() {
         conn.query_drop(LINEAGE).await.map_err(database)?;
-        // Of two proxies that come at once one draws it.
+        // If two proxies start at once, the first insert wins.
         let insert = "INSERT IGNORE INTO atone.lineage (one, lineage) VALUES (1, ?)";
         conn.exec_drop(insert, (crate::ids::lineage().to_string(),)).await.map_err(database)?;
-        said = self::said(conn).await.map_err(database)?;
+        read_lineage = self::read_lineage(conn).await.map_err(database)?;
     }
     if !has(conn, "coordinators").await.map_err(database)? {
         conn.query_drop(COORDINATORS).await.map_err(database)?;
     }
-    lineage::read(name, said.as_deref())
+    lineage::read(name, read_lineage.as_deref())
 }
 
-/// Checks what is there, and makes nothing.
-pub(super) async fn look(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
+/// Verifies the schema if it exists. Creates nothing.
+pub(super) async fn verify(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     match has(conn, "resource").await.map_err(|source| BackendError::database(name, source))? {
         true => check(conn, name).await,
         false => Ok(()),
     }
 }
 
-/// Checks that all is there, on a server that takes the place of the one that is known.
-pub(super) async fn check_place(conn: &mut Conn, name: &str, ours: Lineage) -> Result<(), BackendError> {
+/// Verifies the schema and lineage of a server that replaces the known one.
+pub(super) async fn check_replacement(
+    conn: &mut Conn,
+    name: &str,
+    ours: Lineage,
+) -> Result<(), BackendError> {
     check(conn, name).await?;
-    let said = said(conn).await.map_err(|source| BackendError::database(name, source))?;
-    lineage::same(name, ours, said.as_deref())
+    let read_lineage = read_lineage(conn).await.map_err(|source| BackendError::database(name, source))?;
+    lineage::same(name, ours, read_lineage.as_deref())
 }
 
-/// Which server it says it is; None when it does not.
-async fn said(conn: &mut Conn) -> Result<Option<String>, mysql_async::Error> {
+/// The stored lineage, if any.
+async fn read_lineage(conn: &mut Conn) -> Result<Option<String>, mysql_async::Error> {
     match has(conn, "lineage").await? {
         true => conn.query_first("SELECT lineage FROM atone.lineage WHERE one = 1").await,
         false => Ok(None),
     }
 }
 
-/// Is there this table of ours?
+/// Whether this table exists in `atone`.
 async fn has(conn: &mut Conn, table: &str) -> Result<bool, mysql_async::Error> {
     let query = "SELECT 1 FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'atone' AND TABLE_NAME = ?";
     let there: Option<u8> = conn.exec_first(query, (table,)).await?;
     Ok(there.is_some())
 }
 
-/// Checks that all is there, and under this resource's name.
+/// Verifies the tables and the resource's name.
 async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     let database = |source| BackendError::database(name, source);
-    let unfit = |what: String| BackendError::unfit(name, what);
+    let misconfigured = |what: String| BackendError::misconfigured(name, what);
     if !has(conn, "resource").await.map_err(database)? {
-        let what = "it has no table atone.resource, so that it was not made from the server that was here before. \
-            If it is to be a resource of its own, give it a name and an address of its own";
-        return Err(unfit(what.into()));
+        let what = "it has no table atone.resource, so it is not a replica or backup of the previous server. To \
+             use it as a separate resource, give it its own name and address";
+        return Err(misconfigured(what.into()));
     }
     let columns: Vec<(String, String)> = conn
         .query(
@@ -120,9 +124,9 @@ async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     let plain = |kind: &str| kind.replace("bigint(20)", "bigint").replace("smallint(5)", "smallint");
     let found: Vec<String> = columns.iter().map(|(name, kind)| format!("{name} {}", plain(kind))).collect();
     if found.join(", ") != EXPECTED {
-        return Err(unfit(format!(
-            "the table atone.undo_log has other columns than this version needs ({}). When no transaction is open, \
-             drop the schema atone and start again",
+        return Err(misconfigured(format!(
+            "the table atone.undo_log does not have the columns that this version needs ({}). When \
+                 no transaction is open, drop the schema atone and start again",
             found.join(", ")
         )));
     }
@@ -130,10 +134,10 @@ async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
         conn.query_first("SELECT name FROM atone.resource WHERE one = 1").await.map_err(database)?;
     match known {
         Some(known) if known == name => Ok(()),
-        Some(known) => Err(unfit(format!(
+        Some(known) => Err(misconfigured(format!(
             "this server is already known as '{known}', and one server must have one name everywhere. \
              Set database.name = \"{known}\""
         ))),
-        None => Err(unfit("atone.resource is empty, so that nobody can tell which resource this is".into())),
+        None => Err(misconfigured("atone.resource is empty, so the resource cannot be identified".into())),
     }
 }

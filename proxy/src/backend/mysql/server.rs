@@ -1,26 +1,28 @@
-//! Which MySQL or MariaDB server it is, and our connections to exactly that one.
+//! The identity of a MySQL or MariaDB server, and connection pools tied to it.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, MySql, Primary, Server, connected, leave, privileges, schema,
+    BackendError, CONNECT_TIMEOUT, Cause, MySql, Primary, Server, close_quietly, connected, privileges,
+    schema,
 };
-use crate::backend::Sight;
+use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
 use mysql_async::{Conn, OptsBuilder, Pool, PoolConstraints, PoolOpts, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 
-/// Connections of the service account at once, per database and kind.
+/// Maximum service connections per database and pool.
 const POOL_LIMIT: usize = 12;
-/// One that nobody has used for so long is closed.
+/// An idle connection is closed after this long.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// The identity: of a server, and of this life of it. A server that comes back after a crash may have lost commits
-/// that it had answered, and one that was a primary before may have been made anew from another: both are other
-/// primaries than they were. Up-time and clock are of the same instant in one statement, so that their difference, the
-/// time of the start, is always the same number; modulo 2^64, because a session may have set its clock before it.
+/// Identifies a server and its current run. After a crash a server may have lost acknowledged commits, and a
+/// former primary may have been rebuilt from another server. Both must count as a new primary.
+///
+/// Within one statement, uptime and clock refer to the same instant, so their difference (the start time) is
+/// constant. It is taken modulo 2^64, because a session may have set its clock to an earlier time.
 const MYSQL: &str = "SELECT CONCAT_WS(':', @@server_uuid, CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
     (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM performance_schema.session_status \
     WHERE VARIABLE_NAME = 'Uptime')) MOD 18446744073709551616 AS CHAR))";
-/// MariaDB gives servers no identity of their own.
+/// MariaDB has no server UUID.
 const MARIADB: &str = "SELECT CONCAT_WS(':', @@hostname, @@port, @@server_id, @@datadir, \
     CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
     (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM information_schema.SESSION_STATUS \
@@ -31,44 +33,48 @@ const MARIADB: &str = "SELECT CONCAT_WS(':', @@hostname, @@port, @@server_id, @@
 pub struct Pools {
     /// For transactions; a connection is reset after each use.
     pub transactions: Pool,
-    /// For single statements, most of them questions to the catalogue.
-    pub questions: Pool,
-    /// For those who hold rows for a moment: they keep no transaction waiting for a connection.
+    /// For single statements, mostly catalog queries.
+    pub queries: Pool,
+    /// For holds, so that they never make a transaction wait for a connection.
     pub holds: Pool,
 }
 
-/// A new connection reached another server than the one it was for.
+/// A new connection reached a different server than expected.
 #[derive(Debug, thiserror::Error)]
-#[error("another server is behind the address now")]
-pub(super) struct Elsewhere;
+#[error("the address now leads to a different server")]
+pub(super) struct ServerChanged;
 
 impl MySql {
-    async fn see(&self, conn: &mut Conn, before: &Sight) -> Result<Sight, BackendError> {
+    async fn see(&self, conn: &mut Conn, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let primary = match identify(conn, self.mariadb).await {
             Ok(primary) => primary,
             Err(mysql_async::Error::Server(error)) => {
-                let what = format!("it is of another kind than at the start of the proxy ({error})");
-                return Ok(Sight { primary: "unknown".into(), refused: Some(what) });
+                let what = format!("the server type has changed since the proxy started ({error})");
+                return Ok(PrimaryInfo { primary: "unknown".into(), refused: Some(what) });
             }
             Err(error) => return Err(self.wrap(error)),
         };
         if primary == before.primary && before.refused.is_none() {
-            // One that is being replaced stops to take writes before another begins to.
+            // In a switchover, the old primary becomes read-only before the new one accepts writes.
             return match writable(conn, &self.name).await {
-                Err(BackendError::Unfit { what, .. }) => Ok(Sight { primary, refused: Some(what) }),
+                Err(BackendError::Misconfigured { what, .. }) => {
+                    Ok(PrimaryInfo { primary, refused: Some(what) })
+                }
                 other => other.map(|()| before.clone()),
             };
         }
         let refused = match check(conn, &self.name, self.lineage).await {
             Ok(()) => None,
-            Err(BackendError::Unfit { what, .. }) => Some(what),
+            Err(BackendError::Misconfigured { what, .. }) => Some(what),
             Err(BackendError::Database {
                 source: Cause::MySql(mysql_async::Error::Server(error)), ..
             }) => Some(error.to_string()),
             Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
-            Err(error @ (BackendError::Timeout(_) | BackendError::Elsewhere(_))) => Some(error.to_string()),
+            Err(error @ (BackendError::Timeout(_) | BackendError::ServerChanged(_))) => {
+                Some(error.to_string())
+            }
         };
-        Ok(Sight { primary, refused })
+        Ok(PrimaryInfo { primary, refused })
     }
 }
 
@@ -83,13 +89,13 @@ impl Server for MySql {
         &self.primary
     }
 
-    async fn visit(&self, before: &Sight) -> Result<Sight, BackendError> {
+    async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let mut conn = connected(Conn::new(self.options.clone()), &self.name).await?;
-        // A machine that is gone says nothing.
+        // A dead host never replies.
         let seen = tokio::time::timeout(CONNECT_TIMEOUT, self.see(&mut conn, before)).await;
-        let sight = seen.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
-        leave(conn).await;
-        sight
+        let primary_info = seen.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
+        close_quietly(conn).await;
+        primary_info
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
@@ -97,38 +103,41 @@ impl Server for MySql {
     }
 
     async fn disconnect(pools: Pools) {
-        for pool in [pools.transactions, pools.questions, pools.holds] {
+        for pool in [pools.transactions, pools.queries, pools.holds] {
             let _ = pool.disconnect().await;
         }
     }
 
     fn forget(&self) {
-        self.catalogue.forget();
+        self.catalog.forget();
         self.grants.forget();
     }
 }
 
-/// A server that was not there at the start must have been made from the one that was.
+/// A server that appeared after startup must be a copy of the original.
 async fn check(conn: &mut Conn, name: &str, lineage: Lineage) -> Result<(), BackendError> {
     privileges::check(conn, name).await?;
-    schema::check_place(conn, name, lineage).await?;
+    schema::check_replacement(conn, name, lineage).await?;
     writable(conn, name).await
 }
 
-/// A replica takes no writes.
+/// Fails on a read-only server, such as a replica.
 pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
     let read_only: Option<bool> = conn
         .query_first("SELECT @@global.read_only")
         .await
         .map_err(|source| BackendError::database(name, source))?;
     if read_only == Some(true) {
-        return Err(BackendError::unfit(name, "it is read-only, as a replica is that has not been promoted"));
+        return Err(BackendError::misconfigured(
+            name,
+            "it is read-only (probably a replica that has not been promoted)",
+        ));
     }
     Ok(())
 }
 
 impl Pools {
-    /// Each new connection is asked where it is, and fails when that is not `primary`.
+    /// Each new connection checks its server's identity, and fails if that is not `primary`.
     pub(super) fn new(options: &OptsBuilder, mariadb: bool, primary: &Arc<str>) -> Self {
         let expected = primary.clone();
         let options = options.clone().after_connect(move |conn| {
@@ -137,29 +146,28 @@ impl Pools {
                 if identify(conn, mariadb).await? == expected {
                     Ok(())
                 } else {
-                    Err(mysql_async::Error::Other(Box::new(Elsewhere)))
+                    Err(mysql_async::Error::Other(Box::new(ServerChanged)))
                 }
             })
         });
         let limits = PoolConstraints::new(0, POOL_LIMIT).unwrap_or_default();
-        // Without a time to live it would close each at once.
+        // Without a TTL the pool would close each idle connection at once.
         let pool_options = PoolOpts::default().with_constraints(limits).with_inactive_connection_ttl(IDLE);
         Self {
             transactions: Pool::new(options.clone().pool_opts(pool_options.clone())),
             holds: Pool::new(options.clone().pool_opts(pool_options.clone())),
-            // A single statement leaves nothing behind that a reset would have to take away.
-            questions: Pool::new(options.pool_opts(pool_options.with_reset_connection(false))),
+            // A single statement leaves no state that needs a reset.
+            queries: Pool::new(options.pool_opts(pool_options.with_reset_connection(false))),
         }
     }
 }
 
-/// What a connection asks to learn on which server it is.
-pub(super) fn question(mariadb: bool) -> &'static str {
+/// The query that identifies a connection's server.
+pub(super) fn identity_query(mariadb: bool) -> &'static str {
     if mariadb { MARIADB } else { MYSQL }
 }
 
-/// Who is there.
 pub(super) async fn identify(conn: &mut Conn, mariadb: bool) -> Result<Arc<str>, mysql_async::Error> {
-    let identity: Option<String> = conn.query_first(question(mariadb)).await?;
+    let identity: Option<String> = conn.query_first(identity_query(mariadb)).await?;
     Ok(identity.unwrap_or_default().into())
 }

@@ -11,12 +11,12 @@ use atone_undo_log::{
 use mysql_async::{Conn, Value, prelude::Queryable};
 use std::sync::Arc;
 
-/// Server errors that another try will not mend: they say that the data is in the way.
+/// Server errors that the data causes, so that a retry cannot help.
 pub const DATA_ERRORS: [u16; 18] = [
     1022, 1048, 1054, 1062, 1146, 1216, 1217, 1264, 1305, 1364, 1366, 1406, 1451, 1452, 1526, 3643, 3819,
     4025,
 ];
-/// Those of them that another order of steps may mend: keys taken, rows pointed at, rows pointed to.
+/// The subset that a different order of steps may avoid: duplicate keys and foreign key violations.
 pub const ORDER_ERRORS: [u16; 6] = [1022, 1062, 1216, 1217, 1451, 1452];
 
 /// An open transaction; the pool rolls back one that is not ended.
@@ -29,7 +29,7 @@ pub struct Tx {
 }
 
 impl MySql {
-    /// Begins a transaction; on which primary.
+    /// Begins a transaction, and returns the primary's identity.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut conn, primary) = self.connection().await?;
         let begin: &[&str] = match reading {
@@ -47,7 +47,7 @@ impl MySql {
 }
 
 impl MySql {
-    /// Begins one that holds rows for a moment.
+    /// Begins a transaction for a hold.
     pub async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut conn, primary) = self.connect(|pools| self.get(pools.holds)).await?;
         conn.query_drop("START TRANSACTION").await.map_err(|e| self.wrap(e))?;
@@ -99,7 +99,7 @@ impl Tx {
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
-        let entry = super::catalogue::read(&mut self.conn, self.mariadb, schema, table).await;
+        let entry = super::catalog::read(&mut self.conn, self.mariadb, schema, table).await;
         Ok(entry.map_err(|e| self.wrap(e))?.map(Arc::new))
     }
 
@@ -111,7 +111,7 @@ impl Tx {
         let Ok(table) = &entry.table else { return Ok(None) };
         let queries = match self.reading {
             false => capture::image_of_rows(table, keys),
-            true => capture::look_at_rows(table, keys),
+            true => capture::image_without_lock(table, keys),
         };
         let Some(queries) = queries else { return Ok(None) };
         let mut found = Vec::with_capacity(keys.len());
@@ -149,7 +149,7 @@ impl Tx {
         Ok(found.is_some())
     }
 
-    pub async fn delete_pointing_at_itself(
+    pub async fn delete_self_referencing(
         &mut self,
         entry: &Entry,
         step: &Step<'_>,
@@ -168,7 +168,7 @@ impl Tx {
                 return Ok(false);
             }
         }
-        // Nothing else points at it, and nothing can come to: the row is locked.
+        // No other row references it, and none can start to: the row is locked.
         self.set_foreign_key_checks(false).await?;
         let done = self.take(step).await;
         self.set_foreign_key_checks(true).await?;
@@ -180,8 +180,8 @@ impl Tx {
         self.conn.query_drop(set).await.map_err(|e| self.wrap(e))
     }
 
-    /// What was committed on a server that is read-only by now may have come too late for the one that takes its place: our account
-    /// may write there all the same.
+    /// Fails if the server has become read-only. The service account may still be able to write there, but
+    /// the commit may be too late to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
         self.conn.query_drop("COMMIT").await.map_err(|e| self.wrap(e))?;
         if self.reading { Ok(()) } else { writable(&mut self.conn, &self.name).await }
@@ -199,13 +199,12 @@ fn bytes(value: Value) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether the foreign key points from a table to itself.
+/// Whether the foreign key is a self-reference.
 fn is_own(table: &Table, reference: &Reference) -> bool {
     (&reference.child.0, &reference.child.1) == (&table.schema, &table.name)
 }
 
-/// Finds a row of a child table, other than the row itself, that points at this row, and locks it; None when the key has a
-/// NULL in it.
+/// The query that finds and locks another row that references this one. None if the key contains a NULL.
 fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
     let is = |name: &str, at: usize| {
         let literal = table.columns[at].kind.literal(row.0[at].as_deref()?)?;

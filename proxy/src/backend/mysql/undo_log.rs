@@ -1,4 +1,4 @@
-//! The undo table of a MySQL or MariaDB server, outside of the undo of a branch.
+//! Undo table maintenance and lock wait queries on MySQL and MariaDB.
 
 use super::MySql;
 use crate::{
@@ -10,13 +10,13 @@ use mysql_async::prelude::Queryable;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// MariaDB reads its lock waits anew only when nobody has asked for so long (CACHE_MIN_IDLE_TIME_NS), and otherwise answers
-/// what it read before.
-const REMEMBERED: Duration = Duration::from_millis(102);
-/// An answer so young is as good as another, for which it would have to be waited.
-const JUST_NOW: Duration = Duration::from_millis(20);
+/// MariaDB refreshes its lock wait tables only after this long without a query (CACHE_MIN_IDLE_TIME_NS).
+/// Until then it returns the previous result.
+const SERVER_CACHE_IDLE: Duration = Duration::from_millis(102);
+/// A result this recent is reused instead of waiting for a new one.
+const REUSE_FOR: Duration = Duration::from_millis(20);
 
-/// What MariaDB has told of its lock waits.
+/// A cached result of MariaDB's lock wait query.
 pub(super) struct Waits {
     begun: Instant,
     ended: Instant,
@@ -25,7 +25,8 @@ pub(super) struct Waits {
 
 impl MySql {
     pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
-        // Not one of the proxies' own, which is about to finish this very branch, unless its proxy hangs or is gone.
+        // Spare the service account's sessions, which are about to finish this branch, unless their proxy
+        // hangs or is gone.
         const MYSQL: &str = "SELECT b.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
             JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
@@ -37,7 +38,7 @@ impl MySql {
             JOIN information_schema.PROCESSLIST p ON p.ID = b.trx_mysql_thread_id \
             WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
         let (mut conn, here) = self.connection().await?;
-        // On another server the waiter's number is somebody else's.
+        // On a different server the connection id belongs to another session.
         if *here != *primary {
             return Ok(Vec::new());
         }
@@ -47,7 +48,7 @@ impl MySql {
         }
         let holders = holders.map_err(|e| self.wrap(e))?;
         for session in &holders {
-            // It may just have ended by itself.
+            // The session may have just ended.
             let _ = conn.query_drop(format!("KILL {session}")).await;
         }
         Ok(holders)
@@ -63,33 +64,33 @@ impl MySql {
             JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
             JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id";
         if !self.mariadb {
-            let (mut conn, _) = self.question().await?;
+            let (mut conn, _) = self.query_connection().await?;
             return conn.query(MYSQL).await.map_err(|e| self.wrap(e));
         }
         let mut known = self.waits_known.lock().await;
         if let Some(known) = &*known {
-            if known.begun.elapsed() < JUST_NOW {
+            if known.begun.elapsed() < REUSE_FOR {
                 return Ok(known.waits.clone());
             }
-            tokio::time::sleep_until(known.ended + REMEMBERED).await;
+            tokio::time::sleep_until(known.ended + SERVER_CACHE_IDLE).await;
         }
-        let (mut conn, _) = self.question().await?;
+        let (mut conn, _) = self.query_connection().await?;
         let begun = Instant::now();
         let waits: Vec<(u64, u64)> = conn.query(MARIADB).await.map_err(|e| self.wrap(e))?;
         *known = Some(Waits { begun, ended: Instant::now(), waits: waits.clone() });
         Ok(waits)
     }
 
-    /// Interrupts what a connection of this primary runs.
+    /// Runs KILL QUERY on a connection of this primary.
     pub async fn interrupt(&self, connection: u64, primary: &str) -> Result<(), String> {
-        let (mut conn, here) = self.question().await.map_err(|error| error.to_string())?;
-        // On another server the number is somebody else's.
+        let (mut conn, here) = self.query_connection().await.map_err(|error| error.to_string())?;
+        // On a different server the connection id belongs to another session.
         if *here != *primary {
-            return Err("its server is the primary no more".to_owned());
+            return Err("its server is no longer the primary".to_owned());
         }
         conn.query_drop(format!("KILL QUERY {connection}")).await.map_err(|error| {
             let right = if self.mariadb { "CONNECTION ADMIN" } else { "CONNECTION_ADMIN" };
-            format!("{error}; the proxy's account '{}' needs {right} for it", self.user)
+            format!("{error}; the service account '{}' needs {right} for it", self.user)
         })
     }
 
@@ -101,7 +102,7 @@ impl MySql {
             .iter()
             .map(|(xid, branch)| format!("(xid = '{xid}' AND branch_id = {})", branch.as_u64()))
             .collect();
-        let (mut conn, primary) = self.question().await?;
+        let (mut conn, primary) = self.query_connection().await?;
         conn.query_drop(format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' AND ({})",
             rows.join(" OR ")
@@ -111,22 +112,22 @@ impl MySql {
         Ok((conn.affected_rows(), primary))
     }
 
-    pub async fn with_leftovers(&self, behind: &str, most: usize) -> Result<Vec<String>, BackendError> {
-        let (mut conn, _) = self.question().await?;
+    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
+        let (mut conn, _) = self.query_connection().await?;
         let query = format!(
             "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > ? ORDER BY xid LIMIT {most}"
         );
-        conn.exec(query, (behind,)).await.map_err(|e| self.wrap(e))
+        conn.exec(query, (cursor,)).await.map_err(|e| self.wrap(e))
     }
 
     pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
-        // By key, which begins with the time of the transaction.
+        // Key order is age order: an xid starts with its begin time.
         let query = format!(
             "SELECT COUNT(*), CAST(COALESCE(GREATEST(TIMESTAMPDIFF(SECOND, MIN(created_at), NOW()), 0), 0) AS UNSIGNED) \
              FROM (SELECT created_at FROM {UNDO_LOG} ORDER BY xid, branch_id, part LIMIT {}) AS oldest",
             UndoTableStats::MAX_COUNTED
         );
-        let (mut conn, _) = self.question().await?;
+        let (mut conn, _) = self.query_connection().await?;
         let found: Option<(u64, u64)> = conn.query_first(query).await.map_err(|e| self.wrap(e))?;
         let (rows, age) = found.unwrap_or_default();
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
@@ -135,7 +136,7 @@ impl MySql {
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let wrap = |e| self.wrap(e);
         let (mut conn, _) = self.connection().await?;
-        // innodb_trx tells time in the server's zone, in whole seconds.
+        // `innodb_trx` reports times in the server's time zone, in whole seconds.
         conn.query_drop("SET SESSION time_zone = 'SYSTEM'").await.map_err(wrap)?;
         let oldest: Option<Option<String>> = conn
             .query_first(

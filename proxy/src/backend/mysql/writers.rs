@@ -1,5 +1,5 @@
-//! Names that may write rows although they stand in a read: stored functions, packages, and the views that call one. With them
-//! go the views that lock their rows.
+//! Names through which a read may write or lock rows: stored functions, packages, views that call them, and
+//! views with a locking clause.
 
 use super::footprint::is_number;
 use atone_undo_log::mysql::{
@@ -9,7 +9,7 @@ use atone_undo_log::mysql::{
 use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeSet;
 
-/// The names, in lower case, of all schemas but the server's own.
+/// The names, in lower case, from all user schemas.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     functions: BTreeSet<String>,
@@ -33,7 +33,7 @@ impl Writers {
         function.map(String::as_str).or_else(|| view_among(&self.views, names, schema))
     }
 
-    /// The first that is of a view with FOR UPDATE or LOCK IN SHARE MODE in it.
+    /// The first name that is a view with FOR UPDATE or LOCK IN SHARE MODE.
     pub fn locking<'n>(&self, names: &'n Names, schema: Option<&str>) -> Option<&'n str> {
         view_among(&self.locking, names, schema)
     }
@@ -42,8 +42,8 @@ impl Writers {
         self.views.iter().chain(&self.locking)
     }
 
-    /// Those of these names that are unknown: native functions that are not listed, tables, columns and words, or what was made
-    /// since. Where no view calls a function only calls are looked at.
+    /// The unknown names: unlisted native functions, tables, columns, keywords, or objects created since the
+    /// last load. If no view calls a function, only calls are considered.
     pub fn missing(&self, names: &Names, schema: Option<&str>) -> Vec<String> {
         let called = names.called.iter().filter(|name| !self.functions.contains(*name)).cloned();
         let read = names.all.iter().filter(|name| self.has_views() && !is_number(name));
@@ -61,22 +61,22 @@ impl Writers {
         called.chain(read).collect()
     }
 
-    /// May it mention such a view, whatever the session's default schema is?
+    /// Whether the statement may mention such a view, under any default schema.
     pub fn named(&self, names: &Names) -> bool {
         self.all_views().any(|(_, view)| names.all.contains(view))
     }
 
-    /// Is there a view that calls a function, or locks?
+    /// Whether any view calls a function or locks rows.
     pub fn has_views(&self) -> bool {
         self.all_views().next().is_some()
     }
 
-    /// Adds views until none is left that names one added before.
+    /// Adds views that use a known writer, transitively.
     fn add_views(&mut self, views: &[((String, String), Option<Names>)]) {
         loop {
             let before = self.all_views().count();
             for (view, names) in views {
-                // A definition that cannot be seen or read may call anything.
+                // A hidden or unreadable definition may call anything.
                 let calls = names.as_ref().is_none_or(|n| self.mentioned(n, Some(&view.0)).is_some());
                 if calls && !self.functions.is_empty() {
                     self.views.insert(view.clone());
@@ -97,13 +97,14 @@ fn view_among<'n>(views: &Views, names: &'n Names, schema: Option<&str>) -> Opti
     names.all.iter().find(|n| views.iter().any(|(s, v)| v == *n && reaches(s))).map(String::as_str)
 }
 
-/// Is FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE among them?
+/// Whether the names include FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE.
 pub(super) fn locks(names: &Names) -> bool {
     let mut pairs = names.all.windows(2).map(|pair| (pair[0].as_str(), pair[1].as_str()));
     pairs.any(|pair| matches!(pair, ("for", "update" | "share") | ("share", "mode")))
 }
 
-/// Asks the database; about views, which may take long, only if there are functions or some `may_lock`.
+/// Loads the names. Reading views can be slow, so it is skipped unless there are functions or `may_lock` is
+/// set.
 pub(super) async fn read(conn: &mut Conn, may_lock: bool) -> Result<Writers, mysql_async::Error> {
     let functions: Vec<String> = conn.query(ROUTINES).await?;
     let mut writers = Writers { functions: functions.into_iter().collect(), ..Writers::default() };

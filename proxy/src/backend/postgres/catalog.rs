@@ -1,7 +1,7 @@
-//! Tables as the database described them, remembered for a second.
+//! Table descriptions, cached for a second.
 
-use super::footprint::Thing;
-use crate::backend::{Entry, remembered::Remembered};
+use super::footprint::CatalogObject;
+use crate::backend::{Entry, ttl_cache::TtlCache};
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
 use std::{
@@ -9,40 +9,39 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A change of schema made elsewhere is seen after this long at most; a local transaction that has touched the table
-/// keeps its schema still, and looks again when it is settled.
-const FRESH: Duration = Duration::from_secs(1);
-/// Tables remembered at once.
+/// A schema change made elsewhere is seen after at most this long. A local transaction's table locks prevent
+/// changes once it has used a table, and it checks again before it commits.
+const TTL: Duration = Duration::from_secs(1);
+/// Maximum number of cached tables.
 const CAPACITY: usize = 10_000;
 
-/// The cache.
-pub(super) struct Catalogue {
+pub(super) struct Catalog {
     tables: Cache<u32, (Instant, Option<Arc<Entry>>)>,
     expressions: Cache<u32, IndexValues>,
-    /// Are there triggers that may be deferred?
+    /// Whether any trigger is deferrable.
     deferrable: Mutex<Option<(Instant, bool)>>,
-    pub procedures: Remembered<Vec<Thing>>,
+    pub procedures: TtlCache<Vec<CatalogObject>>,
 }
 
-impl Catalogue {
+impl Catalog {
     pub fn new() -> Self {
         let (tables, expressions, deferrable) =
             (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
-        Self { tables, expressions, deferrable, procedures: Remembered::new(FRESH) }
+        Self { tables, expressions, deferrable, procedures: TtlCache::new(TTL) }
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
         let known = self.tables.get(&oid)?;
-        (known.0.elapsed() < FRESH).then_some(known.1)
+        (known.0.elapsed() < TTL).then_some(known.1)
     }
 
-    /// The expressions of a table's indexes as they were last told, whenever that was.
+    /// The last known index expressions of a table, however old.
     pub fn expressions(&self, oid: u32) -> IndexValues {
         self.expressions.get(&oid).unwrap_or_default()
     }
 
-    pub fn remember_expressions(&self, oid: u32, told: &IndexValues) {
-        self.expressions.insert(oid, told.clone());
+    pub fn remember_expressions(&self, oid: u32, fetched: &IndexValues) {
+        self.expressions.insert(oid, fetched.clone());
     }
 
     pub fn remember(&self, oid: u32, asked: Instant, entry: Option<Arc<Entry>>) {
@@ -56,7 +55,7 @@ impl Catalogue {
     }
 
     pub fn recently_deferrable(&self) -> Option<bool> {
-        self.deferrable().filter(|(asked, _)| asked.elapsed() < FRESH).map(|(_, some)| some)
+        self.deferrable().filter(|(asked, _)| asked.elapsed() < TTL).map(|(_, some)| some)
     }
 
     pub fn remember_deferrable(&self, asked: Instant, some: bool) {

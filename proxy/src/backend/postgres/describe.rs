@@ -1,4 +1,4 @@
-//! A table as the database's catalogue describes it.
+//! Builds a table's entry from `pg_catalog`.
 
 use super::{
     foreign_keys, forms, keys,
@@ -51,7 +51,8 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
 
-/// A type of values that cannot be sent in binary form is not captured, nor tsquery, which does not take back an empty one; nor is one of elements, or over a type, like that.
+/// Types without binary send and receive functions cannot be captured. Nor can tsquery, which rejects its own
+/// empty value, or arrays and domains of such types.
 const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.attidentity = 'a', a.attnotnull, \
     n.nspname, t.typname, t.typsend::oid = 0 OR t.typreceive::oid = 0 \
         OR coalesce(e.typsend::oid = 0 OR e.typreceive::oid = 0, false) \
@@ -63,7 +64,7 @@ const COLUMNS: &str = "SELECT a.attname, a.atttypid, a.attgenerated <> '', a.att
 /// A column of the table.
 pub(super) struct Described {
     pub name: String,
-    /// Its place among the stored ones; None for a generated one.
+    /// Its index among the stored columns. None for a generated column.
     pub stored: Option<usize>,
     pub not_null: bool,
     /// Its type, as a cast names it.
@@ -71,24 +72,24 @@ pub(super) struct Described {
 }
 
 impl Session {
-    /// The table of this number; None when there is none, or a temporary one.
+    /// The table with this OID. None if it does not exist or is temporary.
     pub async fn describe(&mut self, oid: u32) -> Result<Option<Entry>, BackendError> {
         let client = self.ask();
         let entry = describe(&client, oid).await;
-        self.answered(entry)
+        self.finish(entry)
     }
 
-    /// The number of the table of this name.
+    /// The OID of the table with this name.
     pub async fn number(&mut self, schema: &str, table: &str) -> Result<Option<u32>, BackendError> {
         let query = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
             WHERE n.nspname = $1::text AND c.relname = $2::text";
         let rows = self.query(query, &[(&schema, Type::TEXT), (&table, Type::TEXT)]).await?;
         let oid = rows.first().map(|row| row.try_get(0)).transpose();
-        self.answered(oid)
+        self.finish(oid)
     }
 }
 
-/// The questions about a table, each with its number as the parameter.
+/// Prepares the catalog queries. Each takes the table's OID.
 async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
     let (table, keys) = (format!("{TREE}{TABLE}"), format!("{TREE}{}", keys::QUERY));
     let (children, parents) = (foreign_keys::children(), foreign_keys::parents());
@@ -105,7 +106,7 @@ async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
 }
 
 async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error> {
-    let statements = client.catalogue.get_or_try_init(|| prepare(client)).await?;
+    let statements = client.catalog.get_or_try_init(|| prepare(client)).await?;
     let param: [&(dyn ToSql + Sync); 1] = [&oid];
     let (table, columns, keys, references, parents) = tokio::try_join!(
         client.query(&statements[0], &param),
@@ -188,32 +189,32 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     Ok(Some(entry))
 }
 
-/// Why a table cannot be captured whatever its columns are.
+/// Why a table cannot be captured, regardless of its columns.
 fn obstacle(row: &Row, (schema, kind, persistence): (&str, &str, &str)) -> Result<Option<String>, Error> {
     let is = |at: usize| row.try_get::<_, bool>(at);
     let why = match kind {
         "r" | "p" if schema == "atone" => "it belongs to the proxy",
         "r" | "p" if matches!(schema, "pg_catalog" | "information_schema" | "pg_toast") => {
-            "it belongs to the database server"
+            "it is a system catalog"
         }
         "r" | "p" if persistence == "u" => "it is unlogged: a crash would empty it",
-        "r" | "p" if is(5)? => "a partition of it is a foreign or unlogged table",
+        "r" | "p" if is(5)? => "one of its partitions is a foreign or unlogged table",
         "r" | "p" if is(6)? => "it has rules, which rewrite statements",
         "r" | "p" if is(4)? => {
-            "it has row level security, by which a statement may see other rows than the undo"
+            "it has row level security, so a statement and its undo may see different rows"
         }
         "r" | "p" => return Ok(None),
         "v" => "it is a view, not a table",
         "m" => "it is a materialized view, not a table",
-        "f" => "it is a foreign table: its rows are elsewhere",
+        "f" => "it is a foreign table",
         "S" => "it is a sequence, not a table",
         _ => "it is not a table",
     };
     Ok(Some(why.to_owned()))
 }
 
-/// Stored columns, fields of a row in binary form, all columns, and the one that is always numbered by the server (an UPDATE
-/// cannot give it a value).
+/// Stored columns, fields of the binary row, all columns, and the GENERATED ALWAYS AS IDENTITY column, which
+/// an UPDATE cannot assign.
 type Columns = (Vec<Column>, Vec<Field>, Vec<Described>, Option<usize>);
 
 fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
@@ -223,7 +224,9 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
             (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
         let (schema, type_name): (String, String) = (row.try_get(5)?, row.try_get(6)?);
         if row.try_get(7)? {
-            return Ok(Err(format!("its column {name} has type {type_name}, which has no binary form")));
+            return Ok(Err(format!(
+                "its column {name} has type {type_name}, which has no usable binary format"
+            )));
         }
         let stored = (!generated).then_some(columns.len());
         if row.try_get(3)? {
@@ -249,7 +252,7 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
     Ok(Ok((columns, fields, described, always)))
 }
 
-/// As a cast names it.
+/// A type's qualified name, for use in a cast.
 pub(super) fn type_in_full(schema: &str, name: &str) -> String {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
     if schema == "pg_catalog" && name.bytes().all(plain) {

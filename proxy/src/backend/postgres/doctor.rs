@@ -1,7 +1,7 @@
-//! A look at a PostgreSQL server that is not served yet, by the checks of the start.
+//! The `doctor` checks for PostgreSQL.
 
-use super::{BackendError, Postgres, fitness, pool, schema};
-use crate::{backend::examined::Found, config::Account};
+use super::{BackendError, Postgres, pool, requirements, schema};
+use crate::{backend::doctor::Finding, config::Account};
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \
@@ -12,33 +12,38 @@ impl Postgres {
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,
-    ) -> Result<Vec<Found>, BackendError> {
+    ) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
         let client = pool::connect(&super::config(account), name).await?;
         let row = client.query_typed_one(ABOUT, &[]).await.map_err(database)?;
         let version: String = row.try_get(0).map_err(database)?;
         let (flushed, tls): (bool, bool) =
             (row.try_get(1).map_err(database)?, row.try_get(2).map_err(database)?);
-        let is = format!("reached as '{}', version {version}", account.user);
+        let is = format!("connected as '{}', version {version}", account.user);
         Ok(vec![
-            Found::of(name, Ok(()), &is),
-            Found::of(name, fitness::check(&client, name).await, "server and account are as they must be"),
-            Found::of(
+            Finding::of(name, Ok(()), &is),
+            Finding::of(
                 name,
-                schema::look(&client, name).await,
-                "the schema atone is as it must be, or can be made at the start",
+                requirements::check(&client, name).await,
+                "the server and the service account meet the requirements",
             ),
-            Found::unless(
+            Finding::of(
+                name,
+                schema::verify(&client, name).await,
+                "the schema atone is valid, or can be created at startup",
+            ),
+            Finding::unless(
                 name,
                 flushed,
-                "commits are on disk when they are answered",
-                "fsync or synchronous_commit is off: a crash loses commits (with fsync off, of global transactions too)",
+                "commits are durable",
+                "fsync or synchronous_commit is off: a crash can lose commits (with fsync off, \
+                     including those of global transactions)",
             ),
-            Found::unless(
+            Finding::unless(
                 name,
                 tls,
                 "it offers TLS, which sessions use",
-                "it offers no TLS: what sessions say to it can be read on the way",
+                "it offers no TLS: session traffic to it is not encrypted",
             ),
         ])
     }

@@ -1,5 +1,5 @@
-//! How values of citext compare is asked of the server: no table of letters of ours could be its own. What it said once is
-//! remembered as long as the connections to it are kept.
+//! Case folding of citext keys. Only the server knows its own rules, so it is queried. Results are cached for
+//! the life of the connection pools.
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use atone_undo_log::postgres::{FOLD, Folds};
@@ -7,26 +7,25 @@ use quick_cache::sync::Cache;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio_postgres::types::Type;
 
-/// Values remembered at once, and how long each may be.
+/// Maximum number of cached values, and their maximum length.
 const CAPACITY: usize = 10_000;
 const LONGEST: usize = 256;
 
-/// What the server has told.
 #[derive(Clone)]
-pub(super) struct Told(Arc<Cache<Vec<u8>, Vec<u8>>>);
+pub(super) struct FoldCache(Arc<Cache<Vec<u8>, Vec<u8>>>);
 
-impl Default for Told {
+impl Default for FoldCache {
     fn default() -> Self {
         Self(Arc::new(Cache::new(CAPACITY)))
     }
 }
 
-impl Told {
-    /// Takes what is known of these values; those that are not are left.
+impl FoldCache {
+    /// Moves the cached values into `folds`, and leaves the rest in `values`.
     fn take(&self, values: &mut BTreeSet<&[u8]>, folds: &mut Folds) {
         values.retain(|value| match self.0.get(*value) {
             Some(folded) => {
-                folds.learn(value.to_vec(), folded);
+                folds.insert(value.to_vec(), folded);
                 false
             }
             None => true,
@@ -41,7 +40,7 @@ impl Told {
 }
 
 impl Session {
-    /// What is needed to decode these rows.
+    /// The folded values needed to decode these rows.
     pub async fn folds(&mut self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
         let mut folds = Folds::default();
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(folds) };
@@ -50,35 +49,35 @@ impl Session {
         if values.is_empty() {
             return Ok(folds);
         }
-        let told = self.told();
-        told.take(&mut values, &mut folds);
-        // What is not a text is not decoded either.
+        let fold_cache = self.fold_cache();
+        fold_cache.take(&mut values, &mut folds);
+        // Invalid UTF-8 fails to decode later anyway.
         let texts: Vec<&str> = values.into_iter().filter_map(|v| std::str::from_utf8(v).ok()).collect();
         if texts.is_empty() {
             return Ok(folds);
         }
         let rows = self.query(FOLD, &[(&texts, Type::TEXT_ARRAY)]).await?;
         for (text, row) in texts.iter().zip(rows) {
-            let folded: &str = self.answered(row.try_get(0))?;
-            told.remember(text.as_bytes(), folded.as_bytes());
-            folds.learn(text.as_bytes().to_vec(), folded.as_bytes().to_vec());
+            let folded: &str = self.finish(row.try_get(0))?;
+            fold_cache.remember(text.as_bytes(), folded.as_bytes());
+            folds.insert(text.as_bytes().to_vec(), folded.as_bytes().to_vec());
         }
         Ok(folds)
     }
 }
 
 impl Postgres {
-    /// What is needed to decode these rows; nothing is asked where the server has told it before, or bytes tell it.
+    /// The folded values needed to decode these rows. Runs no query if they are cached or not needed.
     pub async fn folds(&self, entry: &Entry, records: &[&[u8]]) -> Result<Folds, BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Folds::default()) };
         if records.iter().all(|record| layout.to_fold(table, record).is_empty()) {
             return Ok(Folds::default());
         }
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         session.folds(entry, records).await
     }
 
-    /// The same with what unique indexes hold of them; of whole rows only.
+    /// Like [`Self::folds`], plus the rows' unique index values. The rows must be complete.
     pub async fn folds_and_index_values(
         &self,
         entry: &Entry,
@@ -87,9 +86,9 @@ impl Postgres {
         if entry.index_values.is_empty() {
             return self.folds(entry, records).await;
         }
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let mut folds = session.folds(entry, records).await?;
-        session.learn_index_values(entry, records, &mut folds).await?;
+        session.load_index_values(entry, records, &mut folds).await?;
         Ok(folds)
     }
 }

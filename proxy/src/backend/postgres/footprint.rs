@@ -1,13 +1,16 @@
-//! What a statement may reach that cannot be asked about at its end, by its words and those of all that they may be the names of.
-//! Bodies are in any language, so that nothing is parsed, and strings and comments count too: rather too many tables than one too few.
+//! The tables that a statement may write, for statements that cannot be checked afterwards.
+//!
+//! It follows the statement's words through every object that they may name. Routine bodies can be in any
+//! language, so nothing is parsed, and strings and comments count too. The result over-approximates.
 
 use super::Postgres;
 use crate::backend::{BackendError, Reach, Tables};
 use std::collections::BTreeSet;
 use tokio_postgres::{Error, Row, types::Type};
 
-/// `rel`: relations of users, with the name under which their rows are locked. `named`: these and routines, as a text would name them.
-/// `routine`: with their bodies; a compiled procedure has none to read, and may write and commit anything.
+/// `rel`: user relations, with their lock names. `named`: relations and routines, as SQL would name them.
+/// `routine`: routines with their bodies. A compiled procedure has no readable body, and may write and commit
+/// anything.
 const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relname AS name, \
         CASE WHEN c.relkind IN ('r', 'p') THEN n.nspname || '.' || r.relname END AS locked \
         FROM pg_class c JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) \
@@ -17,10 +20,11 @@ const WITH: &str = "WITH rel AS (SELECT c.oid, c.relnamespace AS space, c.relnam
     routine AS (SELECT p.*, CASE WHEN p.prokind = 'p' AND l.lanname IN ('c', 'internal') THEN 'EXECUTE COMMIT' ELSE p.prosrc END AS body \
         FROM pg_proc p JOIN pg_language l ON l.oid = p.prolang)";
 
-/// Each of these tells of things: schema, name, the table that it stands for, one that it refers to, and a text that it leads to.
+/// Each of these queries returns objects: schema, name, written table, referenced table, and text to follow.
 const PROCEDURES: &str = "SELECT pronamespace, proname, NULL, NULL, body FROM routine WHERE prokind = 'p'";
 
-/// Bodies of routines; and where triggers, cascades, heirs, views, rules, defaults and bodies in SQL lead.
+/// Routine bodies, and the targets of triggers, cascades, inheritance, views, rules, defaults and
+/// SQL-standard bodies.
 const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT pronamespace, proname, NULL, NULL, concat(body, ' ', proconfig) FROM routine WHERE oid >= 16384 \
     UNION ALL SELECT c.space, c.name, NULL, p.locked, '' FROM pg_constraint k JOIN rel c ON c.oid = k.conrelid \
@@ -35,7 +39,7 @@ const WRITES: &str = "SELECT space, name, locked, NULL, '' FROM rel \
             WHERE d.objid >= 16384 AND d.classid IN ('pg_rewrite'::regclass, 'pg_attrdef'::regclass, 'pg_proc'::regclass) \
         ) way (here, there) JOIN named a ON a.oid = way.here JOIN named b ON b.oid = way.there";
 
-/// Tables by their own names, those of their unique indexes, and those of their columns' types or the elements of these.
+/// Tables by their own name, their unique indexes' names, and the names of their column or element types.
 const PARTS: &str = "SELECT space, name, locked, NULL, '' FROM rel \
     UNION ALL SELECT t.space, x.relname, t.locked, NULL, '' FROM rel t \
         JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) JOIN pg_class x ON x.oid = i.indexrelid \
@@ -49,74 +53,74 @@ const SCHEMAS: &str =
 /// How the words of a statement lead to tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
-    /// To all that running it may write.
+    /// All tables that running it may write.
     Writes,
-    /// To those that are, or have, what it names.
+    /// The tables that it names, or that have an index or type that it names.
     Parts,
-    /// To all of the schemas that it names.
+    /// All tables in the schemas that it names.
     Schemas,
 }
 
-type Words = BTreeSet<String>;
+type WordSet = BTreeSet<String>;
 
-/// Something in the catalogue.
-pub(super) struct Thing {
-    schema: Words,
-    /// Its schema has the name of a role, and may be the `$user` of a search path.
+pub(super) struct CatalogObject {
+    schema: WordSet,
+    /// Its schema is named after a role, so it may be the `$user` of a search path.
     personal: bool,
-    name: Words,
+    name: WordSet,
     written: Option<String>,
     referred: Option<String>,
-    leads_to: Words,
+    leads_to: WordSet,
 }
 
 impl Postgres {
-    /// May this CALL or DO end the local transaction that it runs in? By the procedures of a moment ago, if it calls one of these.
+    /// Whether this CALL or DO may end its local transaction. Uses the cached procedures if it calls one of
+    /// them.
     pub async fn commits(&self, text: &str) -> Result<bool, BackendError> {
         let called = text.split_once('(').and_then(|(head, _)| each_word(head).last());
-        let missing = |all: &Vec<Thing>| {
+        let missing = |all: &Vec<CatalogObject>| {
             called
                 .iter()
-                .filter(|name| !all.iter().any(|thing| thing.name.contains(*name)))
+                .filter(|name| !all.iter().any(|object| object.name.contains(*name)))
                 .cloned()
                 .collect()
         };
-        let procedures =
-            self.catalogue.procedures.get(false, missing, async || self.things(PROCEDURES).await);
-        let (said, _) = follow(&procedures.await?, text, None);
-        Ok(said.contains("commit") || said.contains("rollback"))
+        let procedures = self.catalog.procedures.get(false, missing, async || self.objects(PROCEDURES).await);
+        let (seen_words, _) = follow(&procedures.await?, text, None);
+        Ok(seen_words.contains("commit") || seen_words.contains("rollback"))
     }
 
-    /// What a statement may reach now, in a session with this search path; in any schema, if that is not known.
+    /// The tables that a statement may reach under this search path, or in any schema if the path is unknown.
     pub async fn reach(&self, text: &str, path: Option<&str>, how: Follow) -> Result<Reach, BackendError> {
         let query = match how {
             Follow::Writes => WRITES,
             Follow::Parts => PARTS,
             Follow::Schemas => SCHEMAS,
         };
-        let (said, tables) = follow(&self.things(query).await?, text, path);
-        let builds = said.contains("format") || text.contains("||");
-        let dynamic = (how == Follow::Writes || builds) && said.contains("execute");
+        let (seen_words, tables) = follow(&self.objects(query).await?, text, path);
+        let builds = seen_words.contains("format") || text.contains("||");
+        let dynamic = (how == Follow::Writes || builds) && seen_words.contains("execute");
         Ok(if dynamic { Reach::Everything } else { Reach::Tables(tables) })
     }
 
-    /// A text that reaches as far as a call of the function of this number: everywhere, if only its maker sees it yet.
+    /// A text with the same reach as a call of this function. It reaches everything if the function is not
+    /// yet committed.
     pub async fn call_of(&self, oid: u32) -> Result<String, BackendError> {
         let query = "SELECT concat(pronamespace::regnamespace, ' ', proname) FROM pg_proc WHERE oid = $1";
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let rows = session.query(query, &[(&oid, Type::OID)]).await?;
-        session.answered(rows.first().map_or_else(|| Ok("EXECUTE".into()), |row| row.try_get(0)))
+        session.finish(rows.first().map_or_else(|| Ok("EXECUTE".into()), |row| row.try_get(0)))
     }
 
-    async fn things(&self, query: &str) -> Result<Vec<Thing>, BackendError> {
+    async fn objects(&self, query: &str) -> Result<Vec<CatalogObject>, BackendError> {
         let query = format!(
             "{WITH} SELECT n.nspname, n.nspname IN (SELECT rolname FROM pg_roles), t.name, t.written, t.referred, t.body \
              FROM ({query}) t (space, name, written, referred, body) JOIN pg_namespace n ON n.oid = t.space"
         );
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&query, &[]).await?;
-        let thing = |row: &Row| {
-            Ok::<_, Error>(Thing {
+        let object = |row: &Row| {
+            Ok::<_, Error>(CatalogObject {
                 schema: words(row.try_get(0)?),
                 personal: row.try_get(1)?,
                 name: words(row.try_get(2)?),
@@ -125,34 +129,35 @@ impl Postgres {
                 leads_to: words(row.try_get(5)?),
             })
         };
-        session.answered(rows.iter().map(thing).collect())
+        session.finish(rows.iter().map(object).collect())
     }
 }
 
-/// All words that a text leads to, and the tables on the way.
-fn follow(things: &[Thing], text: &str, path: Option<&str>) -> (Words, Tables) {
-    let (mut said, mut tables, path) = (words(text), Tables::default(), path.map(words));
-    // It came in another encoding.
+/// All words reachable from a text, and the tables found on the way.
+fn follow(objects: &[CatalogObject], text: &str, path: Option<&str>) -> (WordSet, Tables) {
+    let (mut seen_words, mut tables, path) = (words(text), Tables::default(), path.map(words));
+    // The text is in a different encoding.
     let garbled = text.contains(char::REPLACEMENT_CHARACTER);
-    let mut left: Vec<&Thing> = things.iter().collect();
+    let mut left: Vec<&CatalogObject> = objects.iter().collect();
     loop {
-        let on_path = |thing: &Thing| {
+        let on_path = |object: &CatalogObject| {
             path.as_ref()
-                .is_none_or(|path| thing.schema.is_subset(path) || thing.personal && path.contains("user"))
+                .is_none_or(|path| object.schema.is_subset(path) || object.personal && path.contains("user"))
         };
-        // A routine may set another one.
-        let found =
-            |thing: &Thing| on_path(thing) || thing.schema.is_subset(&said) || said.contains("set_config");
-        let says = |word: &String| said.contains(word) || garbled && !word.is_ascii();
-        let named: Vec<&Thing> =
-            left.extract_if(.., |thing| thing.name.iter().all(says) && found(thing)).collect();
+        // A routine may change the search path.
+        let found = |object: &CatalogObject| {
+            on_path(object) || object.schema.is_subset(&seen_words) || seen_words.contains("set_config")
+        };
+        let says = |word: &String| seen_words.contains(word) || garbled && !word.is_ascii();
+        let named: Vec<&CatalogObject> =
+            left.extract_if(.., |object| object.name.iter().all(says) && found(object)).collect();
         if named.is_empty() {
-            return (said, tables);
+            return (seen_words, tables);
         }
-        for thing in named {
-            said.extend(thing.leads_to.iter().cloned());
-            tables.written.extend(thing.written.clone());
-            tables.referred.extend(thing.referred.clone());
+        for object in named {
+            seen_words.extend(object.leads_to.iter().cloned());
+            tables.written.extend(object.written.clone());
+            tables.referred.extend(object.referred.clone());
         }
     }
 }
@@ -162,7 +167,7 @@ fn each_word(text: &str) -> impl Iterator<Item = String> {
     words.filter(|word| !word.is_empty()).map(str::to_ascii_lowercase)
 }
 
-/// But for that of ON COMMIT DROP, which commits nothing.
-fn words(text: &str) -> Words {
+/// Drops the COMMIT of ON COMMIT DROP, which commits nothing.
+fn words(text: &str) -> WordSet {
     each_word(&text.to_ascii_lowercase().replace(" on commit ", " ")).collect()
 }

@@ -1,4 +1,4 @@
-//! Foreign keys of a table: its own, and those that point at it. Both ends come to the same lock by the same row of the catalogue.
+//! The foreign keys from and to a table. Both sides derive the same lock from the same catalog row.
 
 use super::describe::TREE;
 use crate::backend::{ForeignKeys, Parent, Reference};
@@ -8,7 +8,7 @@ use atone_undo_log::{
 };
 use tokio_postgres::{Error, Row, types::Type};
 
-/// A row for each pair of columns of the foreign keys whose end `here` is the table, or a single partition of it.
+/// One row per column pair of each foreign key whose side `here` is the table or one of its partitions.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
         "{TREE} SELECT f.oid, n.nspname, o.relname, format('%s.%s', rn.nspname, r.relname), f.{here} = $1, \
@@ -26,31 +26,31 @@ fn query(here: &str, there: &str, and: &str) -> String {
     )
 }
 
-/// Asks for its own.
+/// The query for the table's own foreign keys.
 pub(super) fn parents() -> String {
     query("conrelid", "confrelid", "")
 }
 
-/// Where a partitioned table refers to this one, each of its partitions has the foreign key too: the first is enough.
+/// The query for foreign keys that reference the table. Partitions repeat their parent's foreign key, so only
+/// the parent's is listed.
 pub(super) fn children() -> String {
     let first = "AND NOT EXISTS (SELECT FROM pg_constraint p WHERE p.oid = f.conparentid AND p.confrelid = f.confrelid)";
     query("confrelid", "conrelid", first)
 }
 
-/// Foreign keys of a table.
 #[derive(Default)]
-pub(super) struct Across {
-    /// Those of all its rows.
+pub(super) struct AllForeignKeys {
+    /// Those that apply to all its rows.
     pub keys: ForeignKeys,
-    /// Others' rows change with some of them.
+    /// At least one cascades to another table.
     pub cascades: bool,
-    /// With those of single partitions, which count for all rows here.
+    /// Includes those of single partitions, which are treated as applying to all rows.
     links: Vec<Link>,
 }
 
 /// A foreign key as it is locked.
 struct Link {
-    /// The table that is referred to, as its rows are locked; None: the table is this end.
+    /// The referenced table's lock name. None if this table is the referenced one.
     parent: Option<String>,
     pairs: Vec<Pair>,
 }
@@ -58,26 +58,25 @@ struct Link {
 struct Pair {
     child: End,
     parent: End,
-    /// No collation calls different texts equal.
+    /// Neither column has a nondeterministic collation.
     deterministic: bool,
 }
 
-/// A column.
 struct End {
     name: String,
     kind: u32,
-    /// What a domain is over; of others their type.
+    /// The base type of a domain, or else the type itself.
     base: u32,
     generated: bool,
 }
 
-/// bool, bytea, the integers, text, oid, character, varchar, date, timestamp, timestamptz, numeric, uuid: what most foreign keys are
-/// made of. They are made of no other types.
+/// The scalar types of most foreign keys: bool, bytea, the integers, text, oid, character, varchar, date,
+/// timestamp, timestamptz, numeric and uuid.
 const SIMPLE: [u32; 14] = [16, 17, 20, 21, 23, 25, 26, PADDED, 1043, 1082, 1114, 1184, 1700, 2950];
 const PADDED: u32 = 1042;
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
-/// Have equal values of both types the same canonical bytes?
+/// Whether equal values of the two types have the same canonical bytes.
 fn alike(child: u32, parent: u32) -> bool {
     let families = [INTEGERS, [25, PADDED, 1043]];
     child == parent || families.iter().any(|all| all.contains(&child) && all.contains(&parent))
@@ -93,14 +92,14 @@ impl Pair {
         Ok(Self { deterministic: row.try_get(7)?, child: end(8)?, parent: end(12)? })
     }
 
-    /// Is each in the images of its table, and compared by its own type?
+    /// Whether both columns are in their tables' images and are compared as their own types.
     fn is_plain(&self) -> bool {
         let Self { child, parent, deterministic } = self;
         let pads = parent.kind == PADDED && child.kind != PADDED;
         *deterministic && !child.generated && !parent.generated && alike(child.kind, parent.kind) && !pads
     }
 
-    /// The type as which one of them is compared with the other, if that is known here.
+    /// The type as which one column is compared with the other, if known.
     fn compared_as(&self, own: &End) -> Option<Type> {
         let (child, parent) = (self.child.base, self.parent.base);
         let meet = alike(child, parent) || INTEGERS.contains(&child) && parent == Type::NUMERIC.oid();
@@ -110,7 +109,7 @@ impl Pair {
 }
 
 impl Link {
-    /// The table's column of a pair.
+    /// This table's column of a pair.
     fn own<'p>(&self, pair: &'p Pair) -> &'p End {
         if self.parent.is_some() { &pair.child } else { &pair.parent }
     }
@@ -124,7 +123,7 @@ impl Link {
         Some(referenced_key(self.pairs.iter().map(pair).collect::<Option<_>>()?, false))
     }
 
-    /// Over generated columns, domains, or types of which only the server knows how they meet.
+    /// The lock for a foreign key on generated columns, domains, or types that only the server can compare.
     fn derived(&self) -> Derived {
         let key =
             referenced_key(self.pairs.iter().map(|pair| pair.parent.name.clone()).zip(0..).collect(), false);
@@ -145,9 +144,9 @@ impl Link {
     }
 }
 
-/// What the catalogue tells.
-pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<Across, Error> {
-    let mut across = Across::default();
+/// Parses the results of [`children`] and [`parents`].
+pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, Error> {
+    let mut across = AllForeignKeys::default();
     let number = |row: &Row| row.try_get::<_, u32>(0).ok();
     for (rows, own) in [(children, false), (parents, true)] {
         for rows in rows.chunk_by(|a, b| number(a) == number(b)) {
@@ -170,20 +169,20 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<Across, Error> {
     Ok(across)
 }
 
-impl Across {
-    /// Is there a column in them of a type of which is not known without asking how its values compare?
+impl AllForeignKeys {
+    /// Whether a column's comparison rules must be read from the catalog.
     pub(super) fn unclear(&self, columns: &[Column], fields: &[Field]) -> bool {
         let mut all = self.links.iter().flat_map(|link| link.pairs.iter().map(|pair| link.own(pair)));
         let simple = |at| fields.iter().any(|f| f.column == Some(at) && SIMPLE.contains(&f.kind));
         all.any(|own| place(columns, &own.name).is_some_and(|at| !simple(at)))
     }
 
-    /// The tables that it refers to, as their rows are locked.
+    /// The lock names of the referenced tables.
     pub(super) fn parents_locked_as(&self) -> Vec<String> {
         self.links.iter().filter_map(|link| link.parent.clone()).collect()
     }
 
-    /// Tells the table what it refers to, and what is referred to in it.
+    /// Adds the referencing and referenced keys to the table.
     pub(super) fn link(&self, table: &mut Table, forms: &[Option<Form>]) {
         for link in &self.links {
             match (link.plain(&table.columns, forms), link.parent.as_deref()) {

@@ -1,13 +1,13 @@
-//! How values of a table's columns compare, by what the catalogue tells of their types: asked only for tables with a unique
-//! index whose equality is not that of bytes.
+//! Reads from the catalog how a table's column types compare. Needed only for tables with a unique index
+//! whose equality is not bytewise.
 
 use atone_undo_log::postgres::{Field, Form};
 use std::collections::BTreeMap;
 use tokio_postgres::{Error, Row};
 
-/// The columns' types and those that they are made of. A base type is sure when its default order calls values equal when
-/// their bytes are; one made of others when no collation in it calls different texts equal, nor another order than the
-/// default one is used.
+/// The column types and their component types. A base type is `sure` if its default operator class compares
+/// bytewise. A container type is `sure` if it uses only deterministic collations and default operator
+/// classes.
 pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid FROM pg_attribute a \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped \
     UNION SELECT p.oid FROM types t JOIN pg_type y ON y.oid = t.oid CROSS JOIN LATERAL \
@@ -40,18 +40,18 @@ pub(super) const QUERY: &str = "WITH RECURSIVE types(oid) AS (SELECT a.atttypid 
     LEFT JOIN pg_amproc s ON s.amprocfamily = c.opcfamily AND s.amproclefttype = y.oid AND s.amprocrighttype = y.oid \
         AND s.amprocnum = 1 LEFT JOIN pg_proc p ON p.oid = s.amproc";
 
-/// Types are made of others this deep at most.
+/// Maximum nesting depth of types.
 const DEPTH_LIMIT: usize = 16;
 
 struct Type {
     kind: String,
     parts: Vec<u32>,
     sure: bool,
-    /// It is an extension's.
+    /// Set for a known extension type.
     extension: Option<Form>,
 }
 
-/// The form of each stored column; None where equal values may differ in a way that is not known here.
+/// The form of each stored column. None if equal values may differ in an unknown way.
 pub(super) fn read(rows: &[Row], fields: &[Field]) -> Result<Vec<Option<Form>>, Error> {
     let mut types = BTreeMap::new();
     for row in rows {
@@ -60,12 +60,12 @@ pub(super) fn read(rows: &[Row], fields: &[Field]) -> Result<Vec<Option<Form>>, 
         let kind = Type { kind: row.try_get(1)?, parts: row.try_get(2)?, sure: row.try_get(3)?, extension };
         types.insert(row.try_get::<_, u32>(0)?, kind);
     }
-    // Within others, and under other names, an extension's types are not known.
+    // Extension types are recognized only at the top level, not in containers or domains.
     let extension = |oid: u32| types.get(&oid).and_then(|kind| kind.extension.clone());
     Ok(stored(fields).map(|oid| extension(oid).or_else(|| form(oid, &types, DEPTH_LIMIT))).collect())
 }
 
-/// The same of the server's own base types alone, without having asked.
+/// The forms of built-in base types, without a query.
 pub(super) fn known(fields: &[Field]) -> Vec<Option<Form>> {
     stored(fields).map(|oid| Form::of_base(oid, true)).collect()
 }

@@ -1,5 +1,5 @@
-//! What unique indexes hold that no column does, for rows that came whole. The server computes it from the values in them, without
-//! touching the table.
+//! Computes the values of expression and partial unique indexes for complete rows. The server evaluates them
+//! from the row's values, without reading the table.
 
 use super::{
     BackendError, Entry, Postgres,
@@ -16,43 +16,40 @@ use quick_cache::sync::Cache;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio_postgres::types::Type;
 
-/// Rows asked about at once.
 const ROWS_PER_QUERY: usize = 200;
-/// Answers remembered per table, and how long the values in each may be.
+/// Maximum cached results per table, and the maximum size of their inputs.
 const CAPACITY: usize = 1000;
 const LONGEST: usize = 256;
-/// Tables of which they are remembered.
+/// Maximum number of cached tables.
 const TABLES: usize = 1000;
 
 /// A row of [`EXPRESSIONS`].
 type Expression = (String, Option<i32>, Option<String>, bool, Option<String>);
-/// The values in a row from which the others follow.
+/// The column values that the expressions use.
 type Inputs = Vec<(u32, Option<Vec<u8>>)>;
 
-/// One of them as a row has it.
 type Value<'r> = (u32, Option<&'r [u8]>);
 
-/// What was answered, by the table's number.
+/// Cached results, by table OID.
 #[derive(Clone)]
-pub(super) struct Answers(Arc<Cache<u32, Arc<Answered>>>);
+pub(super) struct IndexValueCache(Arc<Cache<u32, Arc<TableCache>>>);
 
-impl Default for Answers {
+impl Default for IndexValueCache {
     fn default() -> Self {
         Self(Arc::new(Cache::new(TABLES)))
     }
 }
 
-/// Of one table.
-struct Answered {
+struct TableCache {
     asked: IndexValues,
     answers: Cache<Inputs, Vec<u8>>,
 }
 
-impl Answers {
-    /// This is asked of the table's rows from now on.
+impl IndexValueCache {
+    /// Sets the table's expressions, and clears its results if they have changed.
     fn start(&self, oid: u32, asked: &IndexValues) {
         if self.0.get(&oid).is_none_or(|known| known.asked != *asked) {
-            self.0.insert(oid, Arc::new(Answered { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
+            self.0.insert(oid, Arc::new(TableCache { asked: asked.clone(), answers: Cache::new(CAPACITY) }));
         }
     }
 
@@ -69,7 +66,8 @@ impl Answers {
 }
 
 impl Postgres {
-    /// What is to be asked of a table's rows; what was known, if the server does not tell it now.
+    /// The expressions to evaluate for a table's rows. Falls back to the last known ones if the server
+    /// returns an error.
     pub(super) async fn index_values(
         &self,
         session: &mut Session,
@@ -88,20 +86,20 @@ impl Postgres {
             return Ok(IndexValues::default());
         }
         match session.expressions(table, layout, &wanted).await {
-            Err(error) if error.is_answer() => {
-                tracing::debug!(table = %entry.name, %error, "the expressions of its unique indexes were not told");
-                Ok(self.catalogue.expressions(layout.oid).moved(&names(table, layout)))
+            Err(error) if error.is_server_error() => {
+                tracing::debug!(table = %entry.name, %error, "cannot read the expressions of the table's unique indexes");
+                Ok(self.catalog.expressions(layout.oid).moved(&names(table, layout)))
             }
-            told => {
-                let told = told?;
-                self.catalogue.remember_expressions(layout.oid, &told);
-                Ok(told)
+            fetched => {
+                let fetched = fetched?;
+                self.catalog.remember_expressions(layout.oid, &fetched);
+                Ok(fetched)
             }
         }
     }
 }
 
-/// The columns as they stand in a row.
+/// The column names in row order.
 fn names(table: &Table, layout: &Layout) -> Vec<String> {
     let name = |(column, generated): (Option<usize>, &Option<String>)| match column {
         Some(column) => table.columns[column].name.clone(),
@@ -121,20 +119,23 @@ impl Session {
         let read = |row: &tokio_postgres::Row| {
             Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
         };
-        let told: Vec<Expression> = self.answered(rows.iter().map(read).collect())?;
+        let fetched: Vec<Expression> = self.finish(rows.iter().map(read).collect())?;
         let found = |name: &String, at: Option<i32>| {
-            told.iter().find(|told| told.0 == *name && told.1 == at).and_then(|told| told.2.clone())
+            fetched
+                .iter()
+                .find(|fetched| fetched.0 == *name && fetched.1 == at)
+                .and_then(|fetched| fetched.2.clone())
         };
         let columns = names(table, layout).into_iter().map(|name| {
             let collation = found(&name, Some(-1));
             (name, collation)
         });
         let columns: Vec<_> = columns.collect();
-        let asked =
-            told.iter().filter(|told| told.1 != Some(-1)).filter_map(|(index, at, text, _, partition)| {
+        let asked = fetched.iter().filter(|fetched| fetched.1 != Some(-1)).filter_map(
+            |(index, at, text, _, partition)| {
                 let name = index_value(index, at.and_then(|at| usize::try_from(at).ok()));
                 let text = text.as_ref().filter(|_| wanted.contains(&name.as_str()))?;
-                // Of rows that a partial index does not hold its expressions may fail.
+                // A partial index's expressions may fail for rows outside the index.
                 let sql = match (at, found(index, None)) {
                     (None, _) => format!("CASE WHEN {text} THEN true END"),
                     (Some(_), Some(condition)) => format!("CASE WHEN {condition} THEN {text} END"),
@@ -144,13 +145,14 @@ impl Session {
                     name,
                     partition.iter().fold(sql, |sql, within| format!("CASE WHEN {within} THEN {sql} END")),
                 ))
-            });
+            },
+        );
         let values = IndexValues::new(&table.schema, &columns, asked);
-        Ok(if told.iter().any(|told| told.3) { values.apart_from_writes() } else { values })
+        Ok(if fetched.iter().any(|fetched| fetched.3) { values.apart_from_writes() } else { values })
     }
 
-    /// Learns what the unique indexes hold of these rows.
-    pub async fn learn_index_values(
+    /// Adds the unique index values of these rows to `folds`.
+    pub async fn load_index_values(
         &mut self,
         entry: &Entry,
         records: &[&[u8]],
@@ -164,7 +166,7 @@ impl Session {
         answers.start(layout.oid, asked);
         let mut open: BTreeMap<_, Vec<&[u8]>> = BTreeMap::new();
         for record in records {
-            // One that is not of this table is not decoded either.
+            // A row of another table fails to decode later anyway.
             let Some(inputs) = asked.inputs(record) else { continue };
             open.entry(inputs).or_default().push(record);
         }
@@ -174,7 +176,7 @@ impl Session {
         };
         open.retain(|inputs, rows| match answers.get(layout.oid, &owned(inputs)) {
             Some(held) => {
-                rows.iter().for_each(|row| folds.learn_row(row, &names, held.clone()));
+                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
                 false
             }
             None => true,
@@ -182,19 +184,19 @@ impl Session {
         let open: Vec<_> = open.into_iter().collect();
         for rows in open.chunks(ROWS_PER_QUERY) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
-            let told = self.compute(asked, &inputs).await.map_err(|error| match error.is_lasting() {
+            let fetched = self.compute(asked, &inputs).await.map_err(|error| match error.is_permanent() {
                 true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
                 false => error,
             })?;
-            for ((inputs, rows), held) in rows.iter().zip(told) {
+            for ((inputs, rows), held) in rows.iter().zip(fetched) {
                 answers.remember(layout.oid, asked, owned(inputs), &held);
-                rows.iter().for_each(|row| folds.learn_row(row, &names, held.clone()));
+                rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
             }
         }
         Ok(())
     }
 
-    /// A record for each of these.
+    /// Returns one record per set of inputs.
     async fn compute(
         &mut self,
         asked: &IndexValues,
@@ -204,6 +206,6 @@ impl Session {
             rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
         let answers = self.query(&asked.query(rows.len()), &params).await?;
-        self.answered(answers.iter().map(|row| row.try_get(0)).collect())
+        self.finish(answers.iter().map(|row| row.try_get(0)).collect())
     }
 }

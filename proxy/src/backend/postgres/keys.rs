@@ -1,8 +1,8 @@
-//! Which unique index of a table names its rows, and which others are locked as well.
+//! Chooses the unique index that identifies a table's rows, and the other indexes to lock.
 //!
-//! Where equality cannot be told from bytes, more is locked than need be: of text (under a collation that calls different
-//! texts equal, in arrays and domains of citext) the server's hash; any other such column is left out of the lock, and so are those that
-//! an exclusion constraint does not compare by `=`.
+//! Where equality is not bytewise, the lock is coarser than necessary. Text (with a nondeterministic
+//! collation, or citext in arrays and domains) is locked by the server's hash. Any other such column is left
+//! out of the lock key, as are columns that an exclusion constraint does not compare with `=`.
 
 use super::describe::{Described, type_in_full};
 use atone_undo_log::{
@@ -11,8 +11,8 @@ use atone_undo_log::{
 };
 use tokio_postgres::{Error, Row};
 
-/// Every column of every unique index and exclusion constraint, of the table itself and of single partitions. An index of a partition that belongs
-/// to one of the partitioned table has that one's name, so that both ways to a row lock the same.
+/// Every column of every unique index and exclusion constraint, of the table and of single partitions. A
+/// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
 pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.relname), \
     i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL, a.attname, \
     coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
@@ -42,10 +42,12 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     WHERE (i.indrelid = $1 OR NOT x.relispartition) AND (i.indisready OR i.indexprs IS NULL) \
     ORDER BY i.indrelid = $1 DESC, i.indisprimary DESC, 2, i.indexrelid, k.at";
 
-/// What these indexes hold that no column does: a row for each expression with its place, one without a place for what a
-/// partial index holds, and one for each column whose collation is not its type's. To write an expression out the server locks the
-/// table, which the very session that we act for may have locked: then it is not told. An expression may fail for rows of tables that
-/// inherit from this one, and those that an invalid index has not seen: the fourth column says so. The last tells the rows of a single partition.
+/// The non-column parts of these indexes: one row per expression with its position, one without a position
+/// for a partial index's predicate, and one per column with a non-default collation.
+///
+/// Deparsing an expression locks the table, which the client's own session may have locked. The query then
+/// times out. The fourth column marks expressions that may fail, for rows of child tables or rows that an
+/// invalid index has not seen. The last column is the partition constraint.
 pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), k.at, \
     CASE WHEN set_config('lock_timeout', '100ms', true) IS NOT NULL THEN CASE WHEN k.at IS NULL \
         THEN pg_get_expr(i.indpred, i.indrelid) WHEN k.at < 100 THEN pg_get_indexdef(i.indexrelid, k.at + 1, false) \
@@ -64,37 +66,37 @@ pub(super) const EXPRESSIONS: &str = "SELECT coalesce(root.relname, x.relname), 
     JOIN pg_namespace n ON n.oid = l.collnamespace \
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped AND a.attcollation <> y.typcollation";
 
-/// In [`EXPRESSIONS`] the hash of what is at a place stands so many places further on; no index has as many.
+/// In [`EXPRESSIONS`], the hash of a position is listed at that position plus this offset. No index has so
+/// many columns.
 const HASH: usize = 100;
 
 /// A unique index.
 pub(super) struct Index {
     oid: u32,
     name: String,
-    /// Of every row of the table, and at any time.
+    /// It covers every row at all times: valid, not partial and not deferrable.
     whole: bool,
-    /// Its NULLs are equal to each other.
+    /// NULLS NOT DISTINCT.
     nulls_equal: bool,
-    /// It holds the rows of a condition only.
     partial: bool,
-    /// It is of an exclusion constraint.
+    /// It backs an exclusion constraint.
     excludes: bool,
     parts: Vec<Part>,
 }
 
 struct Part {
-    /// None: an expression.
+    /// None for an expression.
     column: Option<String>,
-    /// Equality is that of bytes.
+    /// Equality is bytewise.
     image: bool,
     deterministic: bool,
-    /// It is text, or made of it.
+    /// It is text, or contains text.
     collated: bool,
-    /// Its `=` is the server's own, which is found without any search path.
+    /// Its `=` is built in, so it needs no search path.
     native: bool,
     /// Its `=` is in the schema of the column's type.
     own: bool,
-    /// The number of its values' type, 0 for one without a binary form; and as a cast names it.
+    /// The type's OID (0 if it has no binary format) and its name for a cast.
     kind: (u32, String),
 }
 
@@ -123,12 +125,12 @@ pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
     Ok(indexes)
 }
 
-/// The names of those in which NULLs are equal to each other.
+/// The names of the NULLS NOT DISTINCT indexes.
 pub(super) fn nulls_equal(indexes: &[Index]) -> Vec<String> {
     indexes.iter().filter(|index| index.nulls_equal).map(|index| index.name.clone()).collect()
 }
 
-/// Those that hold more than stored columns, or not all rows, or that are not locked by just their values.
+/// The indexes that are partial, contain more than stored columns, or are not locked by their plain values.
 pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> Vec<Derived> {
     let derived = |index: &Index| {
         let mut stored = !index.partial && !index.excludes;
@@ -169,7 +171,7 @@ pub(super) fn derived(indexes: &[Index], forms: &[Option<Form>], described: &[De
     indexes.iter().filter_map(derived).collect()
 }
 
-/// May an index hold values that are equal without having the same bytes? Then the catalogue may tell how they compare.
+/// Whether an index may have equal values with different bytes. If so, the catalog may say how they compare.
 pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[Described]) -> bool {
     indexes.iter().flat_map(|index| &index.parts).any(|part| {
         let found = described.iter().find(|d| Some(&d.name) == part.column.as_ref());
@@ -178,7 +180,7 @@ pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[De
     })
 }
 
-/// The key that names rows, and the others.
+/// The key that identifies rows, and the other unique keys.
 pub(super) fn choose(
     indexes: &[Index],
     forms: &[Option<Form>],
@@ -189,7 +191,7 @@ pub(super) fn choose(
     let mut uniques = Vec::new();
     for index in indexes {
         match key(index, forms, described) {
-            // It is among those above.
+            // [`derived`] covers it.
             Ok(_) if index.partial || index.excludes => {}
             Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
             Ok((key, _)) => uniques.push(key),
@@ -199,9 +201,9 @@ pub(super) fn choose(
     match chosen {
         Some(key) => Ok((key, uniques)),
         None if reasons.is_empty() => {
-            Err("it has no primary key, nor a unique index of all rows without NULLs".into())
+            Err("it has no primary key, and no non-partial unique index on NOT NULL columns".into())
         }
-        None => Err(format!("it has no key that names rows exactly ({})", reasons.join("; "))),
+        None => Err(format!("it has no key that identifies rows exactly ({})", reasons.join("; "))),
     }
 }
 
@@ -211,18 +213,18 @@ fn key(index: &Index, forms: &[Option<Form>], described: &[Described]) -> Result
     for part in &index.parts {
         let name = part.column.as_ref().ok_or("an expression")?;
         let found = described.iter().find(|d| d.name == *name);
-        let found = found.ok_or_else(|| format!("column {name} is not there"))?;
+        let found = found.ok_or_else(|| format!("column {name} does not exist"))?;
         let column = found.stored.ok_or_else(|| format!("column {name} is generated"))?;
         not_null &= found.not_null;
         if !compares(part, forms[column].as_ref()) {
-            return Err(format!("values of column {name} can be equal without being the same"));
+            return Err(format!("values of column {name} can be equal without being identical"));
         }
         parts.push(KeyPart { column, prefix: None });
     }
     Ok((Key { name: index.name.clone(), parts }, not_null))
 }
 
-/// Are values equal exactly when the canonical bytes of their form are?
+/// Whether values are equal exactly when their canonical bytes are.
 fn compares(part: &Part, form: Option<&Form>) -> bool {
     match form {
         None | Some(Form::Plain) => part.native && part.image,
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_name_rows_is_said() {
+    fn unusable_keys_are_explained() {
         assert!(check(&[]).unwrap_err().contains("no primary key"));
         let why = check(&[index("place", true, &[(Some("place"), false)])]).unwrap_err();
         assert!(why.contains("place: values of column place can be equal"), "{why}");

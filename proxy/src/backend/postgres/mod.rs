@@ -1,22 +1,22 @@
-//! PostgreSQL, as the proxy itself uses it.
+//! The service account on PostgreSQL.
 
-mod catalogue;
+mod catalog;
 mod coordinators;
 mod describe;
-mod disguises;
-mod examine;
-mod fitness;
+mod doctor;
 mod folding;
 mod footprint;
 mod foreign_keys;
 mod forms;
 mod index_values;
+mod inspect;
 mod keys;
-mod look;
 mod pool;
+mod requirements;
 mod schema;
 mod search;
 mod server;
+mod side_effects;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tx;
@@ -28,13 +28,13 @@ pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Cause, Entry,
-    claim::FORGOTTEN,
+    claim::IDLE_TIMEOUT,
     primary::{Primary, Server},
 };
 use crate::config::Account;
 use atone_protocol::Lineage;
 use atone_undo_log::table::Captured;
-use catalogue::Catalogue;
+use catalog::Catalog;
 use pool::{Pools, Session};
 use std::{
     sync::{Arc, RwLock},
@@ -46,15 +46,15 @@ use tokio_postgres::{Client, types::Type};
 pub struct Postgres {
     name: String,
     config: tokio_postgres::Config,
-    catalogue: Catalogue,
-    disguises: RwLock<disguises::Learnt>,
+    catalog: Catalog,
+    side_effects: RwLock<side_effects::Snapshot>,
     primary: Primary<Pools>,
     lineage: Lineage,
 }
 
-/// The advisory lock of proxies with a coordinator inside: `atone` in ASCII.
+/// The embedded coordinator's advisory lock: `atone` in ASCII.
 const CLAIM: i64 = 0x61_746f_6e65;
-/// A dead connection is noticed this late.
+/// The time until a dead connection is detected.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 
 impl Postgres {
@@ -62,34 +62,34 @@ impl Postgres {
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
         let config = config(account);
         let client = pool::connect(&config, name).await?;
-        fitness::check(&client, name).await?;
+        requirements::check(&client, name).await?;
         let lineage = schema::prepare(&client, name).await?;
         let identity =
             server::identify(&client).await.map_err(|error| BackendError::database(name, error))?;
         let pools = Pools::new(name, &config, &identity);
         let primary = Primary::new(identity, pools);
-        let (catalogue, disguises) = (Catalogue::new(), RwLock::default());
-        let opened = Self { name: name.to_owned(), config, catalogue, disguises, primary, lineage };
-        opened.learn_disguises().await?;
+        let (catalog, side_effects) = (Catalog::new(), RwLock::default());
+        let opened = Self { name: name.to_owned(), config, catalog, side_effects, primary, lineage };
+        opened.refresh_side_effects().await?;
         Ok(opened)
     }
 
-    /// Which database it and all that take its place are.
     pub fn lineage(&self) -> Lineage {
         self.lineage
     }
 
-    /// What a connection asks to learn on which server it is.
+    /// The query that identifies a connection's server.
     pub fn identity(&self) -> &'static str {
         server::IDENTITY
     }
 
-    /// Takes the database's lock for proxies with a coordinator inside; None: another holds it. It is free when the connection ends.
-    pub(super) async fn claim(&self, patience: Duration) -> Result<Option<Client>, BackendError> {
+    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
+    /// connection releases it.
+    pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
         let client = pool::connect(&self.config, &self.name).await?;
-        let forgets = format!("SET idle_session_timeout = '{}s'", FORGOTTEN.as_secs());
+        let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
         client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
-        let until = tokio::time::Instant::now() + patience;
+        let until = tokio::time::Instant::now() + wait;
         loop {
             let asked = client
                 .query_typed_one("SELECT pg_catalog.pg_try_advisory_lock($1)", &[(&CLAIM, Type::INT8)])
@@ -105,47 +105,47 @@ impl Postgres {
         }
     }
 
-    /// A connection for a transaction, and to which primary.
+    /// A connection for a transaction, and the primary's identity.
     async fn connection(&self) -> Result<(Session, Arc<str>), BackendError> {
         self.connect(|pools| async move { pools.transactions.get().await }).await
     }
 
-    /// The same for questions, which transactions never keep waiting.
-    async fn question(&self) -> Result<(Session, Arc<str>), BackendError> {
-        self.connect(|pools| async move { pools.questions.get().await }).await
+    /// A connection for single queries, from a pool that transactions cannot exhaust.
+    async fn query_connection(&self) -> Result<(Session, Arc<str>), BackendError> {
+        self.connect(|pools| async move { pools.queries.get().await }).await
     }
 
-    /// The table of this number, as it was a second ago at most; None when there is none, or a temporary one.
+    /// The table with this OID, at most a second old. None if it does not exist or is temporary.
     pub async fn entry(&self, oid: u32) -> Result<Option<Arc<Entry>>, BackendError> {
-        if let Some(known) = self.catalogue.recent(oid) {
+        if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
         }
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let asked = std::time::Instant::now();
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
-        self.catalogue.remember(oid, asked, entry.clone());
+        self.catalog.remember(oid, asked, entry.clone());
         Ok(entry)
     }
 
-    /// Are there triggers or constraints in the database that a local transaction may defer? As it was a second ago at most.
+    /// Whether the database has deferrable triggers or constraints. At most a second old.
     pub async fn defers(&self) -> Result<bool, BackendError> {
-        if let Some(known) = self.catalogue.recently_deferrable() {
+        if let Some(known) = self.catalog.recently_deferrable() {
             return Ok(known);
         }
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let asked = std::time::Instant::now();
         let some = "SELECT FROM pg_catalog.pg_trigger WHERE tgdeferrable LIMIT 1";
         let some = !session.query(some, &[]).await?.is_empty();
-        self.catalogue.remember_deferrable(asked, some);
+        self.catalog.remember_deferrable(asked, some);
         Ok(some)
     }
 
-    /// The rows with these rows' keys as they were last committed, without locking them; those that are not there are
-    /// missing. While a local transaction holds their row locks that is how they were before it.
+    /// The last committed versions of these rows, read without locks. Missing rows are omitted. While a local
+    /// transaction holds their row locks, these are its before images.
     pub async fn before_images(
         &self,
         entry: &Arc<Entry>,
@@ -154,15 +154,15 @@ impl Postgres {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let found = session.rows(entry, &wanted, false).await?;
         found.ok_or_else(|| self.changed_meanwhile(entry))
     }
 
-    /// Has a table got triggers, foreign keys, columns or keys that it had not when it was first touched? The locks of the
-    /// local transaction that touched it keep it from getting them later.
+    /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
+    /// written, if any. The local transaction's table locks prevent later changes.
     pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         for entry in tables {
             let Some(oid) = entry.layout.as_ref().map(|l| l.oid) else { return Ok(Some(entry.name.clone())) };
             let now = session.describe(oid).await?;
@@ -172,25 +172,23 @@ impl Postgres {
                         == (&entry.triggers, entry.fires, &entry.cascades, &entry.quiet)
             });
             if !same {
-                self.catalogue.forget();
+                self.catalog.forget();
                 return Ok(Some(entry.name.clone()));
             }
         }
         Ok(None)
     }
 
-    /// Forgets what is remembered of tables: one was changed through us.
+    /// Clears the catalog cache after DDL through this proxy.
     pub fn forget_tables(&self) {
-        self.catalogue.forget();
+        self.catalog.forget();
     }
 
-    /// Closes the connections.
     pub(super) async fn close(&self) {
         Self::disconnect(self.primary.connections()).await;
     }
 }
 
-/// How the service account connects.
 fn config(account: &Account) -> tokio_postgres::Config {
     let mut config = tokio_postgres::Config::new();
     config

@@ -1,9 +1,9 @@
-//! Connections of the service account to one PostgreSQL server.
+//! Connection pools of the service account for one PostgreSQL server.
 //!
-//! Only a connection on which nothing is under way is used again: whoever leaves in the middle of a question or of a
-//! transaction has it closed, and the server rolls back.
+//! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
+//! server rolls back.
 
-use super::{BackendError, CONNECT_TIMEOUT, folding::Told, index_values::Answers, server};
+use super::{BackendError, CONNECT_TIMEOUT, folding::FoldCache, index_values::IndexValueCache, server};
 use std::{
     ops::Deref,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -14,11 +14,11 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-/// Connections at once, per database and kind.
+/// Maximum connections per database and pool.
 const POOL_LIMIT: usize = 12;
 
-/// The session of a service connection: names and values mean one thing only, no wait for a lock is long, and what is
-/// committed stays so.
+/// Session settings of a service connection: unambiguous names and values, short lock waits and durable
+/// commits.
 const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
     SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
     SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
@@ -32,32 +32,31 @@ const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog;
 pub struct Pools {
     /// For transactions, which may wait for locks.
     pub transactions: Pool,
-    /// For questions, most of them to the catalogue.
-    pub questions: Pool,
-    /// For those who hold rows for a moment: they keep no transaction waiting for a connection.
+    /// For single queries, mostly on the catalog.
+    pub queries: Pool,
+    /// For holds, so that they never make a transaction wait for a connection.
     pub holds: Pool,
 }
 
-/// Connections of one kind.
 #[derive(Clone)]
 pub struct Pool(Arc<Inner>);
 
 struct Inner {
     name: String,
     config: Config,
-    /// Each new connection is asked where it is, and fails when that is elsewhere.
+    /// Each new connection checks its server's identity against this.
     primary: Arc<str>,
     free: Mutex<Vec<Arc<Connection>>>,
-    told: Told,
-    answers: Answers,
+    fold_cache: FoldCache,
+    answers: IndexValueCache,
     places: Arc<Semaphore>,
 }
 
-/// A connection, and what is prepared on it.
+/// A connection and its prepared statements.
 pub(super) struct Connection {
     client: Client,
-    /// The questions to the catalogue; planning them takes longer than answering.
-    pub catalogue: OnceCell<Vec<Statement>>,
+    /// The catalog queries, which take longer to plan than to run.
+    pub catalog: OnceCell<Vec<Statement>>,
 }
 
 impl Deref for Connection {
@@ -72,7 +71,7 @@ impl Deref for Connection {
 pub(super) struct Session {
     client: Arc<Connection>,
     pool: Pool,
-    /// A question is under way.
+    /// A query is in flight.
     busy: bool,
     /// A transaction is open.
     open: bool,
@@ -83,12 +82,11 @@ pub(super) struct Session {
 pub(super) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Pools {
-    /// None yet.
     pub fn new(name: &str, config: &Config, primary: &Arc<str>) -> Self {
-        let (told, answers) = (Told::default(), Answers::default());
+        let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
         let pool = || {
             Pool(Arc::new(Inner {
-                told: told.clone(),
+                fold_cache: fold_cache.clone(),
                 answers: answers.clone(),
                 name: name.to_owned(),
                 config: config.clone(),
@@ -97,7 +95,7 @@ impl Pools {
                 places: Arc::new(Semaphore::new(POOL_LIMIT)),
             }))
         };
-        Self { transactions: pool(), questions: pool(), holds: pool() }
+        Self { transactions: pool(), queries: pool(), holds: pool() }
     }
 }
 
@@ -108,7 +106,7 @@ pub(super) async fn connect(config: &Config, name: &str) -> Result<Client, Backe
         let resource = name.to_owned();
         crate::tasks::spawn("connection to PostgreSQL", async move {
             if let Err(error) = driver.await {
-                tracing::debug!(resource, %error, "a service connection broke");
+                tracing::debug!(resource, %error, "service connection lost");
             }
         });
         client.batch_execute(SETUP).await?;
@@ -124,11 +122,11 @@ pub(super) async fn connect(config: &Config, name: &str) -> Result<Client, Backe
 
 impl Pool {
     fn free(&self) -> MutexGuard<'_, Vec<Arc<Connection>>> {
-        // A panic elsewhere leaves a whole value behind.
+        // A panic elsewhere cannot leave the list inconsistent.
         self.0.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A connection, or that there was none in time.
+    /// Gets a connection, with a timeout.
     pub(super) async fn get(&self) -> Result<Session, BackendError> {
         let timeout = || BackendError::Timeout(self.0.name.clone());
         let place = tokio::time::timeout(CONNECT_TIMEOUT, self.0.places.clone().acquire_owned());
@@ -145,12 +143,12 @@ impl Pool {
         let client = connect(&self.0.config, &self.0.name).await?;
         let here = server::identify(&client).await;
         if here.map_err(|error| BackendError::database(&self.0.name, error))? != self.0.primary {
-            return Err(BackendError::Elsewhere(self.0.name.clone()));
+            return Err(BackendError::ServerChanged(self.0.name.clone()));
         }
-        Ok(session(Arc::new(Connection { client, catalogue: OnceCell::new() })))
+        Ok(session(Arc::new(Connection { client, catalog: OnceCell::new() })))
     }
 
-    /// Closes those that are free, and lets nobody have another.
+    /// Closes the idle connections and refuses new requests.
     pub fn close(&self) {
         self.0.places.close();
         self.free().clear();
@@ -166,46 +164,44 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// The connection, for questions that end with [`Session::answered`].
+    /// Marks the connection busy until [`Session::finish`].
     pub fn ask(&mut self) -> Arc<Connection> {
         self.busy = true;
         self.client.clone()
     }
 
-    /// What this server has told of values.
-    pub fn told(&self) -> Told {
-        self.pool.0.told.clone()
+    pub fn fold_cache(&self) -> FoldCache {
+        self.pool.0.fold_cache.clone()
     }
 
-    /// What it has told of unique indexes.
-    pub fn answers(&self) -> Answers {
+    pub fn answers(&self) -> IndexValueCache {
         self.pool.0.answers.clone()
     }
 
-    /// Nothing is under way any more.
-    pub fn answered<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
+    /// Marks the connection idle.
+    pub fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
         answer.map_err(|error| BackendError::database(&self.pool.0.name, error))
     }
 
-    /// Is a transaction open? An error would end it.
+    /// Whether a transaction is open, which an error would abort.
     pub fn in_transaction(&self) -> bool {
         self.open
     }
 
     pub async fn query(&mut self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, BackendError> {
         let answer = self.ask().query_typed(sql, params).await;
-        self.answered(answer)
+        self.finish(answer)
     }
 
     pub async fn execute(&mut self, sql: &str, params: &[Param<'_>]) -> Result<u64, BackendError> {
         let answer = self.ask().execute_typed(sql, params).await;
-        self.answered(answer)
+        self.finish(answer)
     }
 
     pub async fn run(&mut self, sql: &str) -> Result<(), BackendError> {
         let answer = self.ask().batch_execute(sql).await;
-        self.answered(answer)
+        self.finish(answer)
     }
 
     pub async fn begin(&mut self, how: &str) -> Result<(), BackendError> {
@@ -213,8 +209,8 @@ impl Session {
         self.run(&format!("BEGIN {how}")).await
     }
 
-    /// COMMIT or ROLLBACK. Were the transaction to be aborted, a COMMIT would roll back without an error: nothing here
-    /// goes on after an error that was not rolled back to a savepoint.
+    /// Runs COMMIT or ROLLBACK. COMMIT of an aborted transaction would roll back silently, so callers never
+    /// continue after an error without rolling back to a savepoint.
     pub async fn end(&mut self, how: &str) -> Result<(), BackendError> {
         self.run(how).await?;
         self.open = false;

@@ -1,15 +1,14 @@
-//! What a server must be, and what the proxy's account must be able to do there. A transaction or trigger that is hidden
-//! from it would be one that nobody reckons with, so that the start fails instead.
+//! Requirements on the server and the service account. The proxy cannot account for a transaction or trigger
+//! that is hidden from it, so startup fails instead.
 
 use super::BackendError;
 use tokio_postgres::Client;
 
-/// Roles that together see and undo everything, and end zombies.
+/// Roles that together can see and undo every write, and terminate stale sessions.
 const NEEDED: [&str; 4] = ["pg_read_all_data", "pg_write_all_data", "pg_read_all_stats", "pg_signal_backend"];
-/// The oldest version.
+/// The oldest supported version.
 const OLDEST: i32 = 150_000;
 
-/// Fails when something is missing.
 pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendError> {
     let database = |error| BackendError::database(name, error);
     let about = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
@@ -22,22 +21,22 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
     let on = |at: usize| row.try_get::<_, bool>(at).map_err(database);
     if row.try_get::<_, i32>(0).map_err(database)? < OLDEST {
         let what = format!("it is PostgreSQL {version}; version 15 or newer is needed");
-        return Err(BackendError::unfit(name, what));
+        return Err(BackendError::misconfigured(name, what));
     }
     if on(2)? {
-        return Err(BackendError::unfit(
+        return Err(BackendError::misconfigured(
             name,
-            "it is in recovery, as a standby is that has not been promoted",
+            "it is in recovery (a standby that has not been promoted)",
         ));
     }
     if !on(3)? {
-        let what = "track_counts or track_activities is off, so that writes of triggers and open transactions cannot \
-            be seen. Let a DBA set both on";
-        return Err(BackendError::unfit(name, what));
+        let what = "track_counts or track_activities is off, so trigger writes and open transactions cannot be \
+             detected. Ask a DBA to turn both on";
+        return Err(BackendError::misconfigured(name, what));
     }
     if encoding == "SQL_ASCII" {
-        let what = "its encoding is SQL_ASCII, in which text is not sure to come back as it was stored";
-        return Err(BackendError::unfit(name, what));
+        let what = "its encoding is SQL_ASCII, in which text may not be restored exactly";
+        return Err(BackendError::misconfigured(name, what));
     }
     let roles = "SELECT role FROM unnest($1::text[]) WITH ORDINALITY AS needed(role, at) \
         WHERE NOT pg_has_role(current_user, role, 'USAGE') ORDER BY at";
@@ -52,10 +51,10 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
         return Ok(());
     }
     let what = format!(
-        "the proxy's account {user} is not a member of {0}, without which it cannot see or undo everything. Let a DBA \
-         run: GRANT {0} TO {1}",
+        "the service account {user} is not a member of {0}, which it needs to capture and undo every \
+             write. Ask a DBA to run: GRANT {0} TO {1}",
         missing.join(", "),
         atone_undo_log::postgres::quote(&user)
     );
-    Err(BackendError::unfit(name, what))
+    Err(BackendError::misconfigured(name, what))
 }

@@ -1,17 +1,19 @@
-//! Which PostgreSQL server it is.
+//! The identity of a PostgreSQL server.
 
-use super::{BackendError, Cause, Pools, Postgres, Primary, Server, fitness, pool, schema};
-use crate::backend::Sight;
+use super::{BackendError, Cause, Pools, Postgres, Primary, Server, pool, requirements, schema};
+use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
 use std::sync::Arc;
 use tokio_postgres::Client;
 
-/// The identity: of a database cluster, of the timeline on which it writes (a promotion begins a new one; the control
-/// file names it late, the name of the log file at once), and of this life of its memory. When a server comes back after
-/// a crash, also after one of a single backend that leaves the postmaster running, it may have lost commits that it had
-/// answered with synchronous_commit = off; what changes each time is the instant at which the statistics of prefetching
-/// were set up in shared memory. A DBA who resets them makes it another primary too, which is safe. Everybody may ask it,
-/// whatever the session's settings.
+/// Identifies the database cluster, its timeline, and the current run of its shared memory. Any role can run
+/// it, under any session settings.
+///
+/// A promotion starts a new timeline. The WAL file name shows that at once, the control file only later.
+///
+/// After a crash, even of one backend while the postmaster keeps running, commits made with
+/// synchronous_commit = off may be lost. The reset time of the recovery prefetch statistics changes on each
+/// such restart. A manual reset also looks like a new primary, which is safe.
 pub(super) const IDENTITY: &str = "SELECT pg_catalog.concat_ws(':', \
     (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
     CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE \
@@ -19,7 +21,6 @@ pub(super) const IDENTITY: &str = "SELECT pg_catalog.concat_ws(':', \
     (SELECT extract(epoch FROM stats_reset) FROM pg_catalog.pg_stat_recovery_prefetch), \
     pg_catalog.current_database())";
 
-/// Who is there.
 pub(super) async fn identify(client: &Client) -> Result<Arc<str>, tokio_postgres::Error> {
     let row = client.query_typed_one(IDENTITY, &[]).await?;
     Ok(row.try_get::<_, String>(0)?.into())
@@ -36,14 +37,14 @@ impl Server for Postgres {
         &self.primary
     }
 
-    async fn visit(&self, before: &Sight) -> Result<Sight, BackendError> {
+    async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let client = pool::connect(&self.config, &self.name).await?;
         let primary = match identify(&client).await {
             Ok(primary) => primary,
             Err(error) => match error.as_db_error() {
                 Some(error) => {
-                    let what = format!("it is of another kind than at the start of the proxy ({error})");
-                    return Ok(Sight { primary: "unknown".into(), refused: Some(what) });
+                    let what = format!("the server type has changed since the proxy started ({error})");
+                    return Ok(PrimaryInfo { primary: "unknown".into(), refused: Some(what) });
                 }
                 None => return Err(BackendError::database(&self.name, error)),
             },
@@ -53,16 +54,18 @@ impl Server for Postgres {
         }
         let refused = match check(&client, &self.name, self.lineage).await {
             Ok(()) => None,
-            Err(BackendError::Unfit { what, .. }) => Some(what),
+            Err(BackendError::Misconfigured { what, .. }) => Some(what),
             Err(BackendError::Database { source: Cause::Postgres(error), .. })
                 if error.as_db_error().is_some() =>
             {
                 Some(Cause::Postgres(error).to_string())
             }
             Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
-            Err(error @ (BackendError::Timeout(_) | BackendError::Elsewhere(_))) => Some(error.to_string()),
+            Err(error @ (BackendError::Timeout(_) | BackendError::ServerChanged(_))) => {
+                Some(error.to_string())
+            }
         };
-        Ok(Sight { primary, refused })
+        Ok(PrimaryInfo { primary, refused })
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
@@ -71,17 +74,17 @@ impl Server for Postgres {
 
     async fn disconnect(pools: Pools) {
         pools.transactions.close();
-        pools.questions.close();
+        pools.queries.close();
         pools.holds.close();
     }
 
     fn forget(&self) {
-        self.catalogue.forget();
+        self.catalog.forget();
     }
 }
 
-/// A server that was not there at the start must have been made from the one that was.
+/// A server that appeared after startup must be a copy of the original.
 async fn check(client: &Client, name: &str, lineage: Lineage) -> Result<(), BackendError> {
-    fitness::check(client, name).await?;
-    schema::check_place(client, name, lineage).await
+    requirements::check(client, name).await?;
+    schema::check_replacement(client, name, lineage).await
 }

@@ -1,16 +1,16 @@
-//! Reads the database's [`Disguises`], so that no read of an application has to wait for them.
+//! Loads the database's [`SideEffects`] in the background, so that no application read waits for them.
 
 use super::Postgres;
 use crate::backend::BackendError;
-use atone_undo_log::postgres::{Disguises, Object, Role};
+use atone_undo_log::postgres::{Object, Role, SideEffects};
 use std::{
     sync::{Arc, PoisonError},
     time::Instant,
 };
 use tokio_postgres::{Error, Row};
 
-/// Domains whose CHECK uses what users have made, and the types that are made of such, however far: arrays, ranges, domains, rows.
-/// Each with what `pg_depend` knows it by. Mostly there are none.
+/// Domains whose CHECK uses user-defined objects, and all types built from them: arrays, ranges, domains and
+/// composites. Each comes with its `pg_depend` identity. Usually there are none.
 const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
     SELECT contypid, k.tableoid, k.oid FROM pg_constraint k WHERE contypid >= 16384 AND \
         (SELECT true FROM pg_depend WHERE classid = k.tableoid AND objid = k.oid AND refobjid <> contypid LIMIT 1) \
@@ -18,7 +18,7 @@ const CHECKED: &str = "WITH RECURSIVE checked (oid, class, part) AS ( \
         FROM checked, LATERAL (SELECT classid, objid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid = checked.oid \
             AND classid IN ('pg_type'::regclass, 'pg_class'::regclass) OFFSET 0) users)";
 
-/// Changes with all that [`OBJECTS`] tells, and costs far less.
+/// A fingerprint of [`OBJECTS`] that is much cheaper to compute.
 const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM ( \
     SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384 \
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384 \
@@ -27,8 +27,8 @@ const VERSION: &str = "SELECT concat(count(*), ' ', sum(made::text::int8)) FROM 
     UNION ALL SELECT xmin FROM pg_constraint WHERE contypid >= 16384 \
     UNION ALL SELECT (SELECT xmin FROM pg_type WHERE oid = checked.oid) FROM checked) things (made)";
 
-/// Number, name, role, the flag of that role, body, and what it uses. Parse trees are searched as they are stored: to have them
-/// printed would wait for the locks of their tables.
+/// OID, name, role, the role's flag, body and dependencies. Parse trees are searched in their stored form,
+/// because deparsing them would wait for table locks.
 const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
         ARRAY(SELECT refobjid FROM pg_depend WHERE classid = o.class AND objid = o.part AND refobjid >= 16384) FROM ( \
     SELECT p.oid, proname, 'routine', pronargs - pronargdefaults <= 1 AND coalesce(y.typtype IN ('c', 'p'), false), \
@@ -43,35 +43,34 @@ const OBJECTS: &str = "SELECT o.oid, o.name::text, o.role, o.flag, o.body, \
     UNION ALL SELECT oid, typname, 'domain', false, '', class, part FROM checked JOIN pg_type USING (oid) \
     ) o (oid, name, role, flag, body, class, part) WHERE o.oid >= 16384";
 
-/// What was read last.
+/// The result of the last load.
 #[derive(Default)]
-pub(super) struct Learnt {
+pub(super) struct Snapshot {
     asked: Option<Instant>,
     version: String,
-    all: Arc<Disguises>,
+    all: Arc<SideEffects>,
 }
 
 impl Postgres {
-    /// As they were last read.
-    pub fn disguises(&self) -> Arc<Disguises> {
-        self.disguises.read().unwrap_or_else(PoisonError::into_inner).all.clone()
+    pub fn side_effects(&self) -> Arc<SideEffects> {
+        self.side_effects.read().unwrap_or_else(PoisonError::into_inner).all.clone()
     }
 
-    /// Reads them again, if anything has changed.
-    pub(in crate::backend) async fn learn_disguises(&self) -> Result<(), BackendError> {
-        let (mut session, _) = self.question().await?;
+    /// Reloads them if anything has changed.
+    pub(in crate::backend) async fn refresh_side_effects(&self) -> Result<(), BackendError> {
+        let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&format!("{CHECKED} {VERSION}"), &[]).await?;
-        let version: String = session.answered(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
-        if self.disguises.read().unwrap_or_else(PoisonError::into_inner).version == version {
+        let version: String = session.finish(rows.iter().map(|row| row.try_get::<_, &str>(0)).collect())?;
+        if self.side_effects.read().unwrap_or_else(PoisonError::into_inner).version == version {
             return Ok(());
         }
         let asked = Some(Instant::now());
         let rows = session.query(&format!("{CHECKED} {OBJECTS}"), &[]).await?;
-        let objects: Vec<Object> = session.answered(rows.iter().map(object).collect())?;
-        let all = Arc::new(Disguises::among(&objects));
-        let mut learnt = self.disguises.write().unwrap_or_else(PoisonError::into_inner);
-        if learnt.asked < asked {
-            *learnt = Learnt { asked, version, all };
+        let objects: Vec<Object> = session.finish(rows.iter().map(object).collect())?;
+        let all = Arc::new(SideEffects::among(&objects));
+        let mut snapshot = self.side_effects.write().unwrap_or_else(PoisonError::into_inner);
+        if snapshot.asked < asked {
+            *snapshot = Snapshot { asked, version, all };
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The catalogue, the undo table and the checks at the start, on a real server. Run with
+//! The catalog, the undo table and the startup checks, on a real server. Run with
 //! `ATONE_TEST_POSTGRES=postgres://superuser@host:port/postgres cargo test -p atone-proxy -- --ignored`.
 
 use super::Postgres;
@@ -9,7 +9,8 @@ use crate::{
 use std::sync::Arc;
 use tokio_postgres::{Client, Config, NoTls, config::Host};
 
-/// A database of its own with a service account that can do what it must and no more; dropped by the next test of this name.
+/// A fresh database whose service account has only the required privileges. The next test of this name drops
+/// it.
 pub(crate) struct Scratch {
     pub account: Account,
     pub client: Client,
@@ -75,7 +76,7 @@ async fn entry(scratch: &Scratch, postgres: &Postgres, table: &str) -> Arc<Entry
     postgres.entry(scratch.oid(table).await).await.unwrap().expect("a table")
 }
 
-/// Key, then other unique keys; or why not.
+/// The row key and the other unique keys, or the reason for refusal.
 fn keys(entry: &Entry) -> Result<String, String> {
     let table = entry.table.as_ref().map_err(Clone::clone)?;
     let names = std::iter::once(&table.key).chain(&table.uniques).map(|key| {
@@ -110,7 +111,7 @@ const TABLES: &str = "
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
 async fn needs_server_tables_are_described_or_refused_with_the_reason() {
-    let scratch = Scratch::new("catalogue").await;
+    let scratch = Scratch::new("catalog").await;
     scratch.run(TABLES).await;
     let postgres = Postgres::open("shop", &scratch.account).await.unwrap();
     for (table, expected) in [
@@ -124,7 +125,7 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
         ("child", Err("no primary key")),
         ("later", Err("no primary key")),
         ("nameless", Err("no primary key")),
-        ("insensitive", Err("equal without being the same")),
+        ("insensitive", Err("equal without being identical")),
         ("span", Ok("span_pkey(id)")),
         ("n", Ok("n_pkey(id)")),
         ("unlogged", Err("unlogged")),
@@ -134,7 +135,7 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
         ("acl", Err("column a has type aclitem")),
         ("acls", Err("column a has type _aclitem")),
         ("atone.undo_log", Err("belongs to the proxy")),
-        ("pg_catalog.pg_class", Err("belongs to the database server")),
+        ("pg_catalog.pg_class", Err("system catalog")),
     ] {
         let entry = entry(&scratch, &postgres, table).await;
         match (keys(&entry), expected) {
@@ -168,41 +169,43 @@ async fn needs_server_tables_are_described_or_refused_with_the_reason() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
-async fn needs_server_the_start_creates_once_and_names_what_is_wrong() {
+async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
     let scratch = Scratch::new("start").await;
     let open = |name| Postgres::open(name, &scratch.account);
     let create = format!("CREATE ON DATABASE {}", scratch.account.database);
     scratch.run(&format!("REVOKE {create} FROM {}", scratch.account.user)).await;
-    let Err(BackendError::Unfit { what, .. }) = open("shop").await else { panic!() };
+    let Err(BackendError::Misconfigured { what, .. }) = open("shop").await else { panic!() };
     assert!(what.contains("cannot be created (permission denied"), "{what}");
     scratch.run(&format!("GRANT {create} TO {}", scratch.account.user)).await;
     let (one, two) = tokio::join!(open("shop"), open("shop"));
     let (one, two) = (one.unwrap(), two.unwrap());
-    assert_eq!(one.primary.sight().primary, two.primary.sight().primary);
-    let Err(BackendError::Unfit { what, .. }) = open("other").await else { panic!() };
+    assert_eq!(one.primary.primary_info().primary, two.primary.primary_info().primary);
+    let Err(BackendError::Misconfigured { what, .. }) = open("other").await else { panic!() };
     assert!(what.contains("already known as 'shop'"), "{what}");
 
     scratch.run("DROP ROLE IF EXISTS atone_weak; CREATE ROLE atone_weak LOGIN PASSWORD 'atone'; GRANT pg_read_all_data TO atone_weak").await;
     let account = Account { user: "atone_weak".into(), ..scratch.account.clone() };
-    let Err(BackendError::Unfit { what, .. }) = Postgres::open("shop", &account).await else { panic!() };
+    let Err(BackendError::Misconfigured { what, .. }) = Postgres::open("shop", &account).await else {
+        panic!()
+    };
     assert!(
         what.contains("GRANT pg_write_all_data, pg_read_all_stats, pg_signal_backend TO \"atone_weak\""),
         "{what}"
     );
 
-    // An application may insert an undo record, learn where it is, and nothing else.
+    // An application may insert an undo record and get its position, and nothing else.
     let application = scratch.another("atone_weak").await;
     let identity: String = application.query_one(one.identity(), &[]).await.unwrap().get(0);
-    assert_eq!(*identity, *one.primary.sight().primary);
+    assert_eq!(*identity, *one.primary.primary_info().primary);
     let insert = "INSERT INTO atone.undo_log VALUES ('x', 1, 0, 1, 'NORMAL', '')";
     application.batch_execute(insert).await.unwrap();
     assert!(application.batch_execute("DELETE FROM atone.undo_log").await.is_err());
     assert!(application.batch_execute("INSERT INTO atone.resource VALUES (1, 'x')").await.is_err());
 
     scratch.run("GRANT SELECT ON atone.undo_log TO PUBLIC").await;
-    let Err(BackendError::Unfit { what, .. }) = open("shop").await else { panic!() };
+    let Err(BackendError::Misconfigured { what, .. }) = open("shop").await else { panic!() };
     assert!(what.contains("REVOKE ALL"), "{what}");
     scratch.run("REVOKE SELECT ON atone.undo_log FROM PUBLIC; ALTER TABLE atone.undo_log ADD x int").await;
-    let Err(BackendError::Unfit { what, .. }) = open("shop").await else { panic!() };
-    assert!(what.contains("other columns"), "{what}");
+    let Err(BackendError::Misconfigured { what, .. }) = open("shop").await else { panic!() };
+    assert!(what.contains("does not have the columns"), "{what}");
 }

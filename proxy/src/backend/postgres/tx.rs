@@ -15,25 +15,25 @@ use tokio_postgres::{
     types::{IsNull, Kind, ToSql, Type, private::BytesMut, to_sql_checked},
 };
 
-/// Rows looked up by one query, and its parameters at most.
+/// Maximum rows and parameters per query.
 const ROWS_PER_QUERY: usize = 500;
 const PARAMS_PER_QUERY: usize = 65_535;
-/// Forms of steps that are kept prepared in one transaction.
+/// Maximum prepared statements per transaction.
 const PREPARED_LIMIT: usize = 256;
 
-/// Unique and exclusion constraints, and foreign keys: another order of steps may mend it.
+/// Unique, exclusion and foreign key violations, which a different order of steps may avoid.
 pub const ORDER_ERRORS: [&str; 3] = ["23505", "23P01", "23503"];
 
-/// Classes of errors that another try will not mend: the data is in the way, a limit, a function of somebody's says no, or tables, columns,
-/// types or operators are others now.
+/// SQLSTATE classes that a retry cannot fix: conflicting data, a limit, an exception in a user function, or
+/// changed tables, columns, types or operators.
 const REFUSALS: [&str; 8] = ["22", "23", "38", "39", "42", "44", "54", "P0"];
-/// What is not so, of these: a right that is missing may be given.
-const RIGHTS: [&str; 2] = ["42501", "42P05"];
+/// Exceptions to those classes. For example, a missing privilege can be granted.
+const RETRYABLE: [&str; 2] = ["42501", "42P05"];
 
-/// What the database said, if another try will not mend it.
+/// The server's message, if a retry cannot help.
 pub fn refusal(error: &DbError) -> Option<String> {
     let code = error.code().code();
-    let refused = REFUSALS.iter().any(|class| code.starts_with(class)) && !RIGHTS.contains(&code);
+    let refused = REFUSALS.iter().any(|class| code.starts_with(class)) && !RETRYABLE.contains(&code);
     let detail = error.detail().map(|d| format!(": {d}")).unwrap_or_default();
     (refused || code == "55000").then(|| format!("{}{detail} ({code})", error.message()))
 }
@@ -60,7 +60,7 @@ impl ToSql for Raw<'_> {
     to_sql_checked!();
 }
 
-/// The type of a column, as a parameter needs it: its number only.
+/// A column's type for a parameter. Only the OID matters.
 fn type_of(layout: &Layout, column: usize) -> Type {
     let field = layout.fields.iter().find(|f| f.column == Some(column));
     type_numbered(field.map_or(0, |f| f.kind))
@@ -70,7 +70,7 @@ pub(super) fn type_numbered(oid: u32) -> Type {
     Type::from_oid(oid).unwrap_or_else(|| Type::new(String::new(), oid, Kind::Simple, String::new()))
 }
 
-/// The values of keys, one after the other.
+/// The key values, flattened.
 fn parameters<'k>(table: &Table, layout: &Layout, keys: &'k [Vec<Vec<u8>>]) -> Vec<(Raw<'k>, Type)> {
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
@@ -79,7 +79,8 @@ fn parameters<'k>(table: &Table, layout: &Layout, keys: &'k [Vec<Vec<u8>>]) -> V
 }
 
 impl Session {
-    /// Rows by key, locked or with all that unique indexes hold of them; None when they are not of the entry's form any more.
+    /// Reads rows by key, either locked or with their unique index values. None if they no longer match the
+    /// entry's layout.
     pub async fn rows(
         &mut self,
         entry: &Entry,
@@ -94,10 +95,10 @@ impl Session {
             let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect();
             let rows = self.query(&before_images(table, keys.len(), lock), &params).await?;
             let records = rows.iter().map(|row| row.try_get::<_, &[u8]>(1)).collect::<Result<Vec<_>, _>>();
-            let records = self.answered(records)?;
+            let records = self.finish(records)?;
             let mut folds = self.folds(entry, &records).await?;
             if !self.in_transaction() {
-                self.learn_index_values(entry, &records, &mut folds).await?;
+                self.load_index_values(entry, &records, &mut folds).await?;
             }
             for record in records {
                 let Some(captured) = layout.decode(table, record, &folds) else { return Ok(None) };
@@ -114,26 +115,26 @@ pub struct Tx {
     pid: u64,
     /// It neither writes nor locks.
     reading: bool,
-    /// `session_replication_role` is `replica`, so that triggers keep still.
+    /// `session_replication_role` is `replica`, which suppresses triggers.
     quiet: bool,
-    /// Steps of one form are prepared once.
+    /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
 }
 
 impl Postgres {
-    /// Begins a transaction; on which primary.
+    /// Begins a transaction, and returns the primary's identity.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connection().await?;
         session.begin(if reading { "ISOLATION LEVEL REPEATABLE READ READ ONLY" } else { "" }).await?;
         let pid = session.query("SELECT pg_backend_pid()", &[]).await?;
         let pid = pid.first().map(|row| row.try_get::<_, i32>(0)).transpose();
-        let pid = session.answered(pid)?.and_then(|pid| u64::try_from(pid).ok()).unwrap_or_default();
+        let pid = session.finish(pid)?.and_then(|pid| u64::try_from(pid).ok()).unwrap_or_default();
         Ok((Tx { session, pid, reading, quiet: false, prepared: HashMap::new() }, primary))
     }
 }
 
 impl Postgres {
-    /// Begins one that holds rows for a moment.
+    /// Begins a transaction for a hold.
     pub async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connect(|pools| async move { pools.holds.get().await }).await?;
         session.begin("").await?;
@@ -146,7 +147,7 @@ impl Tx {
         self.pid
     }
 
-    /// The row that an open transaction has inserted keeps this waiting until it ends.
+    /// Blocks while an open transaction has inserted the same key.
     pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
         let insert = format!(
             "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) \
@@ -161,7 +162,7 @@ impl Tx {
         );
         let rows = self.session.query(&query, &[text(&xid.to_string()), number(&signed(branch))]).await?;
         let status = rows.first().map(|row| row.try_get(0)).transpose();
-        self.session.answered(status)
+        self.session.finish(status)
     }
 
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
@@ -170,7 +171,7 @@ impl Tx {
         );
         let rows = self.session.query(&query, &[text(&xid.to_string()), number(&signed(branch))]).await?;
         let part = |row: &tokio_postgres::Row| Ok((row.try_get::<_, i16>(0)? as u16, row.try_get(1)?));
-        self.session.answered(rows.iter().map(part).collect())
+        self.session.finish(rows.iter().map(part).collect())
     }
 
     pub async fn mark_undone(&mut self, xid: Xid, branch: BranchId) -> Result<(), BackendError> {
@@ -219,7 +220,8 @@ impl Tx {
         self.session.run(&format!("SET CONSTRAINTS ALL {when}")).await
     }
 
-    /// An error aborts the transaction, so that each step has a savepoint to go back to. A quiet one fires no triggers.
+    /// Runs a step in a savepoint, because an error would abort the transaction. A `quiet` step fires no
+    /// triggers.
     pub async fn take(&mut self, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
         let role = if quiet { "replica" } else { "origin" };
         let client = self.session.ask();
@@ -240,7 +242,7 @@ impl Tx {
             };
             let values: Vec<Raw<'_>> = step.params.iter().map(|value| Raw(value.as_deref())).collect();
             let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|value| value as _).collect();
-            // In one go.
+            // Pipelined in one round trip.
             let (saved, taken, released) = tokio::join!(
                 client.batch_execute("SAVEPOINT step"),
                 client.execute(&statement, &params),
@@ -248,8 +250,8 @@ impl Tx {
             );
             saved.and(taken).and(released)
         };
-        let done = self.session.answered(done.await);
-        if done.as_ref().is_err_and(BackendError::may_pass_later) {
+        let done = self.session.finish(done.await);
+        if done.as_ref().is_err_and(BackendError::is_order_dependent) {
             self.session.run("ROLLBACK TO SAVEPOINT step; RELEASE SAVEPOINT step").await?;
         }
         done
@@ -271,7 +273,7 @@ impl Tx {
                 params.push((Raw(Some(value)), type_of(layout, at)));
                 conditions.push(format!("{} {} ${}::{kind}", quote(theirs), equals(kind), params.len()));
             }
-            // A key with a NULL in it points nowhere.
+            // A foreign key with a NULL references nothing.
             if conditions.len() < columns.len() {
                 continue;
             }
@@ -308,7 +310,7 @@ impl Tx {
         let (Ok(table), Some(layout)) = (&child.table, &child.layout) else { return Ok(None) };
         let rows = self.pointing("pg_catalog.record_send(child.*)", "", entry, reference, row).await?;
         let records = rows.iter().map(|row| row.try_get::<_, &[u8]>(0)).collect::<Result<Vec<_>, _>>();
-        let records = self.session.answered(records)?;
+        let records = self.session.finish(records)?;
         let folds = self.session.folds(child, &records).await?;
         let mut children = Vec::with_capacity(records.len());
         for record in records {
@@ -318,7 +320,7 @@ impl Tx {
         Ok(Some(children))
     }
 
-    /// What is asked of the rows that point at a row, which are locked.
+    /// Selects from the rows that reference a row, and locks them.
     async fn pointing(
         &mut self,
         what: &str,
@@ -331,7 +333,7 @@ impl Tx {
         let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
         let mut params = Vec::new();
         for column in columns {
-            // A key with a NULL in it points nowhere.
+            // A foreign key with a NULL references nothing.
             let Some(value) = row.0.get(column).and_then(Option::as_deref) else { return Ok(Vec::new()) };
             params.push((Raw(Some(value)), type_of(layout, column)));
         }
@@ -342,8 +344,8 @@ impl Tx {
         self.session.query(&query, &params).await
     }
 
-    pub async fn delete_pointing_at_itself(&mut self, _: &Entry, _: &Step<'_>) -> Result<bool, BackendError> {
-        // To PostgreSQL it is a row like others.
+    pub async fn delete_self_referencing(&mut self, _: &Entry, _: &Step<'_>) -> Result<bool, BackendError> {
+        // PostgreSQL deletes a self-referencing row like any other.
         Ok(false)
     }
 
@@ -356,8 +358,8 @@ impl Tx {
     }
 }
 
-/// The condition for a row of a child table, other than the row itself, to point at a row; and the columns that are its
-/// parameters.
+/// The condition that a child row, other than the row itself, references a row. Also the columns that supply
+/// its parameters.
 fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
     let mut columns = Vec::new();
     let mut is = |name: &str, at: usize| {
@@ -385,7 +387,7 @@ pub(super) fn number(value: &i64) -> (&(dyn ToSql + Sync), Type) {
     (value, Type::INT8)
 }
 
-/// The number's bits, as a bigint.
+/// The id's bits as a bigint.
 pub(super) fn signed(branch: BranchId) -> i64 {
     branch.as_u64().cast_signed()
 }

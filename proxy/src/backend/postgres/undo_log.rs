@@ -1,4 +1,4 @@
-//! The undo table of a PostgreSQL database, outside of the undo of a branch.
+//! Undo table maintenance and lock wait queries on PostgreSQL.
 
 use super::{BackendError, Postgres, tx::signed};
 use crate::{backend::UNDO_LOG, metrics::database::UndoTableStats};
@@ -6,9 +6,9 @@ use atone_protocol::{BranchId, Xid};
 use std::{sync::Arc, time::Duration};
 use tokio_postgres::{Error, Row, types::Type};
 
-/// The beginning of the oldest transaction in this database, prepared ones too, at least this statement's own. A session
-/// that hides its transactions (track_activities = off) may have had one since it began. A second is left for the time
-/// between the beginning of a transaction and its being seen.
+/// The start of the oldest transaction in this database, including prepared ones and this statement's own.
+/// With track_activities = off, a session counts from its own start. One second is subtracted, because a new
+/// transaction does not become visible at once.
 const OLDEST: &str = "(SELECT least(now(), (SELECT min(coalesce(xact_start, \
         CASE WHEN state = 'disabled' THEN backend_start END)) FROM pg_stat_activity \
         WHERE datname = current_database()), \
@@ -16,31 +16,31 @@ const OLDEST: &str = "(SELECT least(now(), (SELECT min(coalesce(xact_start, \
 
 impl Postgres {
     pub async fn end_blockers(&self, waiter: u64, primary: &str) -> Result<Vec<u64>, BackendError> {
-        let (mut session, here) = self.question().await?;
+        let (mut session, here) = self.query_connection().await?;
         let Ok(waiter) = i32::try_from(waiter) else { return Ok(Vec::new()) };
-        // On another server the waiter's number is somebody else's.
+        // On a different server the pid belongs to another session.
         if *here != *primary {
             return Ok(Vec::new());
         }
-        // Never one of the proxies' own: it is about to finish this very branch.
+        // Spare the service account's sessions, which are about to finish this branch.
         let end = "SELECT a.pid, pg_terminate_backend(a.pid) FROM unnest(pg_blocking_pids($1)) AS b(pid) \
             JOIN pg_stat_activity a ON a.pid = b.pid WHERE a.usename <> current_user";
         let rows = session.query(end, &[(&waiter, Type::INT4)]).await?;
         let ended = rows.iter().map(|row| row.try_get::<_, i32>(0)).collect::<Result<Vec<_>, _>>();
-        let ended = session.answered(ended)?;
+        let ended = session.finish(ended)?;
         Ok(ended.into_iter().filter_map(|pid| u64::try_from(pid).ok()).collect())
     }
 
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
-        // Whoever may see nothing else of the others sees their locks.
+        // `pg_locks` is visible even to roles that cannot see other sessions' activity.
         const WAITS: &str = "SELECT w.pid, b.pid FROM (SELECT DISTINCT pid FROM pg_locks WHERE NOT granted) w \
             CROSS JOIN LATERAL unnest(pg_blocking_pids(w.pid)) AS b(pid) WHERE w.pid IS NOT NULL AND b.pid <> 0";
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let rows = session.query(WAITS, &[]).await?;
         let pair = |row: &Row| Ok::<_, Error>((row.try_get(0)?, row.try_get(1)?));
         let waits: Result<Vec<(i32, i32)>, _> = rows.iter().map(pair).collect();
         let number = |pid: i32| u64::try_from(pid).ok();
-        let waits = session.answered(waits)?.into_iter();
+        let waits = session.finish(waits)?.into_iter();
         Ok(waits.filter_map(|(waiter, holder)| Some((number(waiter)?, number(holder)?))).collect())
     }
 
@@ -50,7 +50,7 @@ impl Postgres {
     ) -> Result<(u64, Arc<str>), BackendError> {
         let xids: Vec<String> = branches.iter().map(|(xid, _)| xid.to_string()).collect();
         let numbers: Vec<i64> = branches.iter().map(|(_, branch)| signed(*branch)).collect();
-        let (mut session, primary) = self.question().await?;
+        let (mut session, primary) = self.query_connection().await?;
         let delete = format!(
             "DELETE FROM {UNDO_LOG} WHERE status = 'NORMAL' \
              AND (xid, branch_id) IN (SELECT * FROM unnest($1::text[], $2::int8[]))"
@@ -59,34 +59,34 @@ impl Postgres {
         Ok((session.execute(&delete, &params).await?, primary))
     }
 
-    pub async fn with_leftovers(&self, behind: &str, most: usize) -> Result<Vec<String>, BackendError> {
-        let (mut session, _) = self.question().await?;
+    pub async fn with_leftovers(&self, cursor: &str, most: usize) -> Result<Vec<String>, BackendError> {
+        let (mut session, _) = self.query_connection().await?;
         let query = format!(
             "SELECT DISTINCT xid FROM {UNDO_LOG} WHERE part = 0 AND status <> 'NORMAL' AND xid > $1 ORDER BY xid LIMIT {most}"
         );
-        let rows = session.query(&query, &[(&behind, Type::TEXT)]).await?;
-        session.answered(rows.iter().map(|row| row.try_get(0)).collect())
+        let rows = session.query(&query, &[(&cursor, Type::TEXT)]).await?;
+        session.finish(rows.iter().map(|row| row.try_get(0)).collect())
     }
 
     pub async fn undo_rows(&self) -> Result<UndoTableStats, BackendError> {
-        // By key, which begins with the time of the transaction.
+        // Key order is age order: an xid starts with its begin time.
         let query = format!(
             "SELECT count(*), coalesce(greatest(extract(epoch FROM now() - min(created_at)), 0), 0)::int8 \
              FROM (SELECT created_at FROM {UNDO_LOG} ORDER BY xid, branch_id, part LIMIT {}) AS oldest",
             UndoTableStats::MAX_COUNTED
         );
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let rows = session.query(&query, &[]).await?;
         let number =
             |row: &Row, at| Ok::<_, Error>(row.try_get::<_, i64>(at)?.try_into().unwrap_or_default());
         let found = rows.first().map_or(Ok((0, 0)), |row| Ok((number(row, 0)?, number(row, 1)?)));
-        let (rows, age) = session.answered(found)?;
+        let (rows, age) = session.finish(found)?;
         Ok(UndoTableStats { rows, age: Duration::from_secs(age) })
     }
 
     pub async fn sweep(&self, finished: &[Xid]) -> Result<(), BackendError> {
         let xids: Vec<String> = finished.iter().map(ToString::to_string).collect();
-        let (mut session, _) = self.question().await?;
+        let (mut session, _) = self.query_connection().await?;
         let delete = format!(
             "DELETE FROM {UNDO_LOG} WHERE xid = ANY ($1::text[]) \
              AND (status = 'UNDONE' OR (status = 'GUARD' AND created_at < {OLDEST}))"

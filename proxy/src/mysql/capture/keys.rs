@@ -6,7 +6,7 @@ use crate::wire::mysql::params::Param;
 use atone_undo_log::{
     Unsupported,
     mysql::{
-        analyze::{Value, ValueKind, Write, assigns_itself, refuse_unaskable, refuse_uncomputable},
+        analyze::{Value, ValueKind, Write, assigns_itself, check_insert_key, check_update_key},
         capture::{self, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
     },
     table::{KeyPart, Storage, Table},
@@ -74,7 +74,7 @@ impl Planner<'_> {
                 _ => None,
             },
             Some((ValueKind::Expression, v)) => {
-                refuse_unaskable(text.sql, self.settings.mode, v, name)?;
+                check_insert_key(text.sql, self.settings.mode, v, name)?;
                 let expression = capture::computed(kind, text.sql, v.span.clone(), text.write, text.literals);
                 let why = || {
                     let why = format!("the INSERT computes its key column {name}; give a plain value");
@@ -163,7 +163,7 @@ impl Planner<'_> {
                 let why = format!("the statement assigns {column}, whose key is a prefix index");
                 return Err(refused(why));
             }
-            refuse_uncomputable(sql, self.settings.mode, write, at)?;
+            check_update_key(sql, self.settings.mode, write, at)?;
             let kind = &table.columns[index].kind;
             let no_value =
                 || refused(format!("the statement assigns NULL or DEFAULT to its key column {column}"));

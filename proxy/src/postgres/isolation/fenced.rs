@@ -166,7 +166,7 @@ impl Session {
         };
         let how = match need {
             Need::Fence(how) => how,
-            Need::Cursor if !backend.disguises().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
+            Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
             Need::Call | Need::Cursor => Follow::Writes,
             Need::Wait => Follow::Parts,
         };
@@ -259,7 +259,7 @@ impl Session {
     pub async fn leave_database(&mut self) {
         match self.fences.standing.is_empty() {
             true => self.server.packets.close().await,
-            false => self.server.packets.outlast().await,
+            false => self.server.packets.close_and_wait().await,
         }
     }
 }

@@ -62,8 +62,8 @@ impl Session {
         let Some(backend) = self.resource.backend.postgres() else { return Hidden::default() };
         let inside = self.binding.is_bound();
         let Hidden { writes, locks } = match first_word(text).eq_ignore_ascii_case(b"DO") {
-            true => backend.disguises().within_block(&String::from_utf8_lossy(text), inside),
-            false => backend.disguises().within(text, inside),
+            true => backend.side_effects().within_block(&String::from_utf8_lossy(text), inside),
+            false => backend.side_effects().within(text, inside),
         };
         Hidden { writes: self.checks_local_writes() && (writes || defines), locks: locks && self.captures() }
     }
@@ -71,7 +71,7 @@ impl Session {
     /// Reloads the side effects after this session's DDL, so that its next statement sees them.
     pub async fn refresh_catalog(&mut self) {
         if std::mem::take(&mut self.targets.has_defined) {
-            Box::pin(self.resource.backend.learn_disguises()).await;
+            Box::pin(self.resource.backend.refresh_side_effects()).await;
         }
     }
 }

@@ -1,27 +1,28 @@
-//! Whole passwords in the exchange of signing in, where one leg is encrypted and the other is not.
+//! Full password authentication when only one leg uses TLS.
 //!
-//! `caching_sha2_password` (when the server does not remember the account) and `sha256_password` send the password
-//! as it is under TLS, and under the server's RSA key without. Each side must see the form that belongs to its own leg.
-//! Challenges and their answers, fast ones too, are the same on both kinds of leg and pass.
-//! Form of the exchanges: MySQL's source documentation, "Caching_sha2_password information".
+//! `caching_sha2_password` (on a cache miss) and `sha256_password` send the password in clear text under TLS,
+//! and RSA-encrypted otherwise. Each side must get the form that matches its own leg. Challenges and their
+//! responses, including fast authentication, are the same on both legs and are relayed.
+//!
+//! Source: MySQL's source documentation, "Caching_sha2_password information".
 
 /// Which of the two legs are encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Legs {
     /// Both, or none.
     Alike,
-    /// Only the database's.
-    BareClient,
-    /// Only the client's.
-    BareDatabase,
+    /// Only the database's leg.
+    PlaintextClient,
+    /// Only the client's leg.
+    PlaintextDatabase,
 }
 
-/// The way to sign in that is being gone through.
+/// The state of an authentication exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Method {
     name: Vec<u8>,
     nonce: Vec<u8>,
-    /// The server asked for the whole password.
+    /// The server requested full authentication.
     whole: bool,
     /// A password that waits for the server's key.
     held: Option<Vec<u8>>,
@@ -30,26 +31,26 @@ pub struct Method {
 /// What to do with a packet of the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromClient {
-    /// The database gets it as it is.
+    /// Forward it unchanged.
     Pass,
-    /// The client asks for the key: it gets ours.
+    /// The client requests the public key. Send the proxy's.
     GiveKey,
-    /// It is a password under our key: the database gets it as it is.
+    /// It is a password encrypted with the proxy's key. Decrypt and forward it.
     Decrypt,
-    /// It is a password: the database is asked for its key with this word first.
+    /// It is a clear-text password. First request the database's key with this byte.
     AskKey(u8),
-    /// It would be a password on a bare wire.
+    /// Forwarding would expose a password on a plaintext connection.
     Refuse,
 }
 
 /// What to do with a packet of the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromDatabase {
-    /// The client gets it as it is.
+    /// Forward it unchanged.
     Pass,
-    /// It is the key for this password.
+    /// It is the key with which to encrypt this password.
     Encrypt(Vec<u8>),
-    /// The client's answer would be a password on a bare wire.
+    /// The client's response would expose a password on a plaintext connection.
     Refuse,
 }
 
@@ -59,26 +60,26 @@ const ASK_KEY_CACHING: u8 = 2;
 const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 
 impl Method {
-    /// As the client's first answer names it, with the challenge that it answers.
+    /// Starts with the plugin that the handshake response names, and its challenge.
     pub fn new(name: &[u8], nonce: &[u8]) -> Self {
         Self { name: name.to_vec(), nonce: nonce.to_vec(), whole: false, held: None }
     }
 
-    /// The challenge that passwords under a key are mixed with.
+    /// The nonce with which encrypted passwords are XORed.
     pub fn nonce(&self) -> &[u8] {
         &self.nonce
     }
 
-    /// May the client's first answer go to the database? It is given in the client's chosen way, unasked.
+    /// Whether the handshake response may be forwarded. The client chooses its plugin without being asked.
     pub fn first_may_pass(&self, legs: Legs) -> bool {
         match legs {
             Legs::Alike => true,
-            Legs::BareClient => self.name != SHA256,
-            Legs::BareDatabase => self.name != SHA256 && !in_clear(&self.name),
+            Legs::PlaintextClient => self.name != SHA256,
+            Legs::PlaintextDatabase => self.name != SHA256 && !in_clear(&self.name),
         }
     }
 
-    /// A packet of the client, after its first answer.
+    /// Handles a client packet after the handshake response.
     pub fn on_client(&mut self, packet: &[u8], legs: Legs) -> FromClient {
         let sha256 = self.name == SHA256;
         let ask = if sha256 { ASK_KEY_SHA256 } else { ASK_KEY_CACHING };
@@ -88,17 +89,17 @@ impl Method {
         }
         match legs {
             Legs::Alike => FromClient::Pass,
-            Legs::BareClient if packet == [ask] => FromClient::GiveKey,
-            Legs::BareClient => FromClient::Decrypt,
-            Legs::BareDatabase if self.held.is_none() => {
+            Legs::PlaintextClient if packet == [ask] => FromClient::GiveKey,
+            Legs::PlaintextClient => FromClient::Decrypt,
+            Legs::PlaintextDatabase if self.held.is_none() => {
                 self.held = Some(packet.to_vec());
                 FromClient::AskKey(ask)
             }
-            Legs::BareDatabase => FromClient::Refuse,
+            Legs::PlaintextDatabase => FromClient::Refuse,
         }
     }
 
-    /// A packet of the database.
+    /// Handles a packet of the database.
     pub fn on_database(&mut self, packet: &[u8], legs: Legs) -> FromDatabase {
         if let (Some(1), Some(password)) = (packet.first(), self.held.take()) {
             return FromDatabase::Encrypt(password);
@@ -108,7 +109,7 @@ impl Method {
             let name = parts.next().unwrap_or_default();
             let nonce = parts.next().unwrap_or_default();
             *self = Self::new(name, nonce.strip_suffix(&[0]).unwrap_or(nonce));
-            if legs == Legs::BareDatabase && in_clear(name) {
+            if legs == Legs::PlaintextDatabase && in_clear(name) {
                 return FromDatabase::Refuse;
             }
         }
@@ -117,12 +118,12 @@ impl Method {
     }
 }
 
-/// Ways to sign in that send the password as it is on any leg.
+/// Plugins that always send the password in clear text.
 fn in_clear(name: &[u8]) -> bool {
     matches!(name, b"mysql_clear_password" | b"dialog")
 }
 
-/// A password with its final zero, mixed with the challenge: its own inverse.
+/// XORs a zero-terminated password with the nonce. It is its own inverse.
 pub fn mixed(password: &[u8], nonce: &[u8]) -> Vec<u8> {
     password.iter().zip(nonce.iter().cycle()).map(|(p, n)| p ^ n).collect()
 }

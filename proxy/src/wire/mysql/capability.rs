@@ -2,7 +2,7 @@
 
 /// The client wants matched rows, not changed rows, as affected rows.
 pub const FOUND_ROWS: u32 = 1 << 1;
-/// A schema follows the authentication answer.
+/// A schema follows the authentication response.
 pub const CONNECT_WITH_DB: u32 = 1 << 3;
 /// zlib compression.
 pub const COMPRESS: u32 = 1 << 5;
@@ -33,7 +33,7 @@ pub const AUTOCOMMIT: u16 = 2;
 pub const MORE_RESULTS: u16 = 8;
 /// Status: a cursor was opened, rows are fetched later.
 pub const CURSOR_EXISTS: u16 = 64;
-/// Status: the rows are what a procedure gives back.
+/// Status: the rows are a procedure's OUT parameters.
 pub const OUT_PARAMS: u16 = 1 << 12;
 /// Status: the open transaction is read only.
 pub const IN_TRANS_READONLY: u16 = 1 << 13;

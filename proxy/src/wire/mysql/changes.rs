@@ -1,24 +1,24 @@
-//! Changes of a session's state, which OK packets tell behind their info to clients that ask for them.
+//! Session state tracking: the changes that OK packets report to clients that request them.
 //!
-//! Shape (MySQL's manual, "OK_Packet"): where the status has [`STATE_CHANGED`], the info is followed by a length and as
-//! many bytes of changes, each a kind, a length and data.
+//! Format (MySQL manual, "OK_Packet"): if the status has [`STATE_CHANGED`], the info is followed by a length
+//! and that many bytes of changes. Each has a type, a length and data.
 
 use super::{
     packet::{Reader, put_lenenc},
     reply::OkPacket,
 };
 
-/// Status: what follows the info are changes of the session's state.
+/// Status: session state changes follow the info.
 pub const STATE_CHANGED: u16 = 1 << 14;
-/// The name of a commit.
+/// The GTID of a commit.
 pub const COMMIT_NAME: u8 = 3;
-/// How the local transaction fares, in eight letters.
+/// The transaction state, in eight characters.
 pub const TRANSACTION: u8 = 5;
 
-/// A change: its kind and its data.
+/// A change: its type and its data.
 pub type Change = (u8, Vec<u8>);
 
-/// Those that an OK packet tells.
+/// The changes in an OK packet.
 pub fn of(payload: &[u8], ok: &OkPacket) -> Vec<Change> {
     if ok.status & STATE_CHANGED == 0 {
         return Vec::new();
@@ -33,13 +33,13 @@ pub fn of(payload: &[u8], ok: &OkPacket) -> Vec<Change> {
     changes
 }
 
-/// How the local transaction fares, if an OK packet tells it.
+/// The transaction state in an OK packet, if any.
 pub fn transaction(payload: &[u8], ok: &OkPacket) -> Option<[u8; 8]> {
     let (_, data) = of(payload, ok).into_iter().find(|(kind, _)| *kind == TRANSACTION)?;
     data.strip_prefix(&[8])?.try_into().ok()
 }
 
-/// The OK packet with these instead of its own.
+/// The OK packet with its changes replaced.
 pub fn replaced(payload: &[u8], ok: &OkPacket, changes: &[Change]) -> Vec<u8> {
     let fixed = ok.status_at + 4;
     let mut told = payload[..after_info(payload, ok)].to_vec();

@@ -1,4 +1,4 @@
-//! What clients ask: the first byte of a command, and the kind of reply that follows.
+//! Command bytes, and the kind of reply that each gets.
 
 use super::reply::Expect;
 
@@ -29,7 +29,8 @@ const SHUTDOWN: u8 = 0x08;
 const PROCESS_KILL: u8 = 0x0c;
 const REGISTER_SLAVE: u8 = 0x15;
 
-/// The reply of a command; None for one we do not know, after which the session is passed on blindly.
+/// The kind of reply to a command. None for an unknown command, after which the session is relayed without
+/// inspection.
 pub fn expect(command: u8) -> Option<Expect> {
     Some(match command {
         STMT_SEND_LONG_DATA | STMT_CLOSE | QUIT => Expect::Nothing,

@@ -1,5 +1,5 @@
-//! The first packets of a connection: the server's greeting and the client's answer. Only what the proxy decides
-//! (compression, TLS) is changed; nonces and answers pass as they are.
+//! The connection phase: the server's greeting and the client's handshake response. Only the compression and
+//! TLS flags are changed. Nonces and authentication data are relayed.
 
 use super::{
     capability::{CONNECT_WITH_DB, MARIADB_RELAYED, NOT_RELAYED, PROTOCOL_41, SSL},
@@ -12,14 +12,14 @@ const SECURE_CONNECTION: u32 = 1 << 15;
 const PLUGIN_AUTH: u32 = 1 << 19;
 const AUTH_LENENC: u32 = 1 << 21;
 
-/// A server's greeting and where its capability flags stand.
+/// A server's greeting and the offsets of its capability flags.
 #[derive(Debug, Clone)]
 pub struct Greeting {
     payload: Vec<u8>,
     low_at: usize,
     nonce: Vec<u8>,
     plugin: Vec<u8>,
-    /// The number of the connection.
+    /// The connection id.
     pub connection: u32,
 }
 
@@ -42,24 +42,24 @@ impl Greeting {
         Some(Self { payload, low_at, nonce, plugin, connection })
     }
 
-    /// The challenge for the client's first answer.
+    /// The authentication challenge.
     pub fn nonce(&self) -> &[u8] {
         &self.nonce
     }
 
-    /// The server's usual way to sign in.
+    /// The server's default authentication plugin.
     pub fn plugin(&self) -> &[u8] {
         &self.plugin
     }
 
-    /// The server's capabilities.
     pub fn capabilities(&self) -> u32 {
         let at = self.low_at;
         let half = |at: usize| u32::from(self.payload[at]) | u32::from(self.payload[at + 1]) << 8;
         half(at) | half(at + 5) << 16
     }
 
-    /// The greeting as the client gets it: what is not relayed is not offered, TLS when we have a certificate.
+    /// The greeting for the client. It omits capabilities that are not relayed, and offers TLS if the proxy
+    /// has a certificate.
     pub fn for_client(&self, tls: bool) -> Vec<u8> {
         let mut flags = self.capabilities() & !NOT_RELAYED & !SSL;
         if tls {
@@ -77,31 +77,30 @@ impl Greeting {
         payload
     }
 
-    /// Does the server speak TLS?
     pub fn offers_tls(&self) -> bool {
         self.capabilities() & SSL != 0
     }
 }
 
-/// The client's answer, or its request for TLS, which is the first 32 bytes of one.
+/// A handshake response, or an SSLRequest, which is its first 32 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The capabilities both sides will use.
     pub capabilities: u32,
     /// MariaDB's own capabilities.
     pub mariadb_capabilities: u32,
-    /// The default schema asked for.
+    /// The requested default schema.
     pub schema: Option<Vec<u8>>,
-    /// The character set, the user and the schema, as they were said: what decides a new session's settings.
+    /// The raw character set, user and schema, which determine a new session's settings.
     pub account: Vec<u8>,
-    /// The way to sign in that it answers in; None is the server's.
+    /// The authentication plugin. None means the server's default.
     pub plugin: Option<Vec<u8>>,
-    /// It is only a request to begin TLS.
+    /// It is only an SSLRequest.
     pub tls_request: bool,
 }
 
 impl Answer {
-    /// Reads an answer; None when it is not one of the 4.1 protocol.
+    /// Parses a handshake response. None unless it uses the 4.1 protocol.
     pub fn read(payload: &[u8]) -> Option<Self> {
         let mut reader = Reader(payload);
         let capabilities = reader.number(4)? as u32;
@@ -138,7 +137,7 @@ impl Answer {
     }
 }
 
-/// The way to sign in that a COM_CHANGE_USER answers in.
+/// The authentication plugin of a COM_CHANGE_USER.
 pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader(payload.get(1..)?);
     reader.until_zero()?;
@@ -149,7 +148,7 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
     reader.until_zero()
 }
 
-/// Sets or clears the TLS flag in an answer.
+/// Sets or clears the TLS flag in a handshake response.
 pub fn set_tls(answer: &mut [u8], tls: bool) {
     if let Some(flags) = answer.first_chunk_mut::<4>() {
         let bits = u32::from_le_bytes(*flags);

@@ -1,6 +1,6 @@
-//! MySQL's bytes: packets, replies, parameters. Pure: no I/O, no clock, nothing of transactions.
+//! The MySQL wire protocol: packets, replies and parameters. No I/O, clock or transaction logic.
 //!
-//! Only what the proxy must understand is read; everything else is counted and passed on.
+//! Only what the proxy needs is decoded. Everything else is counted and relayed.
 
 pub mod auth;
 pub mod capability;

@@ -1,17 +1,18 @@
-//! Frames: three bytes of length, one of sequence, the payload; 0xffffff means that the payload goes on.
+//! Framing: a three-byte length, a sequence number and the payload. A length of 0xffffff means that the
+//! payload continues.
 
 /// Bytes before each payload.
 pub const HEADER: usize = 4;
 /// A payload of this length is continued in the next frame.
 pub const MAX_PAYLOAD: usize = 0xff_ffff;
 
-/// Length and sequence number of the frame that begins here, once its header is there.
+/// The length and sequence number of the next frame, once its header has arrived.
 pub fn header(bytes: &[u8]) -> Option<(usize, u8)> {
     let [a, b, c, sequence] = *bytes.first_chunk::<HEADER>()?;
     Some((usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16, sequence))
 }
 
-/// The frames of a payload, the first one numbered `sequence`; also the number after the last.
+/// Frames a payload, starting at `sequence`. Also returns the next sequence number.
 pub fn frames(payload: &[u8], mut sequence: u8) -> (Vec<u8>, u8) {
     let mut bytes = Vec::with_capacity(payload.len() + HEADER + 4 * (payload.len() / MAX_PAYLOAD));
     let mut rest = payload;
@@ -82,19 +83,17 @@ pub fn put_lenenc(bytes: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Reads a payload from the front. Every read is checked; None means that the bytes end too early.
+/// A bounds-checked payload reader. None means that the payload is too short.
 #[derive(Debug, Clone, Copy)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// One byte.
     pub fn byte(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
         Some(*first)
     }
 
-    /// So many bytes.
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
@@ -124,7 +123,7 @@ impl<'a> Reader<'a> {
         self.take(length)
     }
 
-    /// Bytes up to a zero, which is taken too.
+    /// A zero-terminated string. The terminator is consumed.
     pub fn until_zero(&mut self) -> Option<&'a [u8]> {
         let length = self.0.iter().position(|b| *b == 0)?;
         let taken = self.take(length)?;

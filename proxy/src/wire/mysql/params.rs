@@ -1,5 +1,4 @@
-//! Parameters of prepared statements and attributes of queries: from their binary form to SQL literals that mean
-//! the same value of the same type.
+//! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
 
 use super::packet::Reader;
 use atone_undo_log::mysql::{capture::KeyValue, sql::hex};
@@ -25,7 +24,7 @@ pub enum Param {
 pub type ParamType = [u8; 2];
 
 impl Param {
-    /// A string that is not the same bytes in every character set.
+    /// Whether it is a string whose bytes depend on the character set.
     pub fn is_foreign_text(&self) -> bool {
         matches!(self, Self::Text(bytes) if !bytes.is_ascii())
     }
@@ -36,9 +35,10 @@ impl Param {
             Self::Null => "NULL".into(),
             Self::Number(digits) => digits.clone(),
             Self::Double(number) => format!("{number:e}"),
-            // Drivers send bytes as strings, too. The server takes any from a parameter, but only proper ones in a literal.
+            // Drivers also send binary data as strings. The server accepts any bytes in a parameter, but only
+            // valid characters in a literal.
             Self::Text(bytes) if !is_proper(bytes, charset) => format!("_binary {}", hex(bytes)),
-            // Where it can be written plainly it has the session's collation, as a parameter has.
+            // A plain literal has the session's collation, like a parameter.
             Self::Text(bytes) => match std::str::from_utf8(bytes) {
                 Ok(text)
                     if charset.starts_with("utf8")
@@ -53,7 +53,8 @@ impl Param {
         }
     }
 
-    /// The literal behind LIMIT, where nothing but digits may stand. Drivers bind what they have; the server takes its number.
+    /// The literal for LIMIT, which allows only digits. Drivers bind any type, and the server converts it to
+    /// a number.
     pub fn count(&self, charset: &str) -> String {
         let digits = match self {
             Self::Text(bytes) | Self::Blob(bytes) => std::str::from_utf8(bytes).ok().map(str::trim),
@@ -66,12 +67,12 @@ impl Param {
         digits.map_or_else(|| self.literal(charset), str::to_owned)
     }
 
-    /// The value as a key was given.
+    /// The parameter as a key value.
     pub fn key_value(&self, charset: &str) -> Option<KeyValue> {
         match self {
             Self::Null => None,
             Self::Number(digits) => Some(KeyValue::Number(digits.clone())),
-            // Drivers of languages without integers send whole numbers so.
+            // Drivers for languages without integers send whole numbers this way.
             Self::Double(number) if number.fract() == 0.0 && number.abs() < 9e15 => {
                 Some(KeyValue::Number(format!("{number:.0}")))
             }
@@ -86,7 +87,7 @@ impl Param {
     }
 }
 
-/// The literals of a statement's parameters, which stand at these places; its LIMIT begins where `limit` says.
+/// The literals of a statement's parameters, given their offsets and the offset of its LIMIT.
 pub fn literals(params: &[Param], places: &[usize], limit: Option<usize>, charset: &str) -> Vec<String> {
     let literal = |(param, place): (&Param, &usize)| match limit {
         Some(limit) if *place > limit => param.count(charset),
@@ -95,7 +96,7 @@ pub fn literals(params: &[Param], places: &[usize], limit: Option<usize>, charse
     params.iter().zip(places).map(literal).collect()
 }
 
-/// Whether these bytes are a string of a character set, as far as we know it.
+/// Whether the bytes are valid in this character set, as far as it is known here.
 fn is_proper(bytes: &[u8], charset: &str) -> bool {
     match charset {
         "utf8mb4" => std::str::from_utf8(bytes).is_ok(),
@@ -106,7 +107,7 @@ fn is_proper(bytes: &[u8], charset: &str) -> bool {
     }
 }
 
-/// The head of COM_STMT_EXECUTE: the statement's id.
+/// The statement id of a COM_STMT_EXECUTE.
 pub fn statement_id(payload: &[u8]) -> Option<u32> {
     let mut reader = Reader(payload.get(1..)?);
     reader.number(4).map(|id| id as u32)
@@ -127,7 +128,7 @@ pub fn execute(
     (params.len() == count).then_some(params)
 }
 
-/// What follows the head of COM_STMT_EXECUTE, and how many values it holds: attributes come on top of parameters.
+/// The body of a COM_STMT_EXECUTE and its number of values, which includes query attributes.
 fn sent(payload: &[u8], count: usize, attributes: bool) -> Option<(Reader<'_>, usize)> {
     const COUNT_AVAILABLE: u8 = 8;
     let mut reader = Reader(payload.get(5..)?);
@@ -146,11 +147,11 @@ pub fn note_types(payload: &[u8], count: usize, attributes: bool, types: &mut Ve
     head(&mut reader, sent, attributes, types).map(drop)
 }
 
-/// The same execution with the types of its parameters in it, where it leaves them out because an earlier one had them. None:
-/// it has them, or needs none.
+/// The same execution with explicit parameter types, if it relies on those of an earlier one. None if it has
+/// them or needs none.
 pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[ParamType]) -> Option<Vec<u8>> {
     let (reader, sent) = sent(payload, count, attributes)?;
-    // Of attributes the names would have to be known, too.
+    // Query attributes would need their names too.
     if sent == 0 || sent != count || types.len() < sent {
         return None;
     }
@@ -167,7 +168,7 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
     Some(whole)
 }
 
-/// Steps over the attributes before the text of COM_QUERY; the text's offset in the payload.
+/// The offset of the SQL in a COM_QUERY, after its attributes.
 pub fn query_text(payload: &[u8], attributes: bool) -> Option<usize> {
     let mut reader = Reader(payload.get(1..)?);
     if attributes {
@@ -204,7 +205,7 @@ fn values(
     Some(params)
 }
 
-/// What stands before the values: which are NULL, and the types if they are bound now.
+/// The NULL bitmap, and the types if this execution binds them.
 fn head<'a>(
     reader: &mut Reader<'a>,
     count: usize,

@@ -1,5 +1,5 @@
-//! Where a server's reply ends. The tracker walks over frames as they arrive and looks only into those that may
-//! end something: rows and column definitions are counted, never decoded.
+//! Finds the end of a server's reply. The tracker inspects only frames that may end a part of it. Rows and
+//! column definitions are counted, never decoded.
 
 use super::{
     capability::{CURSOR_EXISTS, DEPRECATE_EOF, MORE_RESULTS, OUT_PARAMS},
@@ -24,14 +24,14 @@ pub enum Expect {
     Fields,
 }
 
-/// What a reply said at its end.
+/// The outcome of a reply.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// Status flags of the last OK or EOF.
     pub status: Option<u16>,
     /// The last ERR's code.
     pub error: Option<u16>,
-    /// How the last OK says that the local transaction fares, if it does.
+    /// The transaction state in the last OK, if any.
     pub transaction: Option<[u8; 8]>,
     /// COM_STMT_PREPARE: the statement's id and its number of parameters.
     pub prepared: Option<(u32, u16)>,
@@ -39,21 +39,21 @@ pub struct Outcome {
     pub started: bool,
 }
 
-/// What the tracker wants next.
+/// The tracker's progress, with the number of bytes that can be forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// So many bytes can be passed on; more must be read.
+    /// More must be read.
     More(usize),
-    /// So many bytes can be passed on; then the client must send a file.
+    /// The client must now send a file.
     File(usize),
-    /// So many bytes can be passed on; they end the reply.
+    /// These bytes end the reply.
     End(usize),
     /// The bytes are not a reply of this kind.
     Malformed(&'static str),
 }
 
-/// OK and ERR frames hold messages and session state, not data; a longer one is not waited for.
-const LOOKED_INTO_LIMIT: usize = 1 << 20;
+/// The largest OK or ERR frame that is buffered. They hold only messages and session state.
+const INSPECTED_FRAME_LIMIT: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -65,7 +65,7 @@ enum State {
         left: u64,
         then: After,
     },
-    /// The EOF behind definitions, when EOFs are in use.
+    /// The EOF after definitions, unless EOF is deprecated.
     DefinitionsEof {
         then: After,
     },
@@ -87,24 +87,24 @@ enum After {
 pub struct Tracker {
     state: State,
     deprecate_eof: bool,
-    /// Payload bytes of a frame that is passed on without a look.
+    /// Remaining payload bytes of a frame that is forwarded without inspection.
     skip: usize,
     /// The next frame continues a payload.
     continued: bool,
-    /// These rows are what a procedure gives back: MySQL does not say of them that its OK follows.
-    gives_back: bool,
+    /// These rows are OUT parameters. MySQL does not flag that the procedure's OK follows them.
+    out_params: bool,
     /// Rows so far.
     pub rows: u64,
-    /// Where the last frame looked at begins, in the bytes of the last call.
+    /// The offset of the last inspected frame, in the bytes of the last call.
     pub last: usize,
-    /// Where status flags stand, in the bytes of the last call.
+    /// The offsets of status flags, in the bytes of the last call.
     pub statuses: Vec<usize>,
     /// What is known so far.
     pub outcome: Outcome,
 }
 
 impl Tracker {
-    /// Begins to follow a reply; `capabilities` are the client's.
+    /// Starts tracking a reply. `capabilities` are the client's.
     pub fn new(expect: Expect, capabilities: u32) -> Self {
         let state = match expect {
             Expect::Nothing => State::End,
@@ -120,7 +120,7 @@ impl Tracker {
             deprecate_eof,
             skip: 0,
             continued: false,
-            gives_back: false,
+            out_params: false,
             rows: 0,
             last: 0,
             statuses: Vec::new(),
@@ -128,7 +128,7 @@ impl Tracker {
         }
     }
 
-    /// Walks over what has arrived. The counted bytes must be taken away before the next call.
+    /// Scans the buffered bytes. The caller must consume the counted bytes before the next call.
     pub fn advance(&mut self, bytes: &[u8]) -> Progress {
         let mut at = 0;
         self.statuses.clear();
@@ -153,8 +153,8 @@ impl Tracker {
                 return Progress::More(at);
             }
             let tag = body.first().copied().filter(|_| length > 0);
-            if self.looks_into(tag, length) {
-                if length > LOOKED_INTO_LIMIT {
+            if self.must_inspect(tag, length) {
+                if length > INSPECTED_FRAME_LIMIT {
                     return Progress::Malformed("an OK or ERR packet over 1 MiB");
                 }
                 if body.len() < length {
@@ -172,12 +172,12 @@ impl Tracker {
         }
     }
 
-    /// The client has sent its file: the reply goes on.
+    /// Resumes after the client has sent its file.
     pub fn file_sent(&mut self) {
         self.state = State::First;
     }
 
-    fn looks_into(&self, tag: Option<u8>, length: usize) -> bool {
+    fn must_inspect(&self, tag: Option<u8>, length: usize) -> bool {
         match self.state {
             State::First | State::Single | State::PrepareOk | State::DefinitionsEof { .. } => {
                 length < MAX_PAYLOAD
@@ -196,7 +196,7 @@ impl Tracker {
         if self.deprecate_eof && self.state == State::Rows { length < MAX_PAYLOAD } else { length < 9 }
     }
 
-    /// One first frame of a payload; true when the client must send a file.
+    /// Handles the first frame of a payload. True if the client must send a file.
     fn frame(&mut self, tag: Option<u8>, body: &[u8], length: usize) -> Result<bool, &'static str> {
         if tag == Some(0xff) && !matches!(self.state, State::Definitions { .. }) {
             let code = Reader(&body[1..]).number(2).ok_or("an ERR packet without a code")?;
@@ -220,7 +220,7 @@ impl Tracker {
             State::DefinitionsEof { then } => {
                 self.eof(body)?;
                 let cursor = self.outcome.status.is_some_and(|s| s & CURSOR_EXISTS != 0);
-                self.gives_back = self.outcome.status.is_some_and(|s| s & OUT_PARAMS != 0);
+                self.out_params = self.outcome.status.is_some_and(|s| s & OUT_PARAMS != 0);
                 match then {
                     After::Rows if cursor => self.result_ended(),
                     then => self.follow(then),
@@ -255,7 +255,7 @@ impl Tracker {
                 Some(columns @ 1..=65535) => {
                     self.state = State::Definitions { left: columns, then: After::Rows }
                 }
-                _ => return Err("a result without a number of columns"),
+                _ => return Err("a result set without a column count"),
             },
         }
         Ok(false)
@@ -263,14 +263,14 @@ impl Tracker {
 
     fn result_ended(&mut self) {
         let said = self.outcome.status.is_some_and(|s| s & (MORE_RESULTS | OUT_PARAMS) != 0);
-        let more = std::mem::take(&mut self.gives_back) || said;
+        let more = std::mem::take(&mut self.out_params) || said;
         self.state = if more { State::First } else { State::End };
     }
 
     fn prepare_ok(&mut self, body: &[u8]) -> Result<(), &'static str> {
         let mut reader = Reader(body);
         let mut read = || Some((reader.byte()?, reader.number(4)?, reader.number(2)?, reader.number(2)?));
-        let (_, id, columns, params) = read().ok_or("a short reply to COM_STMT_PREPARE")?;
+        let (_, id, columns, params) = read().ok_or("a truncated reply to COM_STMT_PREPARE")?;
         self.outcome.prepared = Some((id as u32, params as u16));
         self.state = State::End;
         if params > 0 {
@@ -310,18 +310,16 @@ impl Tracker {
     }
 }
 
-/// What an OK packet says.
+/// A parsed OK packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OkPacket {
     /// Rows written.
     pub affected: u64,
-    /// The first number the server gave.
+    /// The first generated AUTO_INCREMENT value.
     pub last_insert_id: u64,
-    /// Status flags.
     pub status: u16,
-    /// Where the status flags stand in the payload.
+    /// The offset of the status flags in the payload.
     pub status_at: usize,
-    /// Warnings.
     pub warnings: u16,
     /// The human-readable part, `Rows matched: 1  Changed: 1  Warnings: 0`.
     pub info: Vec<u8>,

@@ -1,9 +1,9 @@
-//! Cheap looks at a statement's text, for sessions outside a global transaction: nothing here parses.
+//! Cheap scans of a statement's text, for sessions outside a global transaction. Nothing is parsed.
 
 use crate::wire::text::{mentions, places};
 
-/// Does the text name our schema? Inside a string only together with our table, or where strings are prepared as
-/// statements: `SELECT 'atone'` is nobody's business.
+/// Whether the text names the schema `atone`. Inside a string that counts only together with the undo table,
+/// or in dynamic SQL, so `SELECT 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_undo_log::{
         mysql::sql::{SqlMode, tokens},
@@ -25,15 +25,13 @@ pub fn names_schema(text: &[u8]) -> bool {
 /// What a statement may do to the session besides reading and writing rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing.
     None,
     /// Settings such as character sets may change.
     Settings,
-    /// The default schema or sql_mode may change, and with them what a prepared text means.
+    /// The default schema or sql_mode may change, and with them the meaning of prepared statements.
     Reading,
-    /// Settings may change, and temporary tables may come to be.
+    /// Settings may change, and temporary tables may be created.
     TemporaryTables,
-    /// All of it.
     Everything,
 }
 
@@ -59,7 +57,7 @@ pub fn effect(text: &[u8]) -> Effect {
     ];
     let inner = text.trim_ascii_end();
     let inner = inner.strip_suffix(b";").unwrap_or(inner);
-    // Compound statements hold semicolons too, whatever the client may send.
+    // Compound statements contain semicolons even without multi-statement support.
     if holds_semicolon(inner) {
         return Effect::Everything;
     }
@@ -81,11 +79,11 @@ pub fn effect(text: &[u8]) -> Effect {
     if is(b"SET") || is(b"USE") {
         return Effect::Reading;
     }
-    // DROP may take the default schema away; EXECUTE and comments with a version may do anything.
+    // DROP may remove the default schema. EXECUTE and version comments may do anything.
     if is(b"") || is(b"EXECUTE") || is(b"DROP") { Effect::Everything } else { Effect::TemporaryTables }
 }
 
-/// Is there a semicolon that is not surely within quotes?
+/// Whether there is a semicolon that may be outside quotes.
 fn holds_semicolon(text: &[u8]) -> bool {
     if !text.contains(&b';') {
         return false;
@@ -98,7 +96,7 @@ fn holds_semicolon(text: &[u8]) -> bool {
     text.iter().any(|b| b"\\\"`#-/".contains(b)) || text.iter().any(outside)
 }
 
-/// SET of this alone, for the session or what comes next.
+/// Whether it is a SET of only this setting, for the session or the next transaction.
 fn sets_one(text: &[u8], what: &str) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b.is_ascii_whitespace() || b"_=;".contains(b);
     let isolation = mentions(text, b"ISOLATION");
@@ -111,8 +109,9 @@ fn sets_one(text: &[u8], what: &str) -> bool {
     first.is_some_and(|word| word.eq_ignore_ascii_case(what.as_bytes()))
 }
 
-/// What stands behind the blanks and plain comments at a text's beginning; nothing where these do not end, or run with a version.
-pub fn behind_comments(text: &[u8]) -> &[u8] {
+/// The text after leading whitespace and comments. Empty if a comment is unterminated or is a version
+/// comment.
+pub fn skip_comments(text: &[u8]) -> &[u8] {
     let mut rest = text.trim_ascii_start();
     loop {
         let line = rest.starts_with(b"#")
@@ -130,13 +129,13 @@ pub fn behind_comments(text: &[u8]) -> &[u8] {
     }
 }
 
-/// The first word there; empty when something else comes first.
+/// The first keyword, or empty if something else comes first.
 pub fn first_word(text: &[u8]) -> &[u8] {
-    let text = behind_comments(text);
+    let text = skip_comments(text);
     &text[..text.iter().take_while(|b| b.is_ascii_alphabetic()).count()]
 }
 
-/// Does this statement, when it has succeeded, leave FOUND_ROWS() as it was? To MySQL an UPDATE finds rows.
+/// Whether this statement preserves FOUND_ROWS() when it succeeds. On MySQL an UPDATE changes it.
 pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
     const ENDS: [&[u8]; 8] =
         [b"BEGIN", b"START", b"COMMIT", b"ROLLBACK", b"SAVEPOINT", b"RELEASE", b"SET", b"USE"];
@@ -148,11 +147,11 @@ pub fn keeps_found(text: &[u8], mariadb: bool) -> bool {
     }
     let reads = || mentions(text, b"SELECT");
     let writes = WRITES.iter().any(is) && (mariadb || !is(&&b"UPDATE"[..]));
-    ENDS.iter().any(is) || writes && !reads() || is(&&b"SHOW"[..]) && tells_diagnostics(text)
+    ENDS.iter().any(is) || writes && !reads() || is(&&b"SHOW"[..]) && is_diagnostics_query(text)
 }
 
-/// SHOW WARNINGS, SHOW ERRORS, or how many there are.
-fn tells_diagnostics(text: &[u8]) -> bool {
+/// SHOW WARNINGS, SHOW ERRORS, or their COUNT(*) forms.
+fn is_diagnostics_query(text: &[u8]) -> bool {
     let at = places(text, b"SHOW").next().unwrap_or_default();
     let second = first_word(&text[at + 4..]);
     [&b"WARNINGS"[..], b"ERRORS", b"COUNT"].iter().any(|word| second.eq_ignore_ascii_case(word))

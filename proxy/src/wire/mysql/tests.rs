@@ -1,4 +1,4 @@
-//! Any split of any reply gives the same end; any bytes give an answer, never a panic.
+//! A reply ends at the same byte however it is split, and no input causes a panic.
 
 use super::{
     capability::DEPRECATE_EOF,
@@ -22,7 +22,7 @@ fn frames(payloads: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Feeds the bytes in pieces; what was passed on, and the tracker.
+/// Feeds the bytes in pieces. Returns what was forwarded, and the tracker.
 fn feed(bytes: &[u8], expect: Expect, capabilities: u32, cuts: &[usize]) -> (usize, bool, Tracker) {
     let mut tracker = Tracker::new(expect, capabilities);
     let (mut passed, mut until) = (0, 0);
@@ -112,7 +112,7 @@ fn payloads_of_16_mib_are_cut_and_followed() {
     for length in
         [packet::MAX_PAYLOAD - 1, packet::MAX_PAYLOAD, packet::MAX_PAYLOAD + 1, 2 * packet::MAX_PAYLOAD]
     {
-        // A continuation that looks like the end of the rows must not be taken for it.
+        // A continuation frame that looks like an EOF must not end the rows.
         let mut row = vec![0xfe; length];
         row[0] = 0xfe;
         let bytes = frames(&[&[1], b"col", &row, OK_EOF]);
@@ -135,7 +135,7 @@ fn outcomes_are_read() {
     update.extend(b"Rows matched: 3  Changed: 1  Warnings: 0");
     assert_eq!(OkPacket::read(&update).unwrap().matched(), Some(3));
     update.insert(7, 40);
-    // The length of this sentence is the ASCII code of a digit, and so is its first number's place.
+    // The length byte of this info string is an ASCII digit, and must not be read as its first number.
     let mut german = vec![0, 1, 0, 2, 0, 0, 0, 53];
     german.extend(format!("{:<53}", "Datensaetze gefunden: 2  Geaendert: 2  Warnungen: 0").into_bytes());
     assert_eq!(OkPacket::read(&german).unwrap().matched(), Some(2));
@@ -172,7 +172,7 @@ fn parameters_become_literals_of_their_type() {
 }
 
 #[test]
-fn first_words_tell_effects() {
+fn effects_follow_from_the_first_keyword() {
     assert_eq!(effect(b"/* x */ select 1;"), Effect::None);
     assert_eq!(effect(b"select 1; set names latin1"), Effect::Everything);
     assert_eq!(effect(b" SET names latin1"), Effect::Settings);

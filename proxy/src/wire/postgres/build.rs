@@ -1,4 +1,4 @@
-//! The messages that we send ourselves.
+//! Encoders for the messages that the proxy sends.
 
 use super::message::Bind;
 
@@ -32,7 +32,6 @@ fn value(out: &mut Vec<u8>, value: Option<&[u8]>) {
     }
 }
 
-/// Parse.
 pub fn parse(out: &mut Vec<u8>, name: &str, sql: &[u8], types: &[u32]) {
     message(out, b'P', |out| {
         text(out, name.as_bytes());
@@ -42,7 +41,6 @@ pub fn parse(out: &mut Vec<u8>, name: &str, sql: &[u8], types: &[u32]) {
     });
 }
 
-/// Bind.
 pub fn bind(out: &mut Vec<u8>, bind: &Bind) {
     message(out, b'B', |out| {
         text(out, &bind.portal);
@@ -62,7 +60,7 @@ pub fn describe(out: &mut Vec<u8>, kind: u8, name: &str) {
     });
 }
 
-/// Execute, for so many rows at most; 0 is all.
+/// Execute, with a row limit. 0 means no limit.
 pub fn execute(out: &mut Vec<u8>, portal: &str, most: u32) {
     message(out, b'E', |out| {
         text(out, portal.as_bytes());
@@ -78,12 +76,10 @@ pub fn close(out: &mut Vec<u8>, kind: u8, name: &str) {
     });
 }
 
-/// Flush.
 pub fn flush(out: &mut Vec<u8>) {
     message(out, b'H', |_| {});
 }
 
-/// Sync.
 pub fn sync(out: &mut Vec<u8>) {
     message(out, b'S', |_| {});
 }
@@ -105,7 +101,6 @@ pub fn ready(out: &mut Vec<u8>, status: u8) {
     message(out, b'Z', |out| out.push(status));
 }
 
-/// PortalSuspended.
 pub fn suspended(out: &mut Vec<u8>) {
     message(out, b's', |_| {});
 }

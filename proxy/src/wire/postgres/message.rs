@@ -1,10 +1,10 @@
-//! Cutting the stream into messages, and reading the few that we must understand. Every length is checked.
+//! Message framing, and decoders for the few messages that the proxy needs. Every length is checked.
 
 use bytes::Bytes;
 
 /// Tag and length before each body.
 pub const HEADER: usize = 5;
-/// No message is longer: the server's own limit.
+/// The server's own message size limit.
 pub const LIMIT: usize = 1 << 30;
 
 /// A whole message.
@@ -12,41 +12,39 @@ pub const LIMIT: usize = 1 << 30;
 pub struct Message {
     /// Its first byte.
     pub tag: u8,
-    /// All of it.
+    /// The whole message, including its header.
     pub frame: Bytes,
 }
 
 impl Message {
-    /// What stands behind the header.
     pub fn body(&self) -> &[u8] {
         &self.frame[HEADER..]
     }
 }
 
-/// Tag and length of the whole message that begins here, once its header is there; an error when that is no length.
+/// The tag and total length of the next message, once its header has arrived. Fails on an invalid length.
 pub fn header(bytes: &[u8]) -> Option<Result<(u8, usize), &'static str>> {
     let head = bytes.first_chunk::<HEADER>()?;
     let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
     if (4..LIMIT).contains(&length) {
         Some(Ok((head[0], length + 1)))
     } else {
-        Some(Err("a message whose length cannot be"))
+        Some(Err("invalid message length"))
     }
 }
 
-/// Reads a body from the front; None when it ends too early.
+/// A bounds-checked body reader. None means that the body is too short.
 #[derive(Debug, Clone, Copy)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// So many bytes.
     pub fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(taken)
     }
 
-    /// Up to a zero, which is stepped over.
+    /// A zero-terminated string. The terminator is consumed.
     pub fn text(&mut self) -> Option<&'a [u8]> {
         let end = self.0.iter().position(|b| *b == 0)?;
         let text = &self.0[..end];
@@ -54,22 +52,19 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// One byte.
     pub fn byte(&mut self) -> Option<u8> {
         self.take(1).map(|b| b[0])
     }
 
-    /// Two bytes.
     pub fn short(&mut self) -> Option<u16> {
         self.take(2).map(|b| u16::from_be_bytes([b[0], b[1]]))
     }
 
-    /// Four bytes.
     pub fn int(&mut self) -> Option<i32> {
         self.take(4).map(|b| i32::from_be_bytes([b[0], b[1], b[2], b[3]]))
     }
 
-    /// A value behind its length; -1 is NULL.
+    /// A length-prefixed value. A length of -1 is NULL.
     pub fn value(&mut self) -> Option<Option<&'a [u8]>> {
         match self.int()? {
             -1 => Some(None),
@@ -78,19 +73,17 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Parse: a text under a name.
+/// A Parse message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parse {
     /// The statement's name; empty for the unnamed one.
     pub name: Vec<u8>,
-    /// The text.
     pub text: Vec<u8>,
     /// Types of its parameters, as far as given; 0 leaves one to the server.
     pub types: Vec<u32>,
 }
 
 impl Parse {
-    /// Reads a body.
     pub fn read(body: &[u8]) -> Option<Self> {
         let mut reader = Reader(body);
         let name = reader.text()?.to_vec();
@@ -101,7 +94,7 @@ impl Parse {
     }
 }
 
-/// Bind: a statement with its values makes a portal.
+/// A Bind message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     /// The portal's name.
@@ -110,14 +103,12 @@ pub struct Bind {
     pub statement: Vec<u8>,
     /// Formats of the parameters: none, one for all, or one each.
     pub formats: Vec<u16>,
-    /// The values.
     pub values: Vec<Option<Vec<u8>>>,
     /// Formats of the results: none, one for all, or one each.
     pub results: Vec<u16>,
 }
 
 impl Bind {
-    /// Reads a body.
     pub fn read(body: &[u8]) -> Option<Self> {
         let mut reader = Reader(body);
         let portal = reader.text()?.to_vec();
@@ -156,14 +147,14 @@ impl Bind {
     }
 }
 
-/// What the server says went wrong.
+/// The fields of an ErrorResponse or NoticeResponse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     /// The SQLSTATE.
     pub state: String,
-    /// The sentence, in the server's language.
+    /// The message, in the server's language.
     pub message: String,
-    /// The function of the server that says it.
+    /// The server function that raised it.
     pub routine: String,
 }
 

@@ -1,4 +1,4 @@
-//! PostgreSQL's protocol, version 3: messages as bytes, and whose turn it is. No I/O.
+//! PostgreSQL's wire protocol, version 3: message codecs and tracking of pending replies. No I/O.
 //!
 //! Source: PostgreSQL's documentation, chapter "Frontend/Backend Protocol".
 

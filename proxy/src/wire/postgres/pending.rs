@@ -1,44 +1,44 @@
-//! What a client has sent and not been answered yet, while messages are only relayed.
+//! Tracks the client messages that await a reply, while a session is only relayed.
 
 use std::collections::VecDeque;
 
-/// Unanswered messages, oldest first. Only those are kept that tell when the conversation is between two statements.
+/// Unanswered messages, oldest first. Only those needed to find statement boundaries are kept.
 #[derive(Debug, Default)]
 pub struct Pending {
     sent: VecDeque<u8>,
-    /// The server takes rows from the client and ignores Sync.
+    /// The server is in COPY FROM mode and ignores Sync.
     copying: bool,
-    /// It has met an error, and passes over everything up to a Sync that was not sent yet.
+    /// After an error, the server discards messages until a Sync that has not been sent yet.
     skipping: bool,
 }
 
 impl Pending {
-    /// Is everything answered?
+    /// Whether every message has been answered.
     pub fn is_empty(&self) -> bool {
         self.sent.is_empty()
     }
 
-    /// Is the client's turn to send rows?
+    /// Whether the client must send COPY data.
     pub fn copying(&self) -> bool {
         self.copying
     }
 
-    /// Is the last message one that ends an implicit local transaction?
+    /// Whether the last message ends an implicit local transaction.
     pub fn ends_with_sync(&self) -> bool {
         self.sent.back().is_some_and(|tag| matches!(tag, b'Q' | b'F' | b'S'))
     }
 
-    /// Does the server pass over what is sent now, up to a Sync?
+    /// Whether the server discards messages until the next Sync.
     pub fn skipping(&self) -> bool {
         self.skipping
     }
 
-    /// Somebody else sends that Sync, and hears the answer.
+    /// The caller sends that Sync and reads its reply.
     pub fn give_up(&mut self) -> bool {
         std::mem::take(&mut self.skipping)
     }
 
-    /// So many Parses and Closes are not answered.
+    /// The number of unanswered Parse and Close messages.
     pub fn naming(&self) -> usize {
         self.sent.iter().filter(|tag| matches!(**tag, b'P' | b'C')).count()
     }
@@ -51,7 +51,7 @@ impl Pending {
             b'S' if self.copying => {}
             b'Q' | b'F' | b'S' | b'P' | b'B' | b'D' | b'E' | b'C' => self.sent.push_back(tag),
             b'c' | b'f' if self.copying => self.copying = false,
-            // Of a COPY that has failed and been answered, the server passes over it.
+            // The server ignores it if the COPY has already failed and been answered.
             b'c' | b'f' if self.sent.is_empty() => {}
             b'c' | b'f' => self.sent.push_back(tag),
             _ => {}
@@ -64,7 +64,7 @@ impl Pending {
             b'1' => self.pop(b'P'),
             b'2' => self.pop(b'B'),
             b'3' => self.pop(b'C'),
-            // Describe of a statement is answered by two messages, of which the second counts.
+            // Describe of a statement gets two replies. The second completes it.
             b'T' | b'n' => self.pop(b'D'),
             b'C' | b'I' | b's' => self.pop(b'E'),
             b'E' => {
@@ -74,14 +74,14 @@ impl Pending {
             b'V' => {}
             b'G' | b'W' => self.copy_in(),
             b'Z' => {
-                // Where it was in no message of the client's, it passes over nothing.
+                // An error outside any client message makes the server discard nothing.
                 self.skipping = false;
                 while let Some(tag) = self.sent.pop_front() {
                     if matches!(tag, b'Q' | b'F' | b'S') {
                         break;
                     }
                 }
-                // The end of rows that came behind an error.
+                // The end of COPY data that was sent after an error.
                 while self.sent.front().is_some_and(|tag| matches!(tag, b'c' | b'f')) {
                     self.sent.pop_front();
                 }
@@ -143,9 +143,9 @@ mod tests {
         pending
     }
 
-    /// What comes behind an error of a COPY is answered by nobody.
+    /// COPY messages sent after its error get no reply.
     #[test]
-    fn the_end_of_rows_that_nobody_wants_is_not_waited_for() {
+    fn copy_done_after_an_error_expects_no_reply() {
         for said in [
             ">Q <G >d <E <Z >c",
             ">Q <G >d <E >c <Z",

@@ -2,23 +2,23 @@
 
 use super::message::Reader;
 
-/// The longest packet a client may begin with: the server's own limit.
+/// The server's own size limit for a startup packet.
 pub const LIMIT: usize = 10_000;
 
-/// What a connection begins with.
+/// The first packet of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum First {
-    /// It asks for TLS.
+    /// SSLRequest.
     Tls,
-    /// It asks for GSSAPI encryption.
+    /// GSSENCRequest.
     Gss,
-    /// It asks to cancel what the session with this number and key is doing.
+    /// CancelRequest, with a process id and secret key.
     Cancel,
-    /// It begins a session.
+    /// StartupMessage.
     Session(Startup),
 }
 
-/// What a session begins with.
+/// The contents of a StartupMessage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Startup {
     /// Names and values, in order.
@@ -37,13 +37,13 @@ impl Startup {
     }
 }
 
-/// A request for TLS, as we send it to a server.
+/// An encoded SSLRequest.
 pub const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
-/// A request to cancel.
+/// The code of a CancelRequest.
 const CANCEL: i32 = 80_877_102;
 
-/// The request to cancel what the session of this number and key runs.
+/// Encodes a CancelRequest.
 pub fn cancel_request(key: &[u8]) -> Vec<u8> {
     let mut packet = Vec::with_capacity(8 + key.len());
     packet.extend((8 + key.len() as u32).to_be_bytes());
@@ -76,7 +76,8 @@ pub fn read(packet: &[u8]) -> Option<First> {
     }
 }
 
-/// AuthenticationSASL without the mechanisms that bind to a TLS channel: ours is not the server's.
+/// AuthenticationSASL without the channel binding mechanisms, because the client's TLS channel is not the
+/// server's.
 pub fn without_channel_binding(body: &[u8]) -> Option<Vec<u8>> {
     let mut reader = Reader(body);
     if reader.int()? != 10 {
@@ -95,8 +96,8 @@ pub fn without_channel_binding(body: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Does the client's first SASL answer say that it could bind to the channel but sees no offer? A server on TLS takes
-/// that for an attack.
+/// Whether the client's first SASL message says that it supports channel binding but was not offered it. A
+/// server on TLS treats that as a downgrade attack.
 pub fn misses_channel_binding(body: &[u8]) -> bool {
     let mut reader = Reader(body);
     let scram = reader.text().is_some_and(|m| m.starts_with(b"SCRAM-"));

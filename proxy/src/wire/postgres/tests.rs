@@ -1,4 +1,4 @@
-//! Reading is total; what we build is read back.
+//! Decoding never panics, and built messages round-trip.
 
 use super::{
     build,
@@ -22,7 +22,7 @@ fn errors_can_be_read_back() {
 }
 
 #[test]
-fn lengths_that_cannot_be_are_errors() {
+fn invalid_lengths_are_errors() {
     assert_eq!(header(b"Q\0\0\0"), None);
     assert!(header(b"Q\0\0\0\x03").is_some_and(|h| h.is_err()));
     assert!(header(b"Q\xff\xff\xff\xff").is_some_and(|h| h.is_err()));
@@ -41,8 +41,7 @@ fn startup_packets() {
     assert!(!misses_channel_binding(b"SCRAM-SHA-256\0\0\0\0\x05n,,n="));
 }
 
-/// `client` and `server` in the order in which the proxy sees them: upper case names of the client's messages stand
-/// behind `>`, the server's behind `<`.
+/// Replays messages in the order in which the proxy sees them. `>` marks the client's and `<` the server's.
 fn pending(script: &str) -> Pending {
     let mut pending = Pending::default();
     for word in script.split_whitespace() {
@@ -60,7 +59,7 @@ fn everything_is_answered_in_the_end() {
         ">P >B >D >E >S <1 <2 <T <D <C <Z",
         ">P >B >E >P >B >E >S <1 <2 <E <Z",
         ">P >D >S <1 <t <n <Z",
-        // COPY FROM: simple; extended with the Sync before, between and behind the rows.
+        // COPY FROM: simple, and extended with the Sync before, between and after the rows.
         ">Q <G >d >c <C <Z",
         ">Q >d >c <G <C <Z",
         ">P >B >E >S <1 <2 <G >d >c >S <C <Z",
@@ -106,7 +105,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_built_is_read_back(
+    fn built_messages_round_trip(
         portal in "[a-z]{0,5}", statement in "[a-z]{0,5}", formats in prop::collection::vec(0..2_u16, 0..3),
         values in prop::collection::vec(prop::option::of(prop::collection::vec(any::<u8>(), 0..9)), 0..4),
         types in prop::collection::vec(any::<u32>(), 0..4),

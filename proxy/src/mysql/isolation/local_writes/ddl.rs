@@ -73,7 +73,7 @@ impl Session {
         };
         let diagnostics = Diagnostics::keep(&mut self.server, rows, warned).await?;
         self.unlock_tables(lock).await?;
-        self.frontend.mysql.catalogue.forget();
+        self.frontend.mysql.catalog.forget();
         self.diagnostics.saved = Some(diagnostics.outside(self.server.capabilities & DEPRECATE_EOF != 0));
         self.send_reply(&payload).await
     }

@@ -99,7 +99,7 @@ impl Session {
         if let Some(fence) = fence {
             if relayed.is_err() {
                 // The statement keeps running without its client.
-                self.server.packets.outlast().await;
+                self.server.packets.close_and_wait().await;
             }
             fence.lift().await;
         }

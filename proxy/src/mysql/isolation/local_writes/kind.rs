@@ -3,7 +3,7 @@
 use crate::{
     mysql::multi_statement::{ROUTINES, may_be_multi_statement},
     wire::{
-        mysql::scan::{behind_comments, first_word},
+        mysql::scan::{first_word, skip_comments},
         text::mentions,
     },
 };
@@ -153,7 +153,7 @@ pub fn look(text: &[u8], open: bool) -> Inspection {
     let replaces =
         |w: &[u8]| [&b"OR"[..], b"UNIQUE", b"TRIGGER"].iter().any(|word| w.eq_ignore_ascii_case(word));
     let may_replace = word.eq_ignore_ascii_case(b"CREATE")
-        && behind_comments(text)
+        && skip_comments(text)
             .split(u8::is_ascii_whitespace)
             .filter(|w| !w.is_empty())
             .take(DEFINER)

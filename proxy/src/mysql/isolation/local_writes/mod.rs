@@ -86,7 +86,7 @@ impl Session {
         }
         self.note_prepared(text).await?;
         let look = match look {
-            Inspection::None if kind::is_read(text) && self.frontend.mysql.catalogue.had_writing_views() => {
+            Inspection::None if kind::is_read(text) && self.frontend.mysql.catalog.had_writing_views() => {
                 Inspection::Calls
             }
             look => look,
@@ -225,7 +225,7 @@ impl Session {
             return self.run_reaching(Reach::Everything, None, &Bytes::new(), command).await.map(|()| None);
         };
         let open = !self.local_writes.is_clear() || self.state.tables_locked;
-        let by_view = kind::is_read(&text) && self.frontend.mysql.catalogue.had_writing_views();
+        let by_view = kind::is_read(&text) && self.frontend.mysql.catalog.had_writing_views();
         if kind::look(&text, open) == Inspection::None && !locking_reads::may_lock(&text) && !by_view {
             self.statements.note_types(&command.payload, attributes);
             return Ok(Some(command));
@@ -289,7 +289,7 @@ impl Session {
         let mode = self.mode_of(text).await?;
         let Some(names) = names_in(text, mode) else { return Ok(SideEffect::Writes) };
         let by_view = names.called.is_empty();
-        if by_view && (names.all.is_empty() || !self.frontend.mysql.catalogue.had_writing_views()) {
+        if by_view && (names.all.is_empty() || !self.frontend.mysql.catalog.had_writing_views()) {
             return Ok(SideEffect::Nothing);
         }
         // Reads continue while the service account is disconnected. Without a call, only a view could hide a
@@ -332,7 +332,7 @@ impl Session {
         };
         let done = relayed.outcome.error.is_none();
         if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
-            self.frontend.mysql.catalogue.forget();
+            self.frontend.mysql.catalog.forget();
         }
         self.state.last_relayed = done;
         Ok(done)

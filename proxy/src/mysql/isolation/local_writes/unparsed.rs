@@ -303,7 +303,7 @@ impl Session {
             return Reach::Everything;
         }
         let reads = executes && kind::only_reads(text, settings.mode) && !may_lock(text);
-        if reads && !self.frontend.mysql.catalogue.had_writing_views() {
+        if reads && !self.frontend.mysql.catalog.had_writing_views() {
             return Reach::only([].into());
         }
         let names = names_in(text, settings.mode);
