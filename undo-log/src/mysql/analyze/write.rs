@@ -367,16 +367,12 @@ impl Reader<'_> {
 
     fn end_of_insert(&self, write: &mut Write) -> Result<(), Unsupported> {
         write.returning = self.is("RETURNING");
+        let has = |word| self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, word));
         match self.at == self.tokens.len() || write.returning {
             // A subquery there could lock rows and return them.
-            true if self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, "SELECT")) => {
-                Err(Unsupported::new("INSERT … RETURNING of a subquery"))
-            }
+            true if has("SELECT") => Err(Unsupported::new("INSERT … RETURNING of a subquery")),
             true => Ok(()),
-            false
-                if self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, "DUPLICATE"))
-                    || self.is("ON") =>
-            {
+            false if self.is("ON") || has("DUPLICATE") => {
                 Err(Unsupported::new("INSERT … ON DUPLICATE KEY UPDATE"))
             }
             false => Err(Unsupported::new(format!(
