@@ -193,9 +193,15 @@ async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
         fixture.forwarder.redirect(new.port());
         fixture.seen(&before).await;
         let refused = sql::error_of(&app, "COMMIT").await;
-        assert!(!refused.0.is_empty() && refused.1.contains("not the primary"), "{kind:?}: {refused:?}");
+        assert!(
+            !refused.0.is_empty() && refused.1.contains("no longer the primary"),
+            "{kind:?}: {refused:?}"
+        );
         let refused = sql::error_of(&late, "SELECT atone_begin()").await;
-        assert!(!refused.0.is_empty() && refused.1.contains("not the primary"), "{kind:?}: {refused:?}");
+        assert!(
+            !refused.0.is_empty() && refused.1.contains("no longer the primary"),
+            "{kind:?}: {refused:?}"
+        );
         assert_eq!(sql::rollback(&other).await.unwrap(), "rolled_back");
         assert_eq!(numbers(&fixture.old).await, [10, 20], "{kind:?}");
         assert_eq!((numbers(&new).await, numbers(&fixture.other).await), (vec![10, 20], vec![10, 20]));

@@ -125,7 +125,7 @@ async fn a_write_behind_a_change_of_its_table() {
             });
             altered.unwrap();
             // Then all of it is rolled back.
-            let changed = |error: &mysql_async::Error| error.to_string().contains("was changed meanwhile");
+            let changed = |error: &mysql_async::Error| error.to_string().contains("was altered concurrently");
             assert!(written.as_ref().err().is_none_or(changed), "{kind:?}: {written:?}");
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}: {write}");
         }
