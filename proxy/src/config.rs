@@ -328,7 +328,7 @@ mod tests {
             (&format!("listn=1\n{GOOD}"), "listn"),
             (&format!("{GOOD}local_writes='maybe'\n"), "local_writes"),
             (&format!("lock_wait_timeout_ms=5000\n{GOOD}"), "lock_wait_timeout_ms"),
-            (&format!("{GOOD}tenant='a b'\n"), "database 'a': tenant: 'a b' is no name"),
+            (&format!("{GOOD}tenant='a b'\n"), "database 'a': tenant: invalid tenant name 'a b'"),
             (
                 &GOOD.replace("listen=", "password_file='/nowhere'\nlisten=").replace(":p@", "@"),
                 "password_file /nowhere",
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_in_the_file_is_told_without_its_values() {
+    fn file_errors_do_not_print_values() {
         for (text, told) in [
             ("http = 5\n", "line 1, http: invalid type"),
             ("[[database]]\nurl = 'mysql://u:secret@h'\nlisten = 'secret'\n", "line 3, listen: "),

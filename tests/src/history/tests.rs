@@ -79,7 +79,7 @@ fn g0_dirty_write() {
     let history = "a committed: append x 1, append y 2\nb committed: append x 3, append y 4\nend: read x [1 3], read y [4 2]";
     assert_eq!(kinds(history), [Kind::G0]);
     let reported =
-        "b appended 3 to x right behind a (ww),\n  then a appended 2 to y right behind b (ww): a cycle";
+        "b appended 3 to x directly after a (ww),\n  then a appended 2 to y directly after b (ww): a cycle";
     assert_eq!(descriptions(history), [reported]);
     assert_eq!(
         found(history)[0].who,
