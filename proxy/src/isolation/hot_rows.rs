@@ -156,7 +156,7 @@ mod tests {
     }
 
     fn fill_to_threshold(all: &Arc<HotRowQueues>) -> Vec<Turn> {
-        (0..HOT_THRESHOLD).map(|_| all.join(1).unwrap_or_else(|_| panic!("no crowd yet"))).collect()
+        (0..HOT_THRESHOLD).map(|_| all.join(1).unwrap_or_else(|_| panic!("the row is not hot yet"))).collect()
     }
 
     #[tokio::test]
@@ -177,7 +177,7 @@ mod tests {
         drop(waiting.remove(1));
         let last = called(waiting[1].as_mut()).expect("the next is called");
         drop((admitted, last));
-        assert!(all.rows().is_empty(), "nothing is kept of a crowd that is gone");
+        assert!(all.rows().is_empty(), "an empty queue is removed");
     }
 
     #[tokio::test]
@@ -185,7 +185,7 @@ mod tests {
         let all = Arc::new(HotRowQueues::default());
         let admitted = fill_to_threshold(&all);
         // The queue has stalled.
-        all.rows().get_mut(&1).expect("the crowd").called = Instant::now().checked_sub(STALL_TIMEOUT);
+        all.rows().get_mut(&1).expect("the queue").called = Instant::now().checked_sub(STALL_TIMEOUT);
         drop(all.turn(1).await);
         assert!(called(pin!(all.turn(1))).is_none(), "the next waits as long again");
         drop(admitted);

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_reached_is_never_taken_back_and_outlives_a_restart() {
+    fn progress_is_monotonic_and_survives_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let reached = Acknowledged::load(directory.path());
         assert!(reached.learn(&BTreeMap::from([(1, 10), (2, 7)])));

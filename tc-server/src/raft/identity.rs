@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_read_and_anything_else_is_refused() {
+    fn stored_data_round_trips_and_other_data_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(Identity::load(directory.path()).unwrap(), None);
         let identity = Identity { cluster: ClusterId(0xabc), node: 3, founder: false, removed: false };

@@ -267,7 +267,7 @@ async fn nodes_come_and_go_and_one_from_a_backup_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_decided_and_with_it_all_goes_on() {
+async fn decisions_need_a_quorum_and_resume_with_one() {
     let mut nodes = Nodes::begin(3);
     let proxy = Proxy::among(&nodes.grpc, &["orders"], "p1", None);
     let xid = begin(&proxy.client).await;

@@ -60,7 +60,7 @@ async fn waiters_are_granted_in_order_of_arrival() {
 }
 
 #[tokio::test]
-async fn a_rollback_decision_fails_all_who_wait_for_its_keys_and_all_who_come() {
+async fn a_rollback_decision_fails_current_and_new_waiters() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     // No proxy runs the undo here, so the keys stay locked.

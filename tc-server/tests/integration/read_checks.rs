@@ -71,7 +71,7 @@ fn conflict(checked: Checked) -> (LockKey, Xid, TxStatus, Vec<String>) {
 }
 
 #[tokio::test]
-async fn without_writers_a_read_is_given_once_a_mark_is_known_and_after_a_restart_read_again() {
+async fn a_read_passes_with_a_known_mark_and_repeats_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).client;
@@ -115,7 +115,7 @@ async fn a_read_waits_for_current_writers_but_not_later_ones() {
 }
 
 #[tokio::test]
-async fn what_is_undone_while_a_reader_waits_or_was_undone_just_before_is_read_again() {
+async fn a_read_repeats_after_a_concurrent_or_recent_undo() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;
@@ -139,7 +139,7 @@ async fn what_is_undone_while_a_reader_waits_or_was_undone_just_before_is_read_a
 }
 
 #[tokio::test]
-async fn what_was_seen_between_two_branches_of_a_commit_is_read_again() {
+async fn a_read_between_two_branches_of_a_commit_repeats() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = proxy(&running).answering(done).0;

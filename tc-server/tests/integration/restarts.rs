@@ -123,7 +123,7 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
 
 /// This detects a backup that lacks only the last decision. Raft's own applied index lags slightly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn an_answer_tells_that_the_log_has_come_as_far_as_its_entry() {
+async fn a_reply_carries_the_log_position_of_its_entry() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let proxy = Proxy::new(&running.grpc.to_string(), &[], "");

@@ -213,7 +213,7 @@ async fn a_token_allows_what_its_role_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_and_https_are_told_apart_in_words() {
+async fn a_wrong_url_scheme_gets_a_clear_error() {
     let place = Place::new();
     let running = place.coordinator().await;
     let port = running.http.port();
@@ -238,7 +238,7 @@ async fn http_and_https_are_told_apart_in_words() {
 }
 
 #[test]
-fn help_tells_no_token() {
+fn help_prints_no_token() {
     for arguments in [&["--help"][..], &["tx", "list", "--help"], &["token", "create", "--help"]] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_atone"));
         let output = command.args(arguments).env("ATONE_TOKEN", "atone_0123456789").output().unwrap();

@@ -242,7 +242,7 @@ fn a_key_of_two_branches_is_freed_with_the_second() {
 }
 
 #[test]
-fn a_shared_key_is_held_by_many_and_by_nobody_alone() {
+fn a_shared_key_has_many_holders_and_no_exclusive_one() {
     let mut state = State::default();
     (1..=3).for_each(|n| begin(&mut state, n));
     let ask = |state: &mut State, n: u64, branch: u64, keys: &[u8], shared: &[u8]| {

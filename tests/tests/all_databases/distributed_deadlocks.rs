@@ -1,5 +1,6 @@
-//! Circles of waits with every part in a database: two global transactions, each with a row of one database that the other
-//! wants in another. No database sees them, and nobody waits at the coordinator. One proxy serves all sessions, or two do.
+//! Deadlocks across databases: each of two global transactions holds a row in one database that the other
+//! needs. No single database sees the cycle, and no session waits at the coordinator. The sessions use one
+//! proxy or two.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
@@ -15,7 +16,7 @@ const KINDS: [Kind; 4] = [Kind::MySql, Kind::Maria, Kind::Pg15, Kind::Pg18];
 /// The tests share a table.
 static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
-/// An error's number or SQLSTATE, and its sentence.
+/// An error code or SQLSTATE, and the message.
 type Failed = (String, String);
 
 /// A session of either dialect.
@@ -33,7 +34,7 @@ impl Session {
         Self::MySql(Box::new(sql::connect(port, user, schema).await.unwrap()))
     }
 
-    /// The values of the first column, with commas between.
+    /// The values of the first column, separated by commas.
     async fn run(&mut self, text: &str) -> Result<String, Failed> {
         match self {
             Self::MySql(conn) => {
@@ -67,7 +68,7 @@ impl Session {
         }
     }
 
-    /// Cancels what the connection runs, as a client does.
+    /// Cancels the connection's running statement, as a client does.
     async fn cancel(&mut self, port: u16) -> Cancel {
         if let Self::Postgres(client) = self {
             return Cancel::Postgres(client.cancel_token());
@@ -76,7 +77,7 @@ impl Session {
         Cancel::MySql(Self::open(Kind::MySql, port, APP).await, id)
     }
 
-    /// The session is as good as new, and nothing that was meant for another statement hits it.
+    /// Asserts that the session is usable and that no stale cancel request interrupts it.
     async fn is_usable(&mut self) {
         for _ in 0..3 {
             assert_eq!(self.run("SELECT 5").await, Ok("5".to_owned()));
@@ -95,7 +96,7 @@ enum Cancel {
 impl Cancel {
     async fn send(self) {
         match self {
-            // Nobody may be there any more.
+            // The session may already be gone.
             Self::MySql(mut other, id) => drop(other.run(&format!("KILL QUERY {id}")).await),
             Self::Postgres(token) => token.cancel_query(tokio_postgres::NoTls).await.unwrap(),
         }
@@ -147,12 +148,12 @@ impl Fixture {
     }
 }
 
-/// Two global transactions. The first has row 1 of the first database, the second row 2 of the second; and each has written row
-/// 3 or 4 where it will wait.
+/// Two global transactions. The first holds row 1 of the first database, the second row 2 of the second. Each
+/// has also written row 3 or 4 in the database where it will wait.
 struct Facing {
     kinds: [Kind; 2],
     xids: [String; 2],
-    /// Of each transaction, its session with the row, and the one that is to wait.
+    /// Per transaction: the session that holds the row, and the session that will wait.
     first: [Session; 2],
     second: [Session; 2],
 }
@@ -161,7 +162,7 @@ const WANTS_1: &str = "UPDATE t SET v = v + 10 WHERE id = 1";
 const WANTS_2: &str = "UPDATE t SET v = v + 10 WHERE id = 2";
 
 impl Facing {
-    /// `proxies` serve the sessions of the first, and of the second.
+    /// `proxies` serve the sessions of the first and the second transaction.
     async fn new(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alone: bool) -> Self {
         for kind in kinds {
             let mut dba = fixture.direct(kind, SERVICE).await;
@@ -185,7 +186,7 @@ impl Facing {
             let xid = sessions[0].run("SELECT atone_begin()").await.unwrap();
             sessions[1].all(&[&format!("SELECT atone_join('{xid}')")]).await;
             xids.push(xid);
-            // Of two that begin in one millisecond nobody knows which is the younger.
+            // The order of two transactions that begin in the same millisecond is undefined.
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
         first[0].all(&["BEGIN", WANTS_1]).await;
@@ -197,7 +198,8 @@ impl Facing {
         Self { kinds, xids: xids.try_into().unwrap(), first, second }
     }
 
-    /// Both want what the other has; the second's error and how long it took, and the rest of the first.
+    /// Each requests the other's row. Returns the second's error, its duration, and the first's pending
+    /// statement.
     async fn meet(
         mut self,
         alone: bool,
@@ -235,7 +237,7 @@ async fn values(fixture: &Fixture, kind: Kind) -> String {
     dba.run("SELECT v FROM t ORDER BY id").await.unwrap()
 }
 
-/// Of a circle the younger is told, and all it did is undone; the elder goes on.
+/// The younger transaction is the deadlock victim and is rolled back. The older one continues.
 async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alone: bool) {
     let place = format!("{kinds:?} through {proxies:?}, alone {alone}");
     let facing = Facing::new(fixture, kinds, proxies, alone).await;
@@ -244,10 +246,10 @@ async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alon
     println!("{place}: {took:?}");
     let (code, message) = answer.expect_err(&place);
     assert!(is_deadlock(first, &code), "{place}: {code} {message}");
-    let circle = format!("deadlock: {0} waits for {1} waits for {0};", xids[1], xids[0]);
-    assert!(message.contains(&circle), "{place}: {message}");
+    let cycle = format!("deadlock: {0} waits for {1} waits for {0};", xids[1], xids[0]);
+    assert!(message.contains(&cycle), "{place}: {message}");
     if !alone {
-        // It is over until the client ends it.
+        // The transaction stays aborted until the client ends it.
         let (code, message) = other.run("UPDATE t SET v = 0 WHERE id = 4").await.expect_err(&place);
         assert!(["1213", "25P02"].contains(&code.as_str()), "{place}: {code} {message}");
         other.all(&["ROLLBACK"]).await;
@@ -262,7 +264,7 @@ async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alon
     .await;
     assert_eq!(status, "rolled_back");
     waits.await.unwrap().unwrap_or_else(|error| panic!("{place}: {error:?}"));
-    // The database's own row 3 belongs to the first where it waited.
+    // Row 3 of the database in which it waited belongs to the first transaction.
     let third = if alone { "3" } else { "30" };
     assert_eq!(values(fixture, first).await, "11,2,3,4,9", "{place}");
     assert_eq!(values(fixture, second).await, format!("1,12,{third},4,9"), "{place}");
@@ -276,7 +278,7 @@ const ONE_EACH: [usize; 4] = [0, 0, 1, 1];
 const CROSSED: [usize; 4] = [0, 1, 0, 1];
 
 #[tokio::test]
-async fn the_younger_of_two_that_wait_in_two_databases_yields() {
+async fn the_younger_transaction_is_the_victim_of_a_cross_database_deadlock() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
     for (kinds, proxies, alone) in [
@@ -295,9 +297,10 @@ async fn the_younger_of_two_that_wait_in_two_databases_yields() {
     }
 }
 
-/// Between the two stands a session in no global transaction, which waits for the elder's row and has one that the younger wants.
+/// The cycle includes a session outside any global transaction. It waits for the older transaction's row and
+/// holds a row that the younger one needs.
 #[tokio::test]
-async fn a_session_in_no_global_transaction_may_stand_between_them() {
+async fn a_cycle_through_a_local_transaction_is_detected() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
     for kinds in [[Kind::MySql, Kind::Pg15], [Kind::Maria, Kind::Pg18], [Kind::Pg18, Kind::MySql]] {
@@ -329,9 +332,10 @@ async fn a_session_in_no_global_transaction_may_stand_between_them() {
     }
 }
 
-/// A client cancels the very statement that is about to yield: it is told the one or the other, and nothing later is hit.
+/// A client cancels the statement that is being chosen as victim. It gets either error, and no later
+/// statement is interrupted.
 #[tokio::test]
-async fn a_client_that_cancels_at_the_same_time_hits_nothing_else() {
+async fn a_concurrent_cancel_interrupts_no_later_statement() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
     let mut reported = Vec::new();
@@ -361,9 +365,10 @@ async fn a_client_that_cancels_at_the_same_time_hits_nothing_else() {
     println!("{reported:?}");
 }
 
-/// What the statement waits for ends when it is about to yield: it runs or it yields, and nothing later is hit.
+/// The lock is released while the statement is being chosen as victim. It succeeds or fails, and no later
+/// statement is interrupted.
 #[tokio::test]
-async fn a_statement_that_may_go_on_at_the_same_time_runs_or_yields() {
+async fn a_victim_whose_lock_is_released_succeeds_or_fails_cleanly() {
     let _exclusive = EXCLUSIVE.lock().await;
     let fixture = Fixture::shared().await;
     let mut reported = Vec::new();

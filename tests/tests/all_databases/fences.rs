@@ -1,6 +1,7 @@
-//! What commits by itself outside global transactions writes no row that one of them holds, or comes to hold while it runs.
+//! A self-committing statement outside a global transaction never writes a row that is globally locked, even
+//! if the lock is taken while it runs.
 //!
-//! On servers of its own: some of these keep global transactions out of a whole database.
+//! Uses dedicated servers, because some fences cover a whole database.
 
 use atone_tests::mysql::{self, raw::Capabilities};
 use atone_tests::postgres::{Raw, message, script::play};
@@ -11,7 +12,7 @@ use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::{ServerError, Session};
 use atone_tests::wait;
 
-/// Name and body. `slow` stands still while somebody has locked the row of `gate`.
+/// Name and body. `slow` blocks while the row of `gate` is locked.
 const PROCEDURES: [(&str, &str); 6] = [
     ("commits", "UPDATE t SET v = v + 1 WHERE id = 1; COMMIT;"),
     ("calls", "CALL commits();"),
@@ -40,7 +41,7 @@ struct Place {
 }
 
 impl Place {
-    /// With the same in two schemas.
+    /// Creates the same objects in two schemas.
     async fn new(kind: Kind) -> Self {
         let database = Database::lease(kind).unwrap();
         let postgres = kind.is_postgres();
@@ -78,7 +79,8 @@ impl Place {
         self.direct().await.query("SELECT v FROM t").await.unwrap().concat().concat()
     }
 
-    /// The holder of the fence around `t`, once it is another than this; empty: none.
+    /// Waits until the holder of the fence on `t` differs from this one, and returns it. Empty means no
+    /// fence.
     async fn fence_but(&self, before: &str) -> String {
         wait::until("the fence is another's", async || {
             let locks = self.coordinator.api().locks("table=shop.t").map_err(|error| error.to_string())?;
@@ -93,7 +95,7 @@ impl Place {
         let mut holder = self.app("SELECT atone_begin('holder', 600000) | UPDATE t SET v = 5").await;
         let own: &[&str] = match self.postgres {
             true => &[
-                // Nobody can read what it does.
+                // The proxy cannot analyze its body.
                 "CALL compiled()",
                 "DO $$BEGIN CALL compiled(); END$$",
                 "DO $$BEGIN UPDATE t SET v = 0; COMMIT; END$$",
@@ -127,7 +129,7 @@ impl Place {
         let mut app = self.app("CALL elsewhere()").await;
         says(app.execute("CALL commits()").await, "is locked by global transaction");
         if self.postgres {
-            // What stands before it in a pipeline would be committed with it.
+            // It would also commit the statements before it in a pipeline.
             let options = [("options", "-c search_path=shop")];
             let connect = async || Raw::connect(self.proxy.port(self.kind), APP, SHOP, &options).await;
             let script = "P - UPDATE t SET v = 0\nB - -\nE -\nP - CALL elsewhere()\nB - -\nE -\nS";
@@ -149,7 +151,8 @@ impl Place {
         assert_eq!(self.value().await, "12");
     }
 
-    /// MariaDB prepares all of an expression. What is no statement at all leaves the name to what had it before.
+    /// MariaDB can prepare from any expression. If the text is not a statement, the name keeps its previous
+    /// meaning.
     async fn what_is_prepared_is_not_mistaken(&self) {
         for (mode, second) in
             [("", "'UPDATE ' 't SET v = 0'"), ("", "'SELECT 1' and so on"), ("ANSI_QUOTES", "\"SELECT 1\"")]
@@ -163,7 +166,7 @@ impl Place {
         }
     }
 
-    /// What is too large to be looked at in passing, or is no text at all. Each adds one.
+    /// Statements that are too large to parse while relaying, or are not valid text. Each adds one.
     async fn unusual_commands(&self) -> Vec<String> {
         let (port, mut reported) = (self.proxy.port(self.kind), Vec::new());
         if self.postgres {
@@ -171,7 +174,7 @@ impl Place {
             let oid: u32 = raw.one("SELECT 'adds'::regproc::oid").await.unwrap().parse().unwrap();
             let call = message::message(b'F', &[&oid.to_be_bytes()[..], &[0; 6]].concat());
             let large = format!("UPDATE t SET v = v + 1 -- {}\0", "x".repeat(64 << 20));
-            // The large one takes long, and is the same to all versions.
+            // The large statement is slow and behaves the same on all versions.
             let large = (self.kind == Kind::Pg15).then(|| message::message(b'Q', large.as_bytes()));
             for command in [call].into_iter().chain(large) {
                 raw.send(&command).await.unwrap();
@@ -212,7 +215,7 @@ impl Place {
         assert_eq!(self.value().await, reported.len().to_string(), "{reported:?}");
     }
 
-    /// Also when the coordinator dies meanwhile, and the fence is renewed.
+    /// This also holds if the coordinator crashes and the fence is renewed.
     async fn nobody_comes_to_hold_a_row_meanwhile(&mut self) {
         let (mut gate, mut app) = (self.direct().await, self.app("UPDATE t SET v = 20").await);
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
@@ -224,7 +227,7 @@ impl Place {
         let mut global = self.app("SELECT atone_begin() | UPDATE other SET v = 7").await;
         says(run(&mut global, "UPDATE t SET v = 5").await, "while a procedure or DDL runs");
         self.app("UPDATE t SET v = 30").await;
-        // It waits at the fence with a row that the procedure wants.
+        // It waits at the fence while it holds a row that the procedure needs.
         let patient =
             if self.postgres { "SET atone.lock_wait = 3000" } else { "SET @atone_lock_wait_ms = 3000" };
         run(&mut global, &format!("{patient} | BEGIN | UPDATE t SET v = 5")).await.unwrap();
@@ -241,7 +244,7 @@ impl Place {
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
         let call = tokio::spawn(async move {
             let reported = run(&mut app, "CALL slow()").await;
-            // Answered when the fence is gone, which is not to be taken for the next one.
+            // The reply comes when the fence is released. Do not confuse that fence with the next one.
             app.query("SELECT 1").await.unwrap();
             reported
         });
@@ -249,14 +252,14 @@ impl Place {
         self.coordinator.api().rollback(&holder).unwrap();
         says(call.await.unwrap(), if self.postgres { "canceling statement" } else { "interrupted" });
         if self.postgres {
-            // And a fence with its statement.
+            // A fence also ends with its statement.
             let mut failed = self.app("BEGIN").await;
             failed.query("ALTER SCHEMA shop RENAME TO shop_two").await.unwrap_err();
             self.app("SELECT atone_begin() | UPDATE t SET v = 5 | SELECT atone_rollback()").await;
         }
     }
 
-    /// PostgreSQL goes on with the statement.
+    /// PostgreSQL continues to run the statement.
     async fn a_fence_stands_without_its_client(&self) {
         let (mut gate, port) = (self.direct().await, self.proxy.port(self.kind));
         run(&mut gate, "BEGIN | UPDATE gate SET v = 0").await.unwrap();
@@ -284,7 +287,7 @@ impl Place {
     }
 }
 
-/// Statements between bars, up to the first that fails.
+/// Runs statements separated by `|`, up to the first error.
 async fn run(session: &mut Session, script: &str) -> Result<(), ServerError> {
     for statement in script.split(" | ") {
         session.query(statement).await?;

@@ -1,6 +1,7 @@
-//! What looks like a plain read, and writes or locks rows all the same, respects global locks as if it had said so.
+//! A statement that looks like a plain read but writes or locks rows respects global locks.
 //!
-//! On servers of its own: such names count in all schemas, and it matters which view is the first.
+//! Uses dedicated servers: routine and view names apply across schemas, and the order of view creation
+//! matters.
 
 use atone_tests::mysql::raw as mysql;
 use atone_tests::postgres::{Raw, message, script::play};
@@ -13,8 +14,8 @@ use atone_tests::wait;
 
 const LOCKED: &str = "is locked by global transaction";
 
-/// `bump` writes the row of `t` that it is given.
-const DISGUISES: &str = "CREATE FUNCTION bump(int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = $1 RETURNING 1';
+/// `bump` updates the given row of `t`.
+const SIDE_EFFECTS: &str = "CREATE FUNCTION bump(int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = $1 RETURNING 1';
     CREATE TABLE one (id int PRIMARY KEY, v int); INSERT INTO one VALUES (1, 1), (2, 1);
     CREATE VIEW sly1 AS SELECT bump(1); CREATE VIEW sly2 AS SELECT bump(2);
     CREATE VIEW \"Above 1\" AS TABLE sly1; CREATE VIEW \"Above 2\" AS TABLE sly2;
@@ -49,7 +50,7 @@ const WRITES: [&str; 19] = [
     "Q CREATE CAST (one AS int) WITH FUNCTION bumped\nQ SELECT one::int FROM one WHERE id = #\nQ DROP CAST (one AS int)",
 ];
 
-/// Routines, and statements that lock row 1 by them or beside them.
+/// Routines, and statements that lock row 1 through or alongside them.
 const POSTGRES_LOCKS: (&str, &[&str]) = (
     "CREATE FUNCTION price() RETURNS int LANGUAGE sql AS 'SELECT v FROM t WHERE id = 1 FOR SHARE'
     CREATE FUNCTION cost() RETURNS int RETURN (SELECT v FROM t WHERE id = 1 FOR UPDATE)
@@ -84,7 +85,7 @@ struct Place {
 }
 
 impl Place {
-    /// And a global transaction that has made 5 of the 10 in row 1.
+    /// Also starts a global transaction that has changed row 1 from 10 to 5.
     async fn new(kind: Kind) -> (Self, Session) {
         let database = Database::lease(kind).unwrap();
         let (home, owner) = if kind.is_postgres() { ("public", "AUTHORIZATION app") } else { ("mysql", "") };
@@ -119,7 +120,7 @@ impl Place {
         Raw::connect(port, APP, SHOP, &[("options", "-c search_path=shop -c atone.lock_wait=0")]).await
     }
 
-    /// The proxy hears of what was made past it, though nobody does anything but read.
+    /// The proxy notices objects that were created without it, even if its clients only read.
     async fn comes_to_wait(&self, read: &str) -> Session {
         let mut app = self.app().await;
         let refused =
@@ -142,7 +143,7 @@ impl Place {
             app.query("ROLLBACK").await.unwrap();
         }
         self.routines_that_lock(&mut holder).await;
-        // Which rows it locks cannot be told.
+        // The locked rows cannot be determined.
         let (_, refused) = holder.query(read).await.unwrap_err();
         assert!(refused.contains("locks rows"), "{refused}");
         assert_eq!(holder.query("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]]);
@@ -150,7 +151,7 @@ impl Place {
         self.routines_give_what_is_free().await;
     }
 
-    /// No row of theirs comes before the error, nor does that wait for the COMMIT.
+    /// No row is sent before the error, and the error is not deferred to COMMIT.
     async fn routines_that_lock(&self, holder: &mut Session) {
         let postgres = self.kind.is_postgres();
         let (routines, reads) = if postgres { POSTGRES_LOCKS } else { MYSQL_LOCKS };
@@ -192,13 +193,13 @@ impl Place {
             }
             holder.query("BEGIN").await.unwrap();
             let inside = holder.query(read).await;
-            // What it locks it writes, and so holds.
+            // It writes the rows that it locks, so it holds their global locks.
             assert_eq!(inside.is_ok(), read.contains("takes"), "{read}: {inside:?}");
             holder.query("ROLLBACK").await.unwrap();
         }
     }
 
-    /// The same when nobody holds a row.
+    /// The same statements when no row is locked.
     async fn routines_give_what_is_free(&self) {
         let (_, reads) = if self.kind.is_postgres() { POSTGRES_LOCKS } else { MYSQL_LOCKS };
         let mut app = self.app().await;
@@ -215,7 +216,7 @@ impl Place {
 
     async fn reads_that_write(&self) {
         let mut dba = self.app().await;
-        dba.query(DISGUISES).await.unwrap();
+        dba.query(SIDE_EFFECTS).await.unwrap();
         dba.query("SELECT 'they are known'").await.unwrap();
         for script in WRITES {
             let run = async |row, through| {
@@ -273,7 +274,7 @@ async fn mariadb() {
 #[tokio::test]
 async fn mysql() {
     let (place, mut holder) = Place::new(Kind::MySql).await;
-    // This server leaves the clause out, so that none of its views locks.
+    // This server drops the locking clause from views.
     place.direct("CREATE VIEW held AS SELECT * FROM t FOR UPDATE").await;
     assert!(!place.direct("SHOW CREATE VIEW held").await.to_lowercase().contains("update"));
     place

@@ -1,6 +1,6 @@
-//! Statements that come to a row by the way, or in a spelling that is easily misread, respect global locks as an UPDATE does.
+//! Statements that reach a row indirectly or with unusual syntax respect global locks like an UPDATE.
 //!
-//! On servers of its own: some of them wait for all locks of a database.
+//! Uses dedicated servers, because some statements wait for all locks of a database.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
@@ -11,7 +11,7 @@ use mysql_async::prelude::Queryable;
 
 const LOCKED: &str = "is locked by global transaction";
 
-/// What `#` stands for.
+/// Replaces `#` in the scripts.
 const WRITE: &str = "UPDATE t SET v = 0";
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT) | INSERT INTO t VALUES (1, 10) \
@@ -20,7 +20,7 @@ const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT) | INSERT INTO t
 const MYSQL_ROUTINES: &str = "CREATE FUNCTION z() RETURNS INT DETERMINISTIC BEGIN #; RETURN 1; END \
     | CREATE PROCEDURE saves() SAVEPOINT a | CREATE PROCEDURE prepares() PREPARE s FROM '#'";
 
-/// Each of these scripts leaves no 10 in `t`.
+/// Each script changes or removes the value 10 in `t`.
 const MYSQL: &[&str] = &[
     "SET @a = z(), autocommit = 1",
     "SET autocommit = 0 | SET autocommit = z()",
@@ -91,7 +91,7 @@ impl Place {
         app
     }
 
-    /// A session that waits for no lock, in a schema that is as at first.
+    /// A session with a zero lock wait, in a reset schema.
     async fn afresh(&self) -> Session {
         let (all, owner, routines, wait) = match self.postgres {
             true => ("CASCADE", "AUTHORIZATION app", POSTGRES_ROUTINES, "atone.lock_wait"),
@@ -107,12 +107,12 @@ impl Place {
         self.app("SELECT atone_begin() | UPDATE t SET v = 5").await
     }
 
-    /// Empty: there is none any more.
+    /// Empty if the row no longer exists.
     async fn value(&self) -> String {
         self.dba().await.query("SELECT v FROM shop.t").await.unwrap_or_default().concat().concat()
     }
 
-    /// The row is held from the beginning, or from where the script says so. Tells what went wrong.
+    /// The row is locked from the start, or from the marked point in the script. Returns the failure, if any.
     async fn waits(&self, script: &str, prepared: bool) -> Option<String> {
         let (before, held) = script.split_once(" | hold | ").unwrap_or(("SELECT 1", script));
         let mut app = self.afresh().await;
@@ -138,7 +138,7 @@ impl Place {
         assert!(wrong.is_empty(), "{:?}, prepared: {prepared}\n{}", self.kind, wrong.join("\n"));
     }
 
-    /// Texts in other character sets, and under a mode that the text itself sets.
+    /// Statements in other character sets, and under a mode that the same query sets.
     async fn what_is_read_in_another_way_is_found(&self) {
         self.afresh().await;
         let mut holder = self.holder().await;
@@ -170,7 +170,8 @@ impl Place {
         }
     }
 
-    /// As the first statement of a local transaction inside a global one. What a plain read writes is refused.
+    /// Runs as the first statement of a local transaction in a global one. A write hidden in a read is
+    /// refused.
     async fn what_the_planner_writes_is_undone(&self, prepared: bool) {
         for (read, passes) in [
             ("SELECT folded()", true),
@@ -191,7 +192,7 @@ impl Place {
     }
 }
 
-/// Statements between bars, up to the first that fails.
+/// Runs statements separated by `|`, up to the first error.
 async fn run(session: &mut Session, script: &str, prepared: bool) -> Result<(), ServerError> {
     for statement in script.replace('#', WRITE).split(" | ") {
         match prepared {

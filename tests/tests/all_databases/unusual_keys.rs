@@ -1,25 +1,26 @@
-//! What an undo needs back is kept for it also where no stored column has the value, or the two ends of a foreign key differ.
+//! A value that an undo must restore stays locked even if no stored column holds it, or the two sides of a
+//! foreign key differ in type.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::session::Session;
 
-/// Tables; and lines of what a global transaction has done, what must wait for it, and what need not.
+/// Tables, and lines of: the global transaction's write, a statement that must wait, and one that must not.
 type Case = (String, &'static str);
 
-/// Of a parent `p` and a child `c`, whose keys follow from their `n`.
+/// For a parent `p` and a child `c`, whose keys are derived from `n`.
 const BY_VALUE: &str = "DELETE FROM c | DELETE FROM p WHERE id = 1 | DELETE FROM p WHERE id = 3
     INSERT INTO p (id, n) VALUES (7, 7) | INSERT INTO c (id, n) VALUES (7, 7) | INSERT INTO p (id, n) VALUES (8, 8)
     UPDATE c SET n = 2 | UPDATE p SET n = 9 WHERE id = 1 | UPDATE p SET n = 10 WHERE id = 8
     UPDATE p SET n = 5 WHERE id = 2 | UPDATE c SET n = 5 | INSERT INTO c (id, n) VALUES (2, 1)";
 
-/// The same where all values are one lock.
+/// The same, where one lock covers all values.
 const AS_A_WHOLE: &str = "DELETE FROM c | DELETE FROM p WHERE id = 1 | UPDATE p SET v = 1
     UPDATE c SET n = 2 | UPDATE p SET n = 9 WHERE id = 1 | UPDATE p SET v = 2
     UPDATE p SET n = 5 WHERE id = 2 | UPDATE c SET n = 5 | UPDATE c SET v = 1";
 
-/// The columns of each beside `id` and `v`, and those of the foreign key.
+/// Takes each table's columns other than `id` and `v`, and the foreign key's columns.
 fn family(parent: &str, child: &str, (from, to): (&str, &str)) -> String {
     format!(
         "CREATE TABLE p (id INT PRIMARY KEY, v INT, {parent}, UNIQUE ({to}));

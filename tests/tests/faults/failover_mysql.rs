@@ -1,6 +1,6 @@
-//! A database fails over behind its address: commits may be lost, and nobody restarts the proxy.
+//! MySQL fails over behind one address, possibly losing commits, while the proxy keeps running.
 //!
-//! The new primary is a second server on a copy of the first one's data; a switch stands for the address.
+//! The new primary is a second server on a copy of the first one's data. A TCP switch represents the address.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
@@ -53,7 +53,7 @@ impl Fixture {
         sql::connect_app(self.proxy.port(self.other.kind()), SCHEMA).await.unwrap()
     }
 
-    /// Waits until the proxy knows that another server is there than this one.
+    /// Waits until the proxy has detected a server other than this one.
     async fn seen(&self, before: &str) {
         wait::until("the proxy has seen the new primary", async || {
             let now = self.primary();
@@ -86,7 +86,7 @@ async fn both(orders: &mut Conn, accounts: &mut Conn, id: u32) -> String {
     xid
 }
 
-/// A whole transaction that commits and one that does not, on row 2.
+/// Runs one committed and one rolled-back transaction on row 2.
 async fn works(fixture: &Fixture, now: &Database) {
     let (before, before_other) = (numbers(now).await, numbers(&fixture.other).await);
     let (mut one, mut two) = (fixture.app().await, fixture.app_other().await);
@@ -115,7 +115,7 @@ async fn a_commit_that_the_failover_lost_is_not_reported() {
             let before = fixture.primary();
             fixture.forwarder.fail_over(new.port());
             if join_first {
-                // Whoever is on the new primary has told of it.
+                // The proxy on the new primary has reported the failover.
                 sql::join(&mut fixture.app().await, &xid).await.unwrap();
             } else {
                 fixture.seen(&before).await;
@@ -141,7 +141,7 @@ async fn a_failover_without_loss_goes_on() {
         assert_eq!(sql::commit(&mut other).await.unwrap(), "committed", "{kind:?}, {kept}");
         assert_eq!((numbers(&new).await, numbers(&fixture.other).await), (vec![11, 20], vec![11, 20]));
         works(&fixture, &new).await;
-        // Undone on the new one, though it was done on the old one.
+        // It was written on the old primary and is undone on the new one.
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
         let undone = both(&mut app, &mut other, 1).await;
         let mut new = new;
@@ -157,18 +157,18 @@ async fn a_failover_without_loss_goes_on() {
 async fn an_unrelated_server_behind_the_address_is_refused() {
     for kind in Kind::MYSQL_FAMILY {
         let mut fixture = Fixture::open(kind).await;
-        let stranger = Database::lease(kind).unwrap();
+        let outsider = Database::lease(kind).unwrap();
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
         both(&mut app, &mut other, 1).await;
         let before = fixture.primary();
-        fixture.forwarder.fail_over(stranger.port());
+        fixture.forwarder.fail_over(outsider.port());
         fixture.seen(&before).await;
         let (code, health) = fixture.proxy.http().get("/v1/health").unwrap();
         let why = health["refused"][kind.resource()].as_str().unwrap();
         assert_eq!((code, health["status"].as_str()), (503, Some("a database is refused")), "{health}");
         assert!(why.contains("atone.resource"), "{why}");
         assert!(fixture.proxy.log().contains(why), "the log says it too");
-        // What is outside of global transactions is between the application and whoever is there.
+        // Statements outside global transactions are relayed to whichever server is connected.
         let mut lost = sql::connect(fixture.proxy.port(kind), APP, None).await.unwrap();
         assert_eq!(sql::one(&mut lost, "SELECT 1").await.unwrap().as_deref(), Some("1"));
         let read = sql::one(&mut lost, "SELECT COUNT(*) > 0 FROM information_schema.tables").await.unwrap();
@@ -176,7 +176,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
         let refused = sql::error_of(&mut lost, "SELECT atone_begin()").await;
         assert_eq!(refused.0, 1105, "{kind:?}: {refused:?}");
         assert!(refused.1.contains(why), "{refused:?}");
-        let mut conn = sql::connect(stranger.port(), SERVICE, None).await.unwrap();
+        let mut conn = sql::connect(outsider.port(), SERVICE, None).await.unwrap();
         let made: Option<u64> = conn
             .query_first("SELECT COUNT(*) FROM information_schema.tables WHERE table_schema = 'atone'")
             .await
@@ -193,7 +193,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
+async fn a_connection_to_the_old_primary_cannot_commit() {
     for kind in Kind::MYSQL_FAMILY {
         let mut fixture = Fixture::open(kind).await;
         let new = fixture.old.fork().unwrap();
@@ -215,7 +215,7 @@ async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
         let refused = sql::error_of(&mut late, "SELECT atone_begin()").await;
         assert!(refused.1.contains("no longer the primary"), "{refused:?}");
         assert_eq!(numbers(&fixture.old).await, [10, 20]);
-        // The local transaction can be tried again on the new one.
+        // The local transaction can be retried on the new primary.
         let mut app = fixture.app().await;
         sql::join(&mut app, &xid).await.unwrap();
         add(&mut app, 1).await;

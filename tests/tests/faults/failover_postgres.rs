@@ -1,6 +1,6 @@
-//! A PostgreSQL fails over behind its address: commits may be lost, and nobody restarts the proxy.
+//! PostgreSQL fails over behind one address, possibly losing commits, while the proxy keeps running.
 //!
-//! The new primary is a second server on a copy of the first one's data; a switch stands for the address.
+//! The new primary is a second server on a copy of the first one's data. A TCP switch represents the address.
 
 use atone_tests::postgres::{Raw, message, sql};
 use atone_tests::servers::binaries::Profile;
@@ -55,7 +55,7 @@ impl Fixture {
         sql::connect(self.proxy.port(self.other.kind()), APP, None).await.unwrap()
     }
 
-    /// Waits until the proxy knows that another server is there than this one.
+    /// Waits until the proxy has detected a server other than this one.
     async fn seen(&self, before: &str) {
         wait::until("the proxy has seen the new primary", async || {
             let now = self.primary();
@@ -86,14 +86,14 @@ async fn both(one: &Client, two: &Client, id: i32) -> String {
     xid
 }
 
-/// A whole transaction that commits and one that does not, on row 2.
+/// Runs one committed and one rolled-back transaction on row 2.
 async fn works(fixture: &Fixture, now: &Database) {
     let (before, before_other) = (numbers(now).await, numbers(&fixture.other).await);
     let (one, two) = (fixture.app().await, fixture.app_other().await);
     both(&one, &two, 2).await;
     assert_eq!(sql::rollback(&one).await.unwrap(), "rolled_back");
     assert_eq!((numbers(now).await, numbers(&fixture.other).await), (before.clone(), before_other.clone()));
-    // Another session's end leaves this one bound.
+    // This session stays bound when another session ends.
     let (one, two) = (fixture.app().await, fixture.app_other().await);
     both(&one, &two, 2).await;
     assert_eq!(sql::commit(&one).await.unwrap(), "committed");
@@ -132,7 +132,7 @@ async fn a_failover_without_loss_goes_on() {
         assert_eq!(sql::commit(&other).await.unwrap(), "committed", "{kind:?}, {kept}");
         assert_eq!((numbers(&new).await, numbers(&fixture.other).await), (vec![11, 20], vec![11, 20]));
         works(&fixture, &new).await;
-        // Undone on the new one, though it was done on the old one.
+        // It was written on the old primary and is undone on the new one.
         let (app, other) = (fixture.app().await, fixture.app_other().await);
         let undone = both(&app, &other, 1).await;
         let newer = new.fork().unwrap();
@@ -147,22 +147,22 @@ async fn a_failover_without_loss_goes_on() {
 async fn an_unrelated_server_behind_the_address_is_refused() {
     for kind in Kind::postgres_versions() {
         let fixture = Fixture::open(kind).await;
-        let stranger = Database::lease(kind).unwrap();
+        let outsider = Database::lease(kind).unwrap();
         let (app, other) = (fixture.app().await, fixture.app_other().await);
         both(&app, &other, 1).await;
         let before = fixture.primary();
-        fixture.forwarder.fail_over(stranger.port());
+        fixture.forwarder.fail_over(outsider.port());
         fixture.seen(&before).await;
         let (code, health) = fixture.proxy.http().get("/v1/health").unwrap();
         let why = health["refused"][kind.resource()].as_str().unwrap();
         assert_eq!((code, health["status"].as_str()), (503, Some("a database is refused")), "{health}");
         assert!(why.contains("atone.resource"), "{why}");
-        // What is outside of global transactions is between the application and whoever is there.
+        // Statements outside global transactions are relayed to whichever server is connected.
         let lost = fixture.app().await;
         assert_eq!(sql::one(&lost, "SELECT 1").await.unwrap().as_deref(), Some("1"));
         let refused = sql::error_of(&lost, "SELECT atone_begin()").await;
         assert!(!refused.0.is_empty() && refused.1.contains(why), "{kind:?}: {refused:?}");
-        let client = sql::connect(stranger.port(), SERVICE, None).await.unwrap();
+        let client = sql::connect(outsider.port(), SERVICE, None).await.unwrap();
         let made =
             sql::one(&client, "SELECT count(*) FROM pg_namespace WHERE nspname = 'atone'").await.unwrap();
         assert_eq!(made.as_deref(), Some("0"), "nothing is created on a stranger");
@@ -177,7 +177,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
+async fn a_connection_to_the_old_primary_cannot_commit() {
     for kind in Kind::postgres_versions() {
         let mut fixture = Fixture::open(kind).await;
         let new = fixture.old.fork().unwrap();
@@ -209,13 +209,13 @@ async fn a_connection_that_is_left_on_the_old_primary_commits_nothing_there() {
     }
 }
 
-/// From now on every COMMIT waits for a standby that does not exist: the server's own processes have heard of it.
+/// Makes every COMMIT wait for a standby that does not exist, and waits until the setting is in effect.
 async fn await_nobody(fixture: &Fixture, service: &Client) {
     service.batch_execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'").await.unwrap();
     service.batch_execute("SELECT pg_reload_conf()").await.unwrap();
     let other = sql::connect(fixture.old.port(), SERVICE, None).await.unwrap();
     let writer = tokio::spawn(async move {
-        // Until one waits and is cancelled.
+        // Repeat until a COMMIT waits and is cancelled.
         while other.batch_execute("UPDATE item SET n = n WHERE id = 2").await.is_ok() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
@@ -224,7 +224,7 @@ async fn await_nobody(fixture: &Fixture, service: &Client) {
     writer.abort();
 }
 
-/// Cancels whoever of this account waits for a standby.
+/// Cancels this account's sessions that wait for a standby.
 async fn cancel_a_wait(service: &Client, account: &str) {
     let sql = format!(
         "SELECT count(pg_cancel_backend(pid))::text FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND usename = '{account}'"
@@ -238,10 +238,10 @@ async fn cancel_a_wait(service: &Client, account: &str) {
     .await;
 }
 
-/// A COMMIT whose wait for a standby was cancelled stands on this server, and may be lost with it: the client is told what the
-/// server says, and the coordinator nothing until the proxy has seen it replicated.
+/// A COMMIT whose wait for a standby is cancelled is durable only on this server. The client gets the
+/// server's reply, but the proxy reports the branch only after it is replicated.
 #[tokio::test]
-async fn a_commit_that_is_not_replicated_is_not_known_to_be_one() {
+async fn an_unreplicated_commit_is_not_reported() {
     for kind in Kind::postgres_versions() {
         let fixture = Fixture::open(kind).await;
         let service = sql::connect(fixture.old.port(), SERVICE, None).await.unwrap();

@@ -1,4 +1,5 @@
-//! Three coordinators, of which two are away: nobody is told anything wrong, and what needs no global transaction goes on.
+//! Two of three coordinators are down: no client gets a wrong result, and work outside global transactions
+//! continues.
 
 use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
@@ -10,7 +11,7 @@ use mysql_async::prelude::Queryable;
 const TABLE: &str =
     "CREATE TABLE shop.t (id INT PRIMARY KEY, v INT); INSERT INTO shop.t VALUES (1, 10), (2, 20)";
 
-/// The one that leads.
+/// The current leader.
 fn leader(coordinators: &[Coordinator]) -> Option<usize> {
     coordinators.iter().position(|one| {
         let health = one.api().get("/v1/health");
@@ -19,7 +20,7 @@ fn leader(coordinators: &[Coordinator]) -> Option<usize> {
 }
 
 #[tokio::test]
-async fn without_a_majority_global_transactions_fail_clearly_and_others_go_on() {
+async fn without_a_quorum_only_global_transactions_fail() {
     let (mut coordinators, _ways): (Vec<_>, Vec<_>) =
         (0..3).map(|_| Coordinator::joining(Profile::Debug, None).unwrap()).unzip();
     let addresses: Vec<String> = coordinators.iter().map(Coordinator::grpc).collect();
@@ -34,7 +35,7 @@ async fn without_a_majority_global_transactions_fail_clearly_and_others_go_on() 
         .batch_execute(&format!("CREATE SCHEMA shop AUTHORIZATION app; {TABLE}; GRANT ALL ON shop.t TO app"))
         .await
         .unwrap();
-    // The last database, PostgreSQL's, passes writes on that are in no global transaction.
+    // The last database, PostgreSQL, passes local writes unchecked.
     let all: Vec<&Database> = databases.iter().collect();
     let proxy =
         Proxy::start_with(Profile::Debug, Some(&addresses.join(",")), &all, "local_writes = \"pass\"")
@@ -75,7 +76,7 @@ async fn without_a_majority_global_transactions_fail_clearly_and_others_go_on() 
     assert_eq!(sql::one(&mut maria, values).await.unwrap().as_deref(), Some("11,20"));
 
     others.iter().for_each(|one| coordinators[*one].restart().unwrap());
-    // Whether the commit got through is not known, so it is asked for again.
+    // The outcome of the commit is unknown, so retry it.
     let ended = wait::until("the transaction has ended", async || {
         let mut any = accounts().await.map_err(|error| error.to_string())?;
         sql::one(&mut any, &format!("SELECT atone_commit('{xid}')")).await.map_err(|error| error.to_string())

@@ -38,7 +38,7 @@ pub async fn run(fixture: &Fixture, name: &str, clients: u64, each: u32, seed: u
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL); INSERT INTO account VALUES {}",
         rows.join(", ")
     );
-    let schema = fixture.schema(name, &tables, false).await.expect("a room");
+    let schema = fixture.schema(name, &tables, false).await.expect("a schema");
     let mut direct = Pair::direct(&schema).await;
     let mut bank = Bank { opening: all(&mut direct, &schema).await, ..Bank::default() };
     let clients: Vec<_> =

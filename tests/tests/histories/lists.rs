@@ -56,7 +56,7 @@ pub async fn run(fixture: &mut Fixture, name: &str, shape: Shape, seed: u64) -> 
         "CREATE TABLE list (id INT PRIMARY KEY, v TEXT NOT NULL); INSERT INTO list VALUES {}",
         rows.join(", ")
     );
-    let schema = fixture.schema(name, &tables, shape.crashes > 0).await.expect("a room");
+    let schema = fixture.schema(name, &tables, shape.crashes > 0).await.expect("a schema");
     let values = Arc::new(AtomicU64::new(1));
     let clients: Vec<_> = (0..shape.clients)
         .map(|number| tokio::spawn(client(number, schema.clone(), shape, seed, Arc::clone(&values))))

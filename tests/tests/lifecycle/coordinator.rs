@@ -1,4 +1,4 @@
-//! The coordinator alone: what it has answered survives a kill -9; what people get wrong is told.
+//! The coordinator alone: acknowledged requests survive kill -9, and configuration errors are reported.
 
 use atone_tests::api::atone;
 use atone_tests::servers::Coordinator;
@@ -7,7 +7,7 @@ use atone_tests::wait;
 use std::process::Command;
 
 #[tokio::test]
-async fn what_was_answered_survives_a_death() {
+async fn acknowledged_requests_survive_a_crash() {
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
     let api = coordinator.api();
     let open = api.begin("stays open", 600_000).unwrap();
@@ -39,9 +39,9 @@ async fn what_was_answered_survives_a_death() {
     assert!(coordinator.stop().unwrap().success(), "SIGTERM ends it well");
 }
 
-/// A sync that fails may have lost what was written before it: nothing of it may have been answered.
+/// A failed fsync may lose earlier writes, so none of them may have been acknowledged.
 #[test]
-fn a_disk_that_fails_is_never_answered_for() {
+fn a_failed_fsync_is_never_acknowledged() {
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
     let api = coordinator.api();
     for syncs in [10, 25] {

@@ -1,5 +1,5 @@
-//! A database knows which coordinators decide about it. Proxies that were started anew have forgotten it, and must not believe one
-//! that was restored from an old backup, has lost its disk, or is not the one that others ask.
+//! A database records its coordinator cluster. A restarted proxy must refuse a coordinator that was restored
+//! from an old backup, lost its disk, or differs from the one that other proxies use.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
@@ -11,7 +11,7 @@ use std::process::Command;
 
 const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
 
-/// Where the service account's sessions are.
+/// The service account's default database.
 fn home(kind: Kind) -> &'static str {
     if kind.is_postgres() { "public" } else { "mysql" }
 }
@@ -42,7 +42,7 @@ impl Place {
         Self { kind, database, coordinator, proxy }
     }
 
-    /// What the database answers itself.
+    /// Queries the database directly.
     async fn reported(&self, query: &str) -> String {
         let mut dba =
             Session::open_as(SERVICE, self.kind, self.database.port(), home(self.kind)).await.unwrap();
@@ -60,7 +60,7 @@ impl Place {
         wait::until("a transaction is begun", async || self.begin(proxy).await).await
     }
 
-    /// Nobody begins anything, and is told why.
+    /// Asserts that no transaction can begin and that the error gives the reason.
     async fn refuses(&self, proxy: &Proxy, why: &str) {
         wait::until(why, async || match proxy.http().get("/v1/health") {
             Ok((503, health))
@@ -75,7 +75,7 @@ impl Place {
         assert!(refused.contains(why), "{:?}: {refused}", self.kind);
     }
 
-    /// Both programs anew, the coordinator on this data.
+    /// Restarts both programs, the coordinator on this data directory.
     fn start_on(&mut self, data: &Path) {
         let place = self.coordinator.data();
         install::run(Command::new("rm").arg("-rf").arg(&place)).unwrap();
@@ -96,7 +96,7 @@ fn copy(from: &Path, to: &Path) {
     install::run(Command::new("cp").arg("-a").args([from, to])).unwrap();
 }
 
-/// Side by side, each with all that it needs.
+/// Runs the cases concurrently, each with its own servers.
 async fn on_each(test: impl AsyncFn(Place)) {
     let on = async |kind| test(Place::new(kind).await).await;
     let [mysql, maria, postgres] = KINDS;
@@ -110,12 +110,12 @@ async fn a_coordinator_of_an_old_backup_is_refused_by_new_proxies() {
         let backup: PathBuf = place.coordinator.data().with_extension("backup");
         copy(&place.coordinator.data(), &backup);
         place.coordinator.restart().unwrap();
-        // One that knows little itself, since it has had nothing to do since.
+        // A proxy that has been idle since then, and so has seen no later log position.
         let idle = Proxy::start(Profile::Debug, Some(&place.coordinator.grpc()), &[&place.database]).unwrap();
         place.begins(&idle).await;
         let (mut app, _) = place.begins(&place.proxy).await;
         app.query("SELECT atone_commit()").await.unwrap();
-        // As far as it was when it was backed up, and further.
+        // Advance the log beyond its position at backup time.
         let entry =
             async || place.reported("SELECT entry FROM atone.coordinators").await.parse::<u64>().unwrap();
         let begun = entry().await;
@@ -137,7 +137,7 @@ async fn a_coordinator_of_an_old_backup_is_refused_by_new_proxies() {
         place.start_on(&backup);
         place.refuses(&place.proxy, "restored from an old backup").await;
         place.refuses(&idle, "restored from an old backup").await;
-        // Nor does it help that its log becomes longer than the lost one, and it is started again.
+        // It stays refused when its log grows longer than the lost one and it restarts.
         for _ in 0..2 * applied {
             place.coordinator.api().begin("by hand", 60_000).unwrap();
         }
@@ -169,7 +169,7 @@ async fn a_coordinator_that_has_lost_its_disk_is_refused_while_there_is_somethin
         place.begins(&place.proxy).await;
         assert_eq!(place.coordinator.api().rollback(&xid).unwrap().0, 200, "{:?}", place.kind);
         assert_eq!(place.reported("SELECT v FROM shop.t").await, "10", "{:?}", place.kind);
-        // With nothing to undo any other may take over.
+        // If there is nothing to undo, another coordinator may take over.
         wait::until("all is swept", async || {
             match place.reported("SELECT COUNT(*) FROM atone.undo_log").await {
                 count if count == "0" => Ok(()),
@@ -185,16 +185,16 @@ async fn a_coordinator_that_has_lost_its_disk_is_refused_while_there_is_somethin
 }
 
 #[tokio::test]
-async fn proxies_of_one_database_ask_the_same_coordinators() {
+async fn proxies_of_one_database_must_use_the_same_coordinators() {
     on_each(async |mut place| {
         place.begins(&place.proxy).await;
         let others = Coordinator::start(Profile::Debug).unwrap();
-        let stranger = Proxy::start(Profile::Debug, Some(&others.grpc()), &[&place.database]).unwrap();
-        place.refuses(&stranger, "would not share global locks").await;
+        let outsider = Proxy::start(Profile::Debug, Some(&others.grpc()), &[&place.database]).unwrap();
+        place.refuses(&outsider, "would not share global locks").await;
         place.begins(&place.proxy).await;
         place.kill();
-        place.begins(&stranger).await;
-        // One that comes back finds the place taken.
+        place.begins(&outsider).await;
+        // The previous coordinator is refused when it returns.
         place.coordinator.restart().unwrap();
         place.proxy.restart().unwrap();
         place.refuses(&place.proxy, "would not share global locks").await;

@@ -1,4 +1,5 @@
-//! Drivers of other languages and the vendors' command lines, with only host and port changed: a commit and a rollback.
+//! A commit and a rollback with drivers of other languages and the vendors' clients. Only host and port
+//! change.
 
 use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::install::{self, drivers, run};
@@ -39,7 +40,7 @@ async fn go_sql_driver() {
     check("go", drivers::go).await;
 }
 
-/// One session of a command line: what it prints, one line per row, the xid cut out.
+/// The output of one client session, one line per row, without the xid.
 const SESSION: &str = "SELECT LENGTH(IFNULL(NULL, 'before')); \
     SELECT atone_begin('command line'); UPDATE driver SET v = v + 1 WHERE id = 1; SELECT atone_commit(); \
     SELECT v FROM driver WHERE id = 1; \
@@ -68,7 +69,8 @@ async fn mariadb_command_line() {
 #[tokio::test]
 async fn mysql_command_line() {
     let schema = Fixture::shared().schema("mysql_cli", TABLES).await;
-    // Without TLS and before the server has the password in its cache, this client asks for the server's key only if told.
+    // Without TLS and with an empty password cache, this client requests the server's key only if the option
+    // is set.
     let port = schema.fixture.proxy.port(Kind::MySql);
     session(&mut schema.fixture.orders.client(), port, &schema, &["--get-server-public-key"]);
 }
@@ -77,7 +79,7 @@ async fn mysql_command_line() {
 async fn command_lines_with_tls() {
     let schema = Fixture::shared().schema("tls", TABLES).await;
     let fixture = schema.fixture;
-    // MySQL makes itself a certificate; a second proxy before the same databases shows it to its clients.
+    // MySQL generates a certificate. A second proxy for the same databases presents it to clients.
     let data = fixture.orders.dir().join("data");
     let tls = format!(
         "[tls]\ncertificate = \"{0}/server-cert.pem\"\nkey = \"{0}/server-key.pem\"\n",

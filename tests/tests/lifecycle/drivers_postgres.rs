@@ -1,5 +1,5 @@
-//! PostgreSQL's drivers, command line and load generator through the proxy, on both versions, with only host and port
-//! changed. Every check program plays the same story, so that the rows are the same at its end.
+//! PostgreSQL's drivers, psql and pgbench through the proxy, on both versions. Only host and port change.
+//! Every check program runs the same scenario and leaves the same rows.
 
 use atone_tests::install::{drivers::postgres as drivers, run};
 use atone_tests::postgres::{PgFixture, PgSchema, sql};
@@ -15,13 +15,13 @@ const TABLES: &str = "CREATE TABLE driver (
     v int NOT NULL, s text, n numeric(10, 2), b bytea, at timestamptz NOT NULL DEFAULT '2026-01-02 03:04:05Z');
     INSERT INTO driver (id, v, s, b) VALUES (1, 10, 'it''s', NULL), (2, 20, NULL, '\\x00ff')";
 
-/// What each story leaves: both rows have committed one more, and nothing else.
+/// The result of the scenario: each row was incremented once.
 const END: &str = "driver
   (1,11,it's,,,\"2026-01-02 03:04:05+00\")
   (2,21,,,\"\\\\x00ff\",\"2026-01-02 03:04:05+00\")
 ";
 
-/// The rows are as the story leaves them, and nothing of ours is left.
+/// Asserts the expected rows and that no undo record remains.
 async fn ended(schema: &PgSchema<'_>, name: &str) {
     assert_eq!(schema.dump().await, END, "{name} on {:?}", schema.kind);
     let table = format!("table={}.driver", schema.name);
@@ -30,7 +30,7 @@ async fn ended(schema: &PgSchema<'_>, name: &str) {
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
     })
     .await;
-    // Other tests' records come and go meanwhile.
+    // Other tests add and remove records concurrently.
     let service = schema.service().await.expect("the database lets the service account in");
     wait::until("the undo table is empty", async || {
         match sql::one(&service, "SELECT count(*) FROM atone.undo_log").await {
@@ -125,7 +125,7 @@ async fn story(schema: &PgSchema<'_>) -> atone_tests::Result<()> {
     assert_eq!(status.get::<_, &str>(0), "rolled_back");
     assert_eq!(schema.dump().await, before);
 
-    // An error inside a local transaction is the server's own, and takes that one back only.
+    // An error in a local transaction comes from the server and rolls back only that transaction.
     sql::begin(&client).await?;
     let local = client.transaction().await?;
     local.execute("UPDATE driver SET v = 55 WHERE id = $1", &[&1]).await?;
@@ -135,14 +135,14 @@ async fn story(schema: &PgSchema<'_>) -> atone_tests::Result<()> {
     client.execute("UPDATE driver SET v = v + 1 WHERE id = $1", &[&2]).await?;
     assert_eq!(sql::commit(&client).await?, "committed");
 
-    // A refusal is an ordinary error of the driver, and the connection goes on.
+    // A refusal is an ordinary driver error, and the connection stays usable.
     sql::begin(&client).await?;
     assert_eq!(sql::error_of(&client, "TRUNCATE driver").await.0, "0A000");
     assert_eq!(sql::rollback(&client).await?, "rolled_back");
     Ok(())
 }
 
-/// The same story at the command line: what it prints, one line per row.
+/// The output of the same scenario in psql, one line per row.
 const SESSION: &str = "
     SELECT atone_begin('command line') AS xid \\gset
     SELECT length(:'xid');
@@ -204,7 +204,7 @@ fn url(schema: &PgSchema<'_>) -> String {
     format!("postgres://{}:{}@127.0.0.1:{port}/{SHOP}?{options}", APP.0, APP.1)
 }
 
-/// The load generator's own tables and script, in each of the ways it can speak.
+/// pgbench's standard tables and script, in each query mode.
 #[tokio::test]
 async fn pgbench() {
     for kind in Kind::postgres_versions() {

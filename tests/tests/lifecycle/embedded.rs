@@ -1,4 +1,4 @@
-//! The simplest installation: one proxy with the coordinator inside, one database, and a kill -9 of it all.
+//! The simplest installation: one proxy with an embedded coordinator and one database, killed with kill -9.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Database, Kind, Proxy, database::SERVICE};
@@ -22,7 +22,7 @@ async fn a_proxy_with_its_own_coordinator() {
         assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back");
         assert_eq!(sql::dump(&mut service, "shop").await.unwrap(), before);
 
-        // Proxy and coordinator die together with a branch committed locally; the restarted ones know and undo it.
+        // Proxy and coordinator crash after a branch has committed locally. They undo it after the restart.
         let xid = sql::one(&mut conn, "SELECT atone_begin('dies', 2000)").await.unwrap().unwrap();
         conn.query_drop("UPDATE t SET v = 12").await.unwrap();
         proxy.kill9();

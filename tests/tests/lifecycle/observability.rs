@@ -1,5 +1,4 @@
-//! What those see who watch Atone: numbers that move when something is wrong, and logs that machines can read and that give
-//! nothing away.
+//! Metrics change when something is wrong. JSON logs are machine-readable and contain no secrets.
 
 use atone_tests::api::{Api, atone};
 use atone_tests::servers::binaries::{Profile, binaries};
@@ -21,7 +20,7 @@ async fn database() -> Database {
     database
 }
 
-/// The sum of all numbers of this name whose labels have this in them.
+/// The sum of all samples of this metric whose labels contain this text.
 fn number(api: &Api, name: &str, labels: &str) -> f64 {
     let text = api.get_text("/metrics").map(|(_, text)| text).unwrap_or_default();
     let lines = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit_once(' '));
@@ -39,7 +38,7 @@ async fn moves(api: &Api, name: &str, labels: &str) {
 }
 
 #[tokio::test]
-async fn numbers_move_when_somebody_waits_or_something_is_in_the_way() {
+async fn metrics_show_lock_waits_and_blocked_rollbacks() {
     let mut database = database().await;
     let proxy = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
     let (numbers, coordinator) = (proxy.http(), proxy.coordinator_api());
@@ -84,9 +83,9 @@ async fn numbers_move_when_somebody_waits_or_something_is_in_the_way() {
     .await;
 }
 
-/// It waits for a lock as long as the configuration says, if its session says nothing else.
+/// A session without its own setting uses the configured lock wait.
 #[tokio::test]
-async fn the_configuration_says_how_long_locks_are_waited_for() {
+async fn the_configured_lock_wait_applies() {
     let database = database().await;
     let mut proxy = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
     let text = std::fs::read_to_string(proxy.config()).unwrap();
@@ -105,7 +104,7 @@ async fn the_configuration_says_how_long_locks_are_waited_for() {
         });
         if waits {
             moves(&proxy.coordinator_api(), "atone_lock_waiters", "").await;
-            // Longer than anybody waits who was told nothing.
+            // Longer than the default lock wait.
             tokio::time::sleep(Duration::from_secs(1)).await;
             assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed");
         }
@@ -118,7 +117,7 @@ async fn the_configuration_says_how_long_locks_are_waited_for() {
 }
 
 #[tokio::test]
-async fn a_request_whose_coordinator_died_is_asked_again_and_counted() {
+async fn a_request_is_retried_and_counted_after_a_coordinator_crash() {
     let database = database().await;
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
     let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
@@ -137,7 +136,7 @@ async fn a_request_whose_coordinator_died_is_asked_again_and_counted() {
 }
 
 #[tokio::test]
-async fn a_log_for_machines_names_transactions_and_gives_nothing_away() {
+async fn json_logs_have_xids_and_no_secrets() {
     let (database, ledger) = (database().await, Database::lease(Kind::Pg15).unwrap());
     let mut proxy = Proxy::start(Profile::Debug, None, &[&database, &ledger]).unwrap();
     proxy.stop().unwrap();
@@ -177,7 +176,7 @@ async fn a_log_for_machines_names_transactions_and_gives_nothing_away() {
 }
 
 #[test]
-fn a_coordinators_log_tells_no_token() {
+fn the_coordinator_logs_no_token() {
     let place = TempDir::new("tokens").unwrap();
     let tokens = place.join("tokens");
     let file = tokens.to_str().unwrap();
@@ -206,7 +205,7 @@ fn a_coordinators_log_tells_no_token() {
 }
 
 #[test]
-fn help_tells_no_token() {
+fn help_prints_no_token() {
     atone("", &["--version"]).unwrap();
     for arguments in [&["--help"][..], &["tx", "list", "--help"], &["audit", "-h"]] {
         let mut command = Command::new(binaries(Profile::Debug).unwrap().atone);

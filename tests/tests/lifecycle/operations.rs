@@ -1,4 +1,4 @@
-//! What those see who run a proxy: its numbers, its health, how it ends, and what the doctor says of its configuration.
+//! Operating a proxy: metrics, health, shutdown, reload and `doctor`.
 
 use atone_tests::api::atone;
 use atone_tests::mysql::raw::{Capabilities, Raw as MySqlRaw};
@@ -21,7 +21,8 @@ async fn begin() -> (Vec<Database>, Proxy) {
     service.query_drop("CREATE DATABASE shop").await.unwrap();
     service.query_drop("CREATE TABLE shop.t (id INT PRIMARY KEY, v INT)").await.unwrap();
     service.query_drop("INSERT INTO shop.t VALUES (1, 10)").await.unwrap();
-    // One that is only dropped goes later, and without a word: the server would count it while a test looks for such.
+    // A dropped connection closes later and without COM_QUIT. The server would count it as aborted during
+    // another test.
     service.disconnect().await.unwrap();
     let all: Vec<&Database> = databases.iter().collect();
     let proxy = Proxy::start(Profile::Debug, None, &all).unwrap();
@@ -37,7 +38,7 @@ async fn value(conn: &mut Conn) -> Option<String> {
 }
 
 #[tokio::test]
-async fn numbers_tell_how_branches_fare() {
+async fn metrics_count_branch_outcomes() {
     let (_databases, proxy) = begin().await;
     let mut conn = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
     sql::begin(&mut conn).await.unwrap();
@@ -54,7 +55,7 @@ async fn numbers_tell_how_branches_fare() {
                 "atone_proxy_branch_seconds_bucket{database=\"accounts\",part=\"whole\",le=\"+Inf\"} 1",
                 "atone_proxy_task_seconds_count{database=\"accounts\",kind=\"roll back\"} 1",
                 "atone_proxy_task_retries_total{database=\"accounts\",reason=\"database\"} 0",
-                // Looked at now and then, the first time at the start.
+                // Sampled periodically, starting at startup.
                 "atone_proxy_undo_rows{database=\"accounts\"} 0",
                 "atone_proxy_undo_rows{database=\"ledger\"} 0",
                 "atone_proxy_database_reached{database=\"ledger\"} 1",
@@ -82,28 +83,28 @@ async fn numbers_tell_how_branches_fare() {
     }
 }
 
-/// A server counts, and writes to its log, whoever goes without a word.
+/// The server counts and logs every connection that closes without COM_QUIT or Terminate.
 #[tokio::test]
-async fn nobody_vanishes_who_looks_after_a_database() {
+async fn service_connections_close_cleanly() {
     let (databases, _proxy) = begin().await;
     let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
     let query =
         "SELECT VARIABLE_VALUE FROM information_schema.GLOBAL_STATUS WHERE VARIABLE_NAME = 'ABORTED_CLIENTS'";
     let before = sql::one(&mut service, query).await.unwrap();
-    // It looks each second.
+    // The proxy probes once a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(sql::one(&mut service, query).await.unwrap(), before);
 }
 
 #[tokio::test]
-async fn a_proxy_that_ends_lets_local_transactions_finish() {
+async fn shutdown_drains_local_transactions() {
     let (databases, mut proxy) = begin().await;
     let mut busy = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
     busy.query_drop("BEGIN").await.unwrap();
     busy.query_drop("UPDATE t SET v = 12").await.unwrap();
     let other = postgres::sql::connect(proxy.port(Kind::Pg15), APP, None).await.unwrap();
     other.batch_execute("BEGIN; CREATE TEMP TABLE kept AS SELECT 12 AS v").await.unwrap();
-    // What servers say to idle clients when they shut down is what the proxy should say.
+    // The proxy sends idle clients the same message as a server that shuts down.
     let mysql = async |port| MySqlRaw::connect(port, APP, "shop", Capabilities::Old).await.unwrap();
     let postgres = async |port| PostgresRaw::connect(port, APP, SHOP, &[]).await.unwrap();
     let mut mysqls = [mysql(proxy.port(Kind::Maria)).await, mysql(databases[0].port()).await];
@@ -141,7 +142,7 @@ async fn a_proxy_that_ends_lets_local_transactions_finish() {
 }
 
 #[tokio::test]
-async fn it_waits_for_nobody_for_ever() {
+async fn draining_has_a_timeout() {
     let (databases, mut proxy) = begin().await;
     for twice in [true, false] {
         if !twice {
@@ -168,14 +169,14 @@ async fn it_waits_for_nobody_for_ever() {
     }
 }
 
-/// A client whose machine is switched off says nothing any more. Its server would ask the system whether it is there still, and
-/// so must the proxy: the rows that it has locked would stay so otherwise.
+/// A client whose machine loses power sends nothing more. Like the server, the proxy must use TCP keepalive,
+/// or the client's rows would stay locked.
 #[tokio::test]
-async fn who_vanishes_is_noticed() {
+async fn connections_use_tcp_keepalive() {
     let (databases, mut proxy) = begin().await;
     let _mysql = sql::connect_app(proxy.port(Kind::Maria), "shop").await.unwrap();
     let _postgres = PostgresRaw::connect(proxy.port(Kind::Pg15), APP, SHOP, &[]).await.unwrap();
-    // For a moment another of a socket's clocks runs, where something has just been sent.
+    // Directly after a send, the socket shows the retransmission timer instead.
     wait::until("the system asks after each", async || {
         let sockets = sockets(proxy.pid().unwrap());
         let asks = KINDS.into_iter().zip(&databases).all(|(kind, database)| {
@@ -188,16 +189,16 @@ async fn who_vanishes_is_noticed() {
     .await;
 }
 
-/// A connection that a process has.
+/// A TCP connection of a process.
 #[derive(Debug)]
 struct Socket {
     local: u16,
     remote: u16,
-    /// Does the system ask now and then whether the other side is there?
+    /// Whether TCP keepalive is on.
     asks: bool,
 }
 
-/// As the kernel lists them: `sl local remote state queues timer:when …  inode`, numbers in hexadecimal.
+/// The kernel's format is `sl local remote state queues timer:when …  inode`, with hexadecimal numbers.
 fn sockets(pid: u32) -> Vec<Socket> {
     const ESTABLISHED: &str = "01";
     const KEEPALIVE: &str = "02:";
@@ -215,7 +216,7 @@ fn sockets(pid: u32) -> Vec<Socket> {
 }
 
 #[tokio::test]
-async fn a_doctor_says_what_to_mend() {
+async fn doctor_reports_what_to_fix() {
     let (databases, mut proxy) = begin().await;
     let file = proxy.config();
     let text = std::fs::read_to_string(&file).unwrap();
@@ -276,7 +277,7 @@ async fn a_doctor_says_what_to_mend() {
 }
 
 #[tokio::test]
-async fn a_coordinator_is_asked_before_a_proxy_is() {
+async fn doctor_checks_the_coordinator() {
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
     let database = Database::lease(Kind::Maria).unwrap();
     let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
@@ -286,7 +287,7 @@ async fn a_coordinator_is_asked_before_a_proxy_is() {
 }
 
 #[tokio::test]
-async fn databases_come_and_go_while_others_go_on() {
+async fn reload_adds_and_removes_databases_without_affecting_others() {
     let (databases, mut proxy) = begin().await;
     let (file, pid) = (proxy.config(), proxy.pid().unwrap());
     let text = std::fs::read_to_string(&file).unwrap();
@@ -307,7 +308,7 @@ async fn databases_come_and_go_while_others_go_on() {
     busy.query_drop("BEGIN").await.unwrap();
     busy.query_drop("UPDATE t SET v = 11").await.unwrap();
 
-    // A mistake changes nothing, and is told by its key.
+    // An invalid configuration changes nothing, and the error names the key.
     reload(&text.replace("listen =", "lisen ="));
     reported(&mut proxy, "unknown field `lisen`").await;
     assert_eq!(postgres::sql::one(&idle, "SELECT 1").await.unwrap().as_deref(), Some("1"));
@@ -324,7 +325,7 @@ async fn databases_come_and_go_while_others_go_on() {
     busy.query_drop("COMMIT").await.unwrap();
     assert_eq!(sql::commit(&mut busy).await.unwrap(), "committed", "{xid} was none of its business");
 
-    // It is back, elsewhere, and its branches are undone like any.
+    // It returns at another address, and its branches are undone as usual.
     let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     reload(&text.replace(&format!("127.0.0.1:{port}\""), &format!("127.0.0.1:{elsewhere}\"")));
     wait::until("it listens elsewhere", async || postgres::sql::connect(elsewhere, APP, None).await).await;
@@ -342,9 +343,9 @@ async fn databases_come_and_go_while_others_go_on() {
     assert!(proxy.stop().unwrap().success());
 }
 
-/// More rollbacks wait for the one than are under way at once.
+/// The hung database has more pending rollbacks than the concurrency limit.
 #[tokio::test]
-async fn a_database_that_hangs_holds_up_no_other() {
+async fn a_hung_database_blocks_no_other() {
     const WAITING: usize = 100;
     let (databases, proxy) = begin().await;
     let mut service = sql::connect(databases[0].port(), SERVICE, None).await.unwrap();
@@ -389,7 +390,7 @@ async fn a_database_that_hangs_holds_up_no_other() {
     .await;
 }
 
-/// The coordinator would turn the whole proxy away for one database that it refuses.
+/// If it were announced, the coordinator would refuse the whole proxy because of this one database.
 #[tokio::test]
 async fn a_database_that_is_refused_does_not_cut_off_the_others() {
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
@@ -409,7 +410,7 @@ async fn a_database_that_is_refused_does_not_cut_off_the_others() {
         postgres::sql::begin(&client).await.unwrap();
         assert_eq!(postgres::sql::commit(&client).await.unwrap(), "committed");
     }
-    // Under a name of its own it is welcome, if that is said as the message tells.
+    // It is accepted under a different name, configured as the message suggests.
     let service = postgres::sql::connect(new.port(), SERVICE, None).await.unwrap();
     service.batch_execute("UPDATE atone.resource SET name = 'invoices'").await.unwrap();
     std::fs::write(&file, text + &taken.replace("accounts", "invoices")).unwrap();
@@ -436,7 +437,7 @@ async fn a_database_has_one_coordinator() {
             "{kind:?}: {second}"
         );
         if KINDS.contains(&kind) {
-            // One whose machine is gone says nothing, and its connections stay.
+            // A proxy whose machine is down sends nothing, and its connections stay open.
             signal("STOP", first.pid().unwrap());
             assert!(Proxy::start(Profile::Debug, None, &[&database]).is_err(), "{kind:?}");
             wait::until("it is forgotten", async || {
@@ -445,11 +446,11 @@ async fn a_database_has_one_coordinator() {
             .await;
             signal("CONT", first.pid().unwrap());
         }
-        // Neither a change of its configuration nor a death stands in its way.
+        // Neither a configuration change nor a crash blocks it.
         let file = first.config();
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(&file, text.clone() + "local_writes = \"pass\"\n").unwrap();
-        // The database remembers for a while whose coordinator decided last, and until then no change is accepted.
+        // The database records the last coordinator for some time and accepts no other until then.
         wait::until("the change is accepted", async || {
             signal("HUP", first.pid().unwrap());
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,5 +1,5 @@
-//! Two different servers that proxies call by one name: they are never taken for one that has failed over. And one server by two
-//! names, which would have two sets of locks.
+//! Two different servers under one name are never mistaken for a failover. One server under two names, which
+//! would have two sets of locks, is refused.
 
 use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
@@ -31,13 +31,13 @@ impl Session {
         sql::connect(port, user, schema).await.map(Self::MySql).map_err(|e| e.to_string())
     }
 
-    /// An application's, through a proxy that reaches its database.
+    /// An application's session, through a proxy that can reach its database.
     async fn app(kind: Kind, proxy: &Proxy) -> Self {
         let port = proxy.port(kind);
         wait::until("the proxy lets the application in", async || Self::open(kind, port, APP).await).await
     }
 
-    /// The first value of the first row, or the error's sentence.
+    /// The first value of the first row, or the error message.
     async fn one(&mut self, text: &str) -> Result<String, String> {
         match self {
             Self::MySql(conn) => {
@@ -88,7 +88,7 @@ fn proxy(coordinator: &Coordinator, kind: Kind, port: u16) -> Proxy {
     Proxy::start_at(Profile::Debug, Some(&coordinator.grpc()), &[(kind, port)], "").unwrap()
 }
 
-/// A branch, locally committed, of a new global transaction.
+/// Begins a global transaction and commits one branch locally.
 async fn branch(coordinator: &Coordinator, kind: Kind, proxy: &Proxy) -> String {
     let xid = coordinator.api().begin("two servers", 600_000).unwrap();
     let mut app = Session::app(kind, proxy).await;
@@ -121,7 +121,7 @@ async fn another_server_of_the_name_is_refused_and_the_first_goes_on() {
 }
 
 #[tokio::test]
-async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
+async fn a_branch_is_not_inspected_on_another_server_with_the_same_name() {
     for kind in KINDS {
         let (first, second) = (server(kind).await, server(kind).await);
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
@@ -130,7 +130,7 @@ async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
         let kept = branch(&coordinator, kind, &one).await;
         one.kill9();
         let mut two = proxy(&coordinator, kind, second.port());
-        // It can be used, since nobody else is there.
+        // It is usable, because no other server has the name.
         wait::until("the second server is served", async || {
             Session::app(kind, &two).await.one("SELECT atone_begin()").await
         })
@@ -148,7 +148,7 @@ async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
         committed.await;
         assert_eq!(number(&first).await, "11", "{kind:?}");
 
-        // The same with one that is rolled back: it waits, and a person is told why.
+        // The same for a rollback: it waits, and the operator can see why.
         let undone = branch(&coordinator, kind, &one).await;
         one.kill9();
         two.restart().unwrap();
@@ -176,13 +176,13 @@ async fn a_branch_is_not_asked_about_on_another_server_of_its_name() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_another_does_not_take_the_place_of_one_that_runs() {
+async fn another_server_cannot_replace_a_running_one() {
     for kind in KINDS {
         let (first, second) = (server(kind).await, server(kind).await);
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
         let forwarder = Forwarder::to(first.port()).unwrap();
         let one = proxy(&coordinator, kind, forwarder.port());
-        // It has been called so before, by others.
+        // Other proxies have used this name for it before.
         let others = Coordinator::start(Profile::Debug).unwrap();
         drop(proxy(&others, kind, second.port()));
         let xid = branch(&coordinator, kind, &one).await;
@@ -225,7 +225,7 @@ async fn a_server_has_one_name() {
     }
 }
 
-/// Two proxies meet a new server at once, and one that was prepared by a proxy of before, which gave it no identity.
+/// Two proxies connect at once to a new server, and to one that an older proxy set up without an identity.
 #[tokio::test]
 async fn a_server_gets_one_identity() {
     for kind in KINDS {

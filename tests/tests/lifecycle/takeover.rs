@@ -1,4 +1,4 @@
-//! A proxy that has died is not needed for what it has begun: any other one of the same database undoes it.
+//! After a proxy crashes, any other proxy of the same database undoes its branches.
 
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;

@@ -1,5 +1,6 @@
-//! Two tenants share a coordinator and a database server, by proxies of their own: neither can touch a global transaction of the
-//! other. Whose a proxy is says its certificate, or, where there is none, its configuration.
+//! Two tenants share a coordinator and a database server, each through its own proxy. Neither can access the
+//! other's global transactions. A proxy's tenant comes from its certificate, or otherwise from its
+//! configuration.
 
 use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
@@ -10,7 +11,7 @@ use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
 use std::path::Path;
 
-/// Has the command line make certificates, and gives back what belongs into the configuration.
+/// Generates certificates with the CLI and returns the configuration for them.
 fn certs(dir: &Path, arguments: &[&str]) -> String {
     let dir = dir.display().to_string();
     let (code, out, err) = atone("", &[&["certs"], arguments, &["--dir", &dir]].concat()).unwrap();
@@ -19,7 +20,7 @@ fn certs(dir: &Path, arguments: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn a_transaction_is_its_tenants_alone() {
+async fn a_transaction_is_private_to_its_tenant() {
     let certificates = TempDir::new("certs").unwrap();
     let dir = certificates.path();
     certs(dir, &["authority"]);
@@ -28,11 +29,11 @@ async fn a_transaction_is_its_tenants_alone() {
 }
 
 #[tokio::test]
-async fn a_database_says_whose_it_is_where_no_certificate_does() {
+async fn the_configured_tenant_applies_without_a_certificate() {
     separate("", |tenant| format!("tenant = \"{tenant}\"\n")).await;
 }
 
-/// What belongs into the configuration of the coordinator, and into that of each tenant's proxy.
+/// The configuration of the coordinator and of each tenant's proxy.
 async fn separate(coordinator: &str, of: impl Fn(&str) -> String) {
     let coordinator = Coordinator::start_with(Profile::Debug, coordinator).unwrap();
     let database = Database::lease(Kind::Maria).unwrap();

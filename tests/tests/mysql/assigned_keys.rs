@@ -1,5 +1,5 @@
-//! What an UPDATE outside global transactions gives to unique columns and foreign keys, in every spelling that a column takes:
-//! where a global transaction holds that value, it waits or fails.
+//! An UPDATE outside global transactions waits or fails if it assigns a globally locked value to a unique or
+//! foreign key column, however the value is spelled.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::holding;
@@ -28,10 +28,11 @@ INSERT INTO g VALUES (1, 1, 'one', 'abc', 'é', 5, 7, '2024-01-01', '2024-01-01'
   (2, 2, 'two', 'xyz', 'x', 6, 8, '2024-01-02', '2024-01-02', '2024-01-02', 2, x'01', 'a', 1.5, 2);
 ";
 
-/// What frees the values of the first row, which are held until it is decided, and makes something new to refer to.
+/// Statements that release the first row's unique values, which stay locked until the decision, and insert a
+/// new parent row.
 const HELD: &str = "DELETE FROM g WHERE id = 1; INSERT INTO p VALUES (9)";
 
-/// A column, spellings of what is held, and one of what is free.
+/// A column, spellings of a locked value, and a free value.
 const GIVEN: &[(&str, &[&str], &str)] = &[
     ("name", &["'one'", "'ONE '", "CONCAT('o', 'NE')", "REPLACE(name, name, 'One')"], "CONCAT(name, 'x')"),
     ("code", &["'abc'", "UPPER('abc')", "CONVERT('abc' USING latin1)"], "'free'"),
@@ -49,7 +50,7 @@ const GIVEN: &[(&str, &[&str], &str)] = &[
 ];
 
 #[tokio::test]
-async fn a_value_that_somebody_holds_is_given_to_no_row() {
+async fn a_locked_unique_value_cannot_be_assigned() {
     let schema = schema("given_keys", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut holder = holding(&schema, kind, HELD).await;
@@ -72,9 +73,9 @@ async fn a_value_that_somebody_holds_is_given_to_no_row() {
     }
 }
 
-/// Who refers to a row that may be undone would keep it from being undone.
+/// A reference to an undecided row would block its undo.
 #[tokio::test]
-async fn nobody_refers_to_what_may_be_undone() {
+async fn an_undecided_row_cannot_be_referenced() {
     let more = "ALTER TABLE p ADD note INT;
         CREATE TABLE loose (p_id INT, FOREIGN KEY (p_id) REFERENCES p (id)); INSERT INTO loose VALUES (1);
         CREATE TABLE seen (id INT PRIMARY KEY, n INT); INSERT INTO seen VALUES (1, 1);
@@ -113,7 +114,7 @@ async fn nobody_refers_to_what_may_be_undone() {
             assert_eq!(code, 1205, "{kind:?}: {message}: {}", &write[..30]);
         }
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
-        // A row that stays may be referred to whoever has changed it.
+        // A parent row that remains in either outcome can be referenced, even if it was updated.
         let mut holder = holding(&schema, kind, "UPDATE p SET note = 1 WHERE id = 2").await;
         for write in writes(2) {
             let reported = error_of(&mut writer, &write).await;
@@ -126,7 +127,7 @@ async fn nobody_refers_to_what_may_be_undone() {
 
 /// Many rows at once, and the same rows again.
 #[tokio::test]
-async fn what_many_rows_are_given_is_asked_about_at_once() {
+async fn values_assigned_to_many_rows_are_checked_at_once() {
     let many = "CREATE TABLE many (id INT PRIMARY KEY, w INT, n INT UNIQUE, KEY (w));
         INSERT INTO many WITH RECURSIVE r AS (SELECT 1 AS i UNION ALL SELECT i + 1 FROM r WHERE i < 900) SELECT i, i % 3, i FROM r";
     let schema = schema("given_many", many).await;

@@ -1,4 +1,4 @@
-//! One global transaction over two databases: wholly there or wholly undone, by any client, in any way it can end.
+//! One global transaction over two databases commits or rolls back as a whole, however it ends.
 
 use crate::case::{both, schema};
 use atone_tests::servers::Kind;
@@ -53,7 +53,8 @@ async fn two_services_join_by_xid() {
     let schema = schema("services", TABLES).await;
     let before = schema.dump_both().await;
     for ending in ["SELECT atone_commit('X')", "SELECT atone_rollback('X')"] {
-        // The front holds no database connection of its own; it begins and ends the transaction over HTTP or anywhere.
+        // The caller holds no database connection. It begins and ends the transaction over HTTP or in any
+        // session.
         let xid = schema.fixture.api().begin("order", 60_000).unwrap();
         let (mut order_service, mut account_service) = both(&schema).await;
         order_service.query_drop(format!("SET @atone_xid = '{xid}'")).await.unwrap();
@@ -61,8 +62,8 @@ async fn two_services_join_by_xid() {
         sql::join(&mut account_service, &xid).await.unwrap();
         account_service.query_drop("UPDATE item SET n = 1 WHERE id = 2").await.unwrap();
         drop((order_service, account_service));
-        let mut stranger = schema.app(Kind::Maria).await;
-        let status = sql::one(&mut stranger, &ending.replace('X', &xid)).await.unwrap().unwrap();
+        let mut outsider = schema.app(Kind::Maria).await;
+        let status = sql::one(&mut outsider, &ending.replace('X', &xid)).await.unwrap().unwrap();
         assert_eq!(schema.wait_until_idle(&xid).await, status);
         if status == "rolled_back" {
             assert_eq!(numbers(&schema, Kind::MySql).await, [1, 20, 30], "the first round's values stay");
@@ -208,13 +209,13 @@ async fn many_transactions_at_once_lose_no_money() {
                 if let Err(error) = ended {
                     panic!("{xid}: {error}");
                 }
-                // The other session is still bound; leaving is allowed whatever became of the transaction.
+                // The other session is still bound. It can leave whatever the outcome.
                 sql::one(&mut accounts, "SELECT atone_leave()").await.unwrap();
             }
         }
     });
     futures_util::future::join_all(clients).await;
-    wait::until("all is calm", async || {
+    wait::until("all transactions have ended", async || {
         let list = schema.fixture.api().locks("table=shop_bank.item").map_err(|error| error.to_string())?;
         if list.is_empty() { Ok(()) } else { Err(format!("{list:?}")) }
     })

@@ -1,4 +1,5 @@
-//! A blocked rollback has a desk: its rows are shown before, after and now, and a person ends it in one of three ways.
+//! A blocked rollback shows its rows' before, after and current values. An operator resolves it in one of
+//! three ways.
 
 use crate::case::{both, schema};
 use atone_tests::api::atone;
@@ -22,9 +23,9 @@ async fn blocked(schema: &Schema<'_>, kind: Kind, writes: &[&str], behind: &[&st
         app.query_drop(*write).await.unwrap();
     }
     app.query_drop("COMMIT").await.unwrap();
-    let mut stranger = schema.direct(kind).await;
+    let mut outsider = schema.direct(kind).await;
     for behind in behind {
-        stranger.query_drop(*behind).await.unwrap();
+        outsider.query_drop(*behind).await.unwrap();
     }
     assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {writes:?}, {behind:?}");
     (xid.clone(), branch(schema, &xid, kind))
@@ -38,7 +39,7 @@ fn branch(schema: &Schema<'_>, xid: &str, kind: Kind) -> String {
     found.unwrap_or_else(|| panic!("{body}"))["branch"].as_str().unwrap().to_owned()
 }
 
-/// `atone tx resolve`: exit code and all that was printed.
+/// Runs `atone tx resolve` and returns the exit code and output.
 fn resolve(schema: &Schema<'_>, xid: &str, branch: &str, way: &str) -> (i32, String) {
     let args = ["tx", "resolve", xid, "--branch", branch, way, "--reason", "counted by hand", "--by", "anna"];
     let (code, out, err) = atone(&schema.fixture.coordinator.url(), &args).unwrap();
@@ -60,7 +61,7 @@ fn column(row: &Value, name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
+async fn before_after_and_current_values_are_shown() {
     let schema = schema("resolved_rows", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         schema.prepare(kind, TABLES).await.unwrap();
@@ -94,7 +95,7 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
         let at = column(&shown[0], "at");
         assert_eq!(at[0], "'2024-02-29 12:00:00.500'", "{kind:?}: {at}");
         assert_eq!(column(&shown[1], "s"), json!([null, null, "'again'", true]), "{kind:?}");
-        // No row is something else than NULL.
+        // A missing row differs from NULL.
         assert!(
             shown[1]["columns"][0].get("after").is_none() && shown[2]["columns"][0].get("current").is_none()
         );
@@ -127,9 +128,9 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
         let (_, out, _) = atone(&server, &["tx", "show", &xid, "--rows", "2"]).unwrap();
         assert!(out.contains("and 1 more"), "{out}");
 
-        // A table that is not as it was: what is known of the rows is shown all the same.
-        let mut stranger = schema.direct(kind).await;
-        stranger.query_drop("ALTER TABLE t ADD COLUMN extra INT").await.unwrap();
+        // The recorded values are shown even if the table was altered.
+        let mut outsider = schema.direct(kind).await;
+        outsider.query_drop("ALTER TABLE t ADD COLUMN extra INT").await.unwrap();
         let page = rows(&schema, &xid, &b, "");
         assert_eq!((&page["unknown"], &page["in_the_way"]), (&json!(5), &json!(0)), "{page}");
         assert!(page["trouble"].as_str().unwrap().contains("column extra was added"), "{page}");
@@ -139,7 +140,7 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
     }
 }
 
-/// Writes of a branch, and what somebody does to its rows behind the proxy.
+/// A branch's writes, and the dirty write that bypasses the proxy.
 const CASES: [(&[&str], &[&str]); 8] = [
     (&["UPDATE t SET v = 11 WHERE id = 1"], &["UPDATE t SET v = 99, s = 'x' WHERE id = 1"]),
     (&["UPDATE t SET v = 11 WHERE id = 1"], &["DELETE FROM t WHERE id = 1"]),
@@ -172,7 +173,7 @@ const CASES: [(&[&str], &[&str]); 8] = [
 ];
 
 #[tokio::test]
-async fn what_was_is_restored_whatever_stands_there_now() {
+async fn restore_overwrites_the_current_rows() {
     for (writes, behind) in CASES {
         let schema = schema("resolved_restore", TABLES).await;
         for kind in Kind::MYSQL_FAMILY {
@@ -190,7 +191,7 @@ async fn what_was_is_restored_whatever_stands_there_now() {
 }
 
 #[tokio::test]
-async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
+async fn keep_leaves_all_rows_of_the_branch() {
     for (writes, behind) in CASES {
         let schema = schema("resolved_keep", TABLES).await;
         for kind in Kind::MYSQL_FAMILY {
@@ -202,7 +203,7 @@ async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
             let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
             assert!(body.to_string().contains("keep-current by anna: counted by hand"), "{body}");
-            // Its rows belong to everybody again.
+            // Its locks are released.
             let mut app = schema.app(kind).await;
             sql::begin(&mut app).await.unwrap();
             app.query_drop("UPDATE t SET v = v + 1").await.unwrap();
@@ -212,7 +213,7 @@ async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
 }
 
 #[tokio::test]
-async fn a_retry_undoes_what_was_mended_and_nothing_else() {
+async fn retry_succeeds_only_after_the_row_is_fixed() {
     let schema = schema("resolved_retry", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -221,8 +222,8 @@ async fn a_retry_undoes_what_was_mended_and_nothing_else() {
         let (code, out) = resolve(&schema, &xid, &b, "--retry");
         assert!(code == 1 && out.contains("was changed by someone else (v)"), "{kind:?}: {out}");
         assert!(!schema.fixture.api().locks(&format!("xid={xid}")).unwrap().is_empty(), "it keeps its locks");
-        let mut stranger = schema.direct(kind).await;
-        stranger.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+        let mut outsider = schema.direct(kind).await;
+        outsider.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         let (code, out) = resolve(&schema, &xid, &b, "--retry");
         assert!(code == 0 && out.contains("is done (retry)"), "{kind:?}: {out}");
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
@@ -239,7 +240,7 @@ async fn a_retry_undoes_what_was_mended_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_unique_value_that_was_taken_keeps_even_a_restore_blocked_and_nothing_changes() {
+async fn a_unique_conflict_blocks_restore_without_changes() {
     let schema = schema("resolved_taken", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -254,8 +255,8 @@ async fn a_unique_value_that_was_taken_keeps_even_a_restore_blocked_and_nothing_
             assert_eq!(schema.dump(kind).await, strange, "{kind:?}: nothing was changed");
             assert_eq!(schema.fixture.api().status(&xid).unwrap(), "blocked");
         }
-        let mut stranger = schema.direct(kind).await;
-        stranger.query_drop("DELETE FROM t WHERE id = 8").await.unwrap();
+        let mut outsider = schema.direct(kind).await;
+        outsider.query_drop("DELETE FROM t WHERE id = 8").await.unwrap();
         assert_eq!(resolve(&schema, &xid, &b, "--restore").0, 0);
         assert_eq!(schema.dump(kind).await, before, "{kind:?}");
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
@@ -263,7 +264,7 @@ async fn a_unique_value_that_was_taken_keeps_even_a_restore_blocked_and_nothing_
 }
 
 #[tokio::test]
-async fn other_branches_are_undone_as_ever() {
+async fn other_branches_are_still_undone() {
     for way in ["--restore", "--keep-current"] {
         let schema = schema("resolved_others", TABLES).await;
         let before = schema.dump(Kind::Maria).await;
@@ -271,12 +272,12 @@ async fn other_branches_are_undone_as_ever() {
         let (mut orders, mut accounts) = both(&schema).await;
         let xid = sql::begin(&mut orders).await.unwrap();
         sql::join(&mut accounts, &xid).await.unwrap();
-        // Two branches here, one there.
+        // Two branches in this database and one in the other.
         orders.query_drop("UPDATE t SET v = 31 WHERE id = 3").await.unwrap();
         orders.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         accounts.query_drop("UPDATE t SET v = 0").await.unwrap();
-        let mut stranger = schema.direct(Kind::MySql).await;
-        stranger.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
+        let mut outsider = schema.direct(Kind::MySql).await;
+        outsider.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
         assert_eq!(sql::rollback(&mut orders).await.unwrap(), "blocked");
         wait::until("the branch on MariaDB is undone", async || {
             let now = schema.dump(Kind::Maria).await;
@@ -286,8 +287,8 @@ async fn other_branches_are_undone_as_ever() {
         let b = branch(&schema, &xid, Kind::MySql);
         assert_eq!(resolve(&schema, &xid, &b, way).0, 0);
         assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
-        let left: Vec<(i32, i32)> = stranger.query("SELECT id, v FROM t WHERE id IN (1, 3)").await.unwrap();
-        // The older branch here is undone after it.
+        let left: Vec<(i32, i32)> = outsider.query("SELECT id, v FROM t WHERE id IN (1, 3)").await.unwrap();
+        // The older branch in this database is undone after it.
         let one = if way == "--restore" { 10 } else { 99 };
         assert_eq!(left, [(1, one), (3, 30)], "{way}");
         assert_eq!(schema.dump(Kind::Maria).await, before, "{way}");
@@ -296,7 +297,7 @@ async fn other_branches_are_undone_as_ever() {
 }
 
 #[tokio::test]
-async fn many_and_wide_rows_are_told_up_to_a_limit() {
+async fn many_and_wide_rows_are_shown_up_to_a_limit() {
     let columns: Vec<String> = (0..50).map(|n| format!("c{n} VARCHAR(200)")).collect();
     let values = vec!["REPEAT('y', 200)"; 50].join(", ");
     let tables = format!(

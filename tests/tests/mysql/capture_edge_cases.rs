@@ -1,5 +1,4 @@
-//! Ways in which a write could slip past the images, or the undo hit the wrong row. Each was found by a reader of the
-//! code and passed before it was closed.
+//! Regression tests for writes that could escape capture, and undos that could hit the wrong row.
 
 use crate::case::schema;
 use atone_tests::mysql::{Raw, raw::Capabilities, response::Response};
@@ -16,8 +15,8 @@ CREATE TABLE numbered (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
 INSERT INTO numbered VALUES (5, 1);
 ";
 
-/// Runs statements in a global transaction, rolls it back, and wants everything as it was. Errors are allowed, but only
-/// of the kind given.
+/// Runs statements in a global transaction, rolls it back and asserts that nothing changed. Only errors of
+/// the given kind are allowed.
 async fn undone(schema: &Schema<'_>, kind: Kind, statements: &[&str], allowed: &[u16]) {
     let before = schema.dump(kind).await;
     let mut app = schema.app(kind).await;
@@ -33,7 +32,7 @@ async fn undone(schema: &Schema<'_>, kind: Kind, statements: &[&str], allowed: &
 }
 
 #[tokio::test]
-async fn turning_on_what_is_on_commits_nothing() {
+async fn setting_autocommit_again_commits_nothing() {
     let schema = schema("autocommit_on", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut app = schema.app(kind).await;
@@ -44,7 +43,7 @@ async fn turning_on_what_is_on_commits_nothing() {
         assert_eq!(sql::commit(&mut app).await.unwrap(), "committed");
         let v: Option<i32> = app.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
         assert_eq!(v, Some(10), "{kind:?}");
-        // Turning it on where it is off does commit.
+        // Turning autocommit on commits only if it was off.
         app.query_drop("SET autocommit = 0").await.unwrap();
         sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();
@@ -102,7 +101,7 @@ INSERT INTO i (id, v) VALUES (1, 1);
 }
 
 #[tokio::test]
-async fn a_comment_behind_a_write_brings_no_second_answer() {
+async fn a_trailing_comment_adds_no_result() {
     let schema = schema("second_answer", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut app = schema.app(kind).await;
@@ -155,7 +154,7 @@ CREATE VIEW ww AS SELECT * FROM w;
 }
 
 #[tokio::test]
-async fn the_undo_deletes_nobody_elses_rows() {
+async fn the_undo_deletes_only_its_own_rows() {
     let schema = schema(
         "others_children",
         "CREATE TABLE parent (id INT PRIMARY KEY);
@@ -175,7 +174,7 @@ CREATE TABLE child (id INT PRIMARY KEY, p INT, FOREIGN KEY (p) REFERENCES parent
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
         let children: Vec<i32> = other.query("SELECT id FROM child ORDER BY id").await.unwrap();
         assert_eq!(children, [10, 11], "{kind:?}");
-        // A person removes it, and the rollback goes on.
+        // An operator removes it, and the rollback continues.
         other.query_drop("DELETE FROM child WHERE id = 11").await.unwrap();
         let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
         assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?}");
@@ -208,7 +207,7 @@ async fn names_values_and_savepoints_are_compared_as_the_server_does() {
 }
 
 #[tokio::test]
-async fn a_binding_is_never_made_by_the_way() {
+async fn a_session_is_never_bound_as_a_side_effect() {
     let schema = schema("by_the_way", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
@@ -227,7 +226,7 @@ async fn a_binding_is_never_made_by_the_way() {
     }
 }
 
-/// A connection whose affected rows are as the server's other languages say them.
+/// A connection whose row counts arrive in another message language.
 async fn in_language(schema: &Schema<'_>, kind: Kind, language: &str) -> Conn {
     let mut app = schema.app(kind).await;
     app.query_drop(format!("SET lc_messages = '{language}'")).await.unwrap();
@@ -286,7 +285,7 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
         other.query_drop(format!("USE {}", schema.name)).await.unwrap();
         let mut app = schema.app(kind).await;
         let xid = sql::begin(&mut app).await.unwrap();
-        // The catalogue is asked now, and remembered for the statement after the trigger has come.
+        // This caches the catalog entry, which is then stale once the trigger exists.
         app.query_drop("UPDATE t SET v = 11").await.unwrap();
         other
             .query_drop(
@@ -298,7 +297,7 @@ CREATE TABLE log (id INT AUTO_INCREMENT PRIMARY KEY, v INT);
         assert!([1213, 1235].contains(&code), "{kind:?}: {code} {message}");
         let logged: Option<i64> = other.query_first("SELECT COUNT(*) FROM log").await.unwrap();
         assert_eq!(logged, Some(0), "{kind:?}");
-        // Undoing the first would fire it: a person must look.
+        // Undoing the first write would fire the trigger, so the rollback blocks.
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
         other.query_drop("DROP TRIGGER late").await.unwrap();
         let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
@@ -340,13 +339,13 @@ INSERT INTO l VALUES (1, 1, REPEAT('x', 9 * 1024 * 1024));
 }
 
 #[tokio::test]
-async fn locked_tables_are_not_unlocked_by_the_way() {
+async fn locked_tables_are_not_unlocked_as_a_side_effect() {
     let schema = schema("locked_tables", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut app = schema.app(kind).await;
         app.query_drop("LOCK TABLES t WRITE").await.unwrap();
         assert_eq!(sql::error_of(&mut app, "SELECT atone_begin()").await.0, 1568, "{kind:?}");
-        // Still in force: another table cannot be read.
+        // LOCK TABLES is still in force: another table cannot be read.
         assert_eq!(sql::error_of(&mut app, "SELECT * FROM numbered").await.0, 1100, "{kind:?}");
         app.query_drop("UNLOCK TABLES").await.unwrap();
         sql::begin(&mut app).await.unwrap();
@@ -355,7 +354,7 @@ async fn locked_tables_are_not_unlocked_by_the_way() {
 }
 
 #[tokio::test]
-async fn asking_for_the_xid_revives_no_local_transaction() {
+async fn reading_the_xid_revives_no_local_transaction() {
     let schema = schema("dead_xid", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let (mut app, mut other) = (schema.app(kind).await, schema.app(kind).await);
@@ -363,7 +362,7 @@ async fn asking_for_the_xid_revives_no_local_transaction() {
         app.query_drop("UPDATE t SET v = 11 WHERE id = 2").await.unwrap();
         app.query_drop("BEGIN").await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
-        // The local transaction is ended behind the application's back.
+        // The local transaction is ended without the application's knowledge.
         sql::one(&mut other, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
         assert_eq!(sql::one(&mut app, "SELECT atone_xid()").await.unwrap(), Some(xid), "{kind:?}");
         assert_eq!(sql::error_of(&mut app, "UPDATE t SET v = 12 WHERE id = 3").await.0, 1792, "{kind:?}");
@@ -389,7 +388,7 @@ CREATE FUNCTION maketemp() RETURNS INT DETERMINISTIC BEGIN CREATE TEMPORARY TABL
     }
 }
 
-/// The database has not heard of it, and goes on with the local transaction.
+/// The server never sees the command, so the local transaction continues.
 #[tokio::test]
 async fn a_change_of_user_that_the_proxy_refuses_changes_nothing() {
     let schema = schema("change_user_refused", TABLES).await;
@@ -404,7 +403,8 @@ async fn a_change_of_user_that_the_proxy_refuses_changes_nothing() {
     let text = |text: &str| [b"\x03\0\x01", text.as_bytes()].concat();
     assert_eq!(say(&text("BEGIN")).await.kind(), 0);
     assert_eq!(say(&text("DELETE FROM t")).await.kind(), 0);
-    // A password would be asked for whose form the database's leg, which has TLS, does not have in common with this one.
+    // The password exchange would differ between the client connection and the server connection, which uses
+    // TLS.
     let refused = say(b"\x11app\0\0\0\x2d\0sha256_password\0").await.to_string();
     assert!(refused.contains("clear text"), "{refused}");
     assert_eq!(say(&text("COMMIT")).await.kind(), 0);

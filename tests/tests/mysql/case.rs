@@ -1,7 +1,7 @@
-//! One case: tables and statements, run three ways on each server and compared.
+//! Runs tables and statements three ways on each server and compares the results.
 //!
-//! Directly, which says what is right; inside a global transaction that commits, which must answer and leave the same;
-//! and inside one that rolls back, which must answer the same and leave what was there before, byte for byte.
+//! The direct run is the reference. A global transaction that commits must give the same responses and rows.
+//! One that rolls back must give the same responses and restore the initial rows byte for byte.
 
 use atone_tests::fixture::{Fixture, Schema};
 use atone_tests::servers::Kind;
@@ -12,11 +12,11 @@ use mysql_async::{Conn, Row};
 /// How the statements reach the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// Text, each statement a local transaction of its own.
+    /// Text protocol, each statement in its own local transaction.
     Autocommit,
-    /// Text, all in one local transaction.
+    /// Text protocol, all in one local transaction.
     Local,
-    /// Prepared, each a local transaction of its own.
+    /// Prepared, each statement in its own local transaction.
     Prepared,
 }
 
@@ -25,12 +25,10 @@ impl Mode {
     pub const ALL: [Self; 3] = [Self::Autocommit, Self::Local, Self::Prepared];
 }
 
-/// What a client learns from one statement.
+/// The response to one statement.
 #[derive(PartialEq, Debug)]
 pub enum Outcome {
-    /// It worked.
     Done { affected: u64, last_insert_id: Option<u64>, info: String, warnings: u16, rows: Vec<String> },
-    /// It did not.
     Failed { code: u16, state: String, message: String },
 }
 
@@ -54,7 +52,7 @@ pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &
 async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
     let place = format!("{name} on {kind:?}, {mode:?}");
     let schema = Schema { fixture: Fixture::shared(), name: format!("shop_{name}") };
-    let prepare = async || schema.prepare(kind, tables).await.expect("the room's tables can be made");
+    let prepare = async || schema.prepare(kind, tables).await.expect("the schema's tables can be made");
     prepare().await;
     let mut direct = schema.direct(kind).await;
     let expected = run(&mut direct, statements, mode).await;
@@ -101,7 +99,7 @@ fn compare(place: &str, statements: &[&str], got: &[Outcome], expected: &[Outcom
     }
 }
 
-/// Runs statements and tells what a client learns of each. The session's clock stands still, so that two runs agree.
+/// Runs statements and returns the responses. The session's clock is fixed so that runs are comparable.
 pub async fn run(conn: &mut Conn, statements: &[&str], mode: Mode) -> Vec<Outcome> {
     conn.query_drop("SET timestamp = 1700000000").await.unwrap();
     if mode == Mode::Local {
@@ -143,12 +141,12 @@ pub async fn schema(name: &str, tables: &str) -> Schema<'static> {
     Fixture::shared().schema(name, tables).await
 }
 
-/// Both connections of an application: to the order database and to the account database.
+/// An application's connections to the order database and the account database.
 pub async fn both(schema: &Schema<'_>) -> (Conn, Conn) {
     (schema.app(Kind::MySql).await, schema.app(Kind::Maria).await)
 }
 
-/// The first error of statements that stand between bars; nothing if there was none.
+/// Runs statements separated by `|` and returns the first error, if any.
 pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
     for statement in script.split(" | ") {
         let reported = sql::error_of(conn, statement).await;
@@ -159,7 +157,7 @@ pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
     Default::default()
 }
 
-/// A session that has run such statements inside a global transaction that is not decided yet.
+/// A session that has run these statements in an undecided global transaction.
 pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> Conn {
     let mut conn = schema.app(kind).await;
     sql::begin(&mut conn).await.unwrap();

@@ -1,4 +1,4 @@
-//! Statements inside global transactions as drivers, frameworks and careful administrators have them.
+//! Statements that drivers, frameworks and administrators commonly run in global transactions.
 
 use crate::case::{error_of, inside, schema};
 use crate::local_writes::TABLES;
@@ -6,9 +6,9 @@ use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::{Row, prelude::Queryable};
 
-/// A parameter is a string of the session's collation, and may stand right behind a word.
+/// A string parameter has the session's collation, and may directly follow a keyword.
 #[tokio::test]
-async fn parameters_are_what_the_server_takes_them_for() {
+async fn parameters_keep_their_server_side_meaning() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("ordinary_params", TABLES).await;
         let before = schema.dump(kind).await;
@@ -33,9 +33,9 @@ async fn parameters_are_what_the_server_takes_them_for() {
     }
 }
 
-/// As tables of events are kept from being changed.
+/// Append-only tables are protected this way.
 #[tokio::test]
-async fn an_account_that_may_only_add_does() {
+async fn an_insert_only_account_can_insert() {
     let account = ("appendonly", "may-append");
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("ordinary_append", TABLES).await;
@@ -60,9 +60,9 @@ async fn an_account_that_may_only_add_does() {
     }
 }
 
-/// Django and Rails insert so on MariaDB.
+/// Django and Rails use INSERT … RETURNING on MariaDB.
 #[tokio::test]
-async fn what_an_insert_returns_is_given() {
+async fn insert_returning_returns_its_rows() {
     let kind = Kind::Maria;
     let schema = schema("ordinary_returning", TABLES).await;
     let before = schema.dump(kind).await;
@@ -102,7 +102,7 @@ async fn what_an_insert_returns_is_given() {
     assert_eq!(schema.dump(kind).await, before);
 }
 
-/// TypeORM gives DEFAULT for each generated key. Under this mode it is 0, and nothing is generated.
+/// TypeORM sends DEFAULT for each generated key. In this mode that means 0, and no key is generated.
 #[tokio::test]
 async fn a_default_key_may_be_zero() {
     for kind in Kind::MYSQL_FAMILY {
@@ -116,7 +116,7 @@ async fn a_default_key_may_be_zero() {
             for insert in all {
                 let set = "SET sql_mode = CONCAT(@@sql_mode, ',NO_AUTO_VALUE_ON_ZERO')";
                 let mut app = inside(&schema, kind, set).await;
-                // So that there is a number that was generated last.
+                // Set LAST_INSERT_ID() to a non-zero value.
                 app.query_drop("INSERT INTO n (v) VALUES (1)").await.unwrap();
                 app.query_drop(insert).await.unwrap_or_else(|e| panic!("{kind:?}: {insert}: {e}"));
                 assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}: {insert}");
@@ -126,7 +126,7 @@ async fn a_default_key_may_be_zero() {
     }
 }
 
-/// The server converts such text before it compares it, so that its bytes are not what a row is found by.
+/// The server converts such text before comparing it, so the original bytes do not identify the row.
 #[tokio::test]
 async fn text_in_another_character_set_than_the_connections_is_refused() {
     let set = "SET NAMES latin1 | SET character_set_connection = utf8mb4";
@@ -137,10 +137,10 @@ async fn text_in_another_character_set_than_the_connections_is_refused() {
         assert!(text.unwrap_err().to_string().contains("in a global transaction"), "{kind:?}");
         let write = "UPDATE u SET v = 1 WHERE name = ?";
         let prepared = app.exec_drop(write, (b"\xe9".to_vec(),)).await;
-        assert!(prepared.unwrap_err().to_string().contains("character set"), "{kind:?}");
+        assert!(prepared.unwrap_err().to_string().contains("character_set_client"), "{kind:?}");
         app.exec_drop(write, ("one",)).await.unwrap();
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}");
-        // Outside it runs, and is asked about by its table.
+        // Outside a global transaction it runs, with a table-level lock check.
         app.exec_drop(write, (b"\xe9".to_vec(),)).await.unwrap();
     }
 }

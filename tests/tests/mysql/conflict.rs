@@ -1,4 +1,4 @@
-//! Two global transactions that want the same row.
+//! Two global transactions that write the same row.
 
 use crate::case::{both, error_of, inside, schema};
 use atone_tests::servers::Kind;
@@ -60,7 +60,7 @@ async fn a_wait_that_ends_in_time_succeeds() {
             let result = second.query_drop("UPDATE t SET v = 2 WHERE id = 1").await;
             (second, result)
         });
-        // Lets the second get in line first if it can; either order is right.
+        // Give the second a chance to queue first. Either order is correct.
         let api = schema.fixture.api();
         let query = format!("xid={holder}");
         for _ in 0..8 {
@@ -78,7 +78,7 @@ async fn a_wait_that_ends_in_time_succeeds() {
     }
 }
 
-/// However a row is named, whoever names it, it is one lock.
+/// Every spelling of a key maps to the same lock.
 #[tokio::test]
 async fn all_spellings_of_a_row_are_one_lock() {
     let tables = "SET time_zone = '+00:00';
@@ -133,7 +133,7 @@ async fn a_conflict_rolls_the_local_transaction_back() {
         second.query_drop("UPDATE t SET v = 7 WHERE id = 2").await.unwrap();
         let update = second.query_drop("UPDATE t SET v = 2 WHERE id = 1").await;
         let commit = second.query_drop("COMMIT").await;
-        // The conflict shows at the statement or at COMMIT, where the locks are taken.
+        // The conflict appears at the statement or at COMMIT, when the locks are acquired.
         let codes = [sql::errno(&update), sql::errno(&commit)];
         assert!(codes.iter().any(|code| [1205, 1213].contains(code)), "{kind:?}: {update:?} {commit:?}");
         sql::rollback(&mut second).await.unwrap();
@@ -194,7 +194,7 @@ async fn a_unique_value_that_was_deleted_is_still_taken() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_leaves_the_queue() {
+async fn a_disconnected_client_leaves_the_queue() {
     let schema = schema("conflict_gone", TABLES).await;
     let api = schema.fixture.api();
     for kind in Kind::MYSQL_FAMILY {
@@ -209,7 +209,7 @@ async fn a_client_that_goes_leaves_the_queue() {
         })
         .await;
         waiting.abort();
-        // One whose time was over would not have been registered, and had no branch.
+        // A request that had timed out would not be registered and would have no branch.
         wait::until("its branch is given up", async || {
             let (_, transaction) = api.transaction(&gone).unwrap();
             if transaction["branches"][0]["status"] == "failed" { Ok(()) } else { Err(transaction) }

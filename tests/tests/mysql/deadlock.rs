@@ -1,4 +1,4 @@
-//! Those who wait for each other, one in the database and one at the coordinator; and how long one waits.
+//! Deadlocks between a wait in the database and a wait at the coordinator, and lock wait timeouts.
 
 use crate::case::schema;
 use atone_tests::fixture::Schema;
@@ -11,7 +11,7 @@ const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10), (2, 20);
 ";
 
-/// Until somebody waits for a key of this transaction.
+/// Waits until a request queues for a lock of this transaction.
 async fn waited_for(schema: &Schema<'_>, xid: &str) {
     let api = schema.fixture.api();
     wait::until("somebody waits", async || {
@@ -22,7 +22,7 @@ async fn waited_for(schema: &Schema<'_>, xid: &str) {
 }
 
 #[tokio::test]
-async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_database() {
+async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
     for (kind, global) in Kind::MYSQL_FAMILY.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
         let schema = schema("deadlock_mixed", TABLES).await;
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
@@ -46,10 +46,10 @@ async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_
         one.query_drop("UPDATE t SET v = 21 WHERE id = 2").await.unwrap();
         let (mut two, (code, message), reported_at) = waiting.await.unwrap();
         println!("{kind:?}, global {global}: {:?}", reported_at.duration_since(begun));
-        // Not 1205: his time was not up.
+        // Not 1205: the wait did not time out.
         assert_eq!(code, 1213, "{kind:?}, global {global}: {message}");
-        let circle = message.contains(&format!("deadlock: {second}"));
-        assert!(circle && message.contains(&format!(" waits for {first}")), "{kind:?}: {message}");
+        let cycle = message.contains(&format!("deadlock: {second}"));
+        assert!(cycle && message.contains(&format!(" waits for {first}")), "{kind:?}: {message}");
         assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
         if global {
             assert_eq!(sql::rollback(&mut two).await.unwrap(), "rolled_back");
@@ -59,9 +59,9 @@ async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_
     }
 }
 
-/// A read that locks waits as a write does, and yields as one.
+/// A locking read waits and becomes a deadlock victim like a write.
 #[tokio::test]
-async fn a_locking_read_is_a_part_of_a_circle() {
+async fn a_locking_read_can_be_the_deadlock_victim() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("circle_read", TABLES).await;
         for reader_is_younger in [true, false] {
@@ -78,7 +78,7 @@ async fn a_locking_read_is_a_part_of_a_circle() {
             let (old, young) = if reader_is_younger { (write, read) } else { (read, write) };
             let waiting = tokio::spawn(async move {
                 let done = two.exec_drop(young, (1,)).await;
-                // What the other waits for is free then.
+                // This releases the row that the other session waits for.
                 assert_eq!(sql::commit(&mut two).await.unwrap(), "committed");
                 done
             });
@@ -96,26 +96,26 @@ async fn a_locking_read_is_a_part_of_a_circle() {
 }
 
 #[tokio::test]
-async fn a_session_says_how_long_it_waits() {
+async fn a_session_can_set_its_lock_wait() {
     let schema = schema("lock_wait", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         let first = sql::begin(&mut one).await.unwrap();
         one.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         sql::begin(&mut two).await.unwrap();
-        // Not at all: nobody is ever seen waiting.
+        // With a zero wait, the request never appears in the queue.
         two.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         let (code, message) = sql::error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
         for wrong in ["'5s'", "'soon'"] {
             let (code, said) = sql::error_of(&mut two, &format!("SET @atone_lock_wait_ms = {wrong}")).await;
             assert!(code == 1231 && said.contains(wrong) && said.contains("3000"), "{kind:?}: {said}");
-            // What is computed is known when it is wanted.
+            // A computed value is read when it is needed.
             two.query_drop(format!("SET @atone_lock_wait_ms = CONCAT({wrong})")).await.unwrap();
             let (_, message) = sql::error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 2").await;
             assert!(message.contains(wrong) && message.contains("3000"), "{kind:?}: {message}");
         }
-        // Long enough for the first to end meanwhile.
+        // Long enough for the first transaction to end.
         two.query_drop("SET @atone_lock_wait_ms = 3000").await.unwrap();
         let waiting = tokio::spawn(async move {
             two.query_drop("UPDATE t SET v = 12 WHERE id = 1").await.unwrap();

@@ -1,5 +1,5 @@
-//! Outside a global transaction nobody can tell the proxy from the database: each session of the differential test is played to
-//! both, by an old client and a new one, and every packet must be the same, byte for byte.
+//! Outside a global transaction the proxy is transparent: each session is played directly and through the
+//! proxy, and all responses must be equal.
 
 use crate::differential_binary::BINARY;
 use crate::differential_local_writes::{GUARDED, WAITING};
@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use std::fmt::Write;
 use std::sync::LazyLock;
 
-/// What the optimizer does, and tells in the status, is not to depend on when the server counts rows.
+/// Keeps query plans, which show in status flags, independent of when the server updates statistics.
 pub const TABLES: &str = "CREATE TABLE t (id INT AUTO_INCREMENT PRIMARY KEY, v INT, s VARCHAR(20), UNIQUE KEY vs (v, s)) STATS_AUTO_RECALC=0;
 INSERT INTO t VALUES (1, 10, 'ten'), (2, 20, 'twänty'), (3, NULL, NULL);
 CREATE TABLE c (id INT PRIMARY KEY, t_id INT NOT NULL, FOREIGN KEY (t_id) REFERENCES t (id), CHECK (id > 0)) STATS_AUTO_RECALC=0;
@@ -40,14 +40,14 @@ CREATE PROCEDURE fails() BEGIN SELECT 1; UPDATE t SET v = 5 WHERE id = 1; SIGNAL
 CREATE VIEW w AS SELECT id, s FROM t;
 ";
 
-/// Servers on which no other test holds a global lock: what the proxy cannot read waits for all of a database.
+/// Servers on which no other test holds a global lock. Unparsed statements wait for all locks of a database.
 fn without_locks() -> &'static Fixture {
     static OWN: LazyLock<Fixture> =
         LazyLock::new(|| Fixture::start(Profile::Debug, Durability::Lazy).expect("the servers start"));
     &OWN
 }
 
-/// A connection whose statuses do not say that a statement was slow: machines that run tests are busy.
+/// A connection that never reports the slow-query flag, which depends on machine load.
 pub async fn connect(schema: &Schema<'_>, port: u16, capabilities: Capabilities) -> Result<Raw> {
     let mut raw = Raw::connect(port, APP, &schema.name, capabilities).await?;
     let patient = raw.query(b"SET long_query_time = 3600");
@@ -56,7 +56,7 @@ pub async fn connect(schema: &Schema<'_>, port: u16, capabilities: Capabilities)
     Ok(raw)
 }
 
-/// Plays a session to a database and through the proxy, and tells where they part.
+/// Plays a session directly and through the proxy, and returns the first difference.
 async fn compare(
     schema: &Schema<'_>,
     kind: Kind,
@@ -85,11 +85,11 @@ async fn compare(
     Ok(())
 }
 
-/// Sessions that are played at the same time: most of what they do is to wait.
+/// The number of concurrent sessions. They mostly wait.
 const LANES: usize = 3;
 
-/// Plays a collection of sessions, in some rooms at once, to the end even if some fail; gives what `play` says of them.
-/// The schema's schema is in what some of them are told.
+/// Plays all sessions, several schemas at a time, and returns what `play` reports. Some responses contain the
+/// schema's name.
 pub async fn in_lanes(
     (fixture, kind): (&Fixture, Kind),
     prefix: &str,
@@ -175,7 +175,7 @@ async fn transactions_on_mariadb() {
 #[tokio::test]
 async fn tracked_on_both() {
     for kind in Kind::MYSQL_FAMILY {
-        // MariaDB leaves a flag standing for clients that it cannot tell.
+        // MariaDB leaves a flag set for clients whose capabilities cannot express it.
         let play = async |schema: &Schema<'_>, name: &str, script: &str| {
             compare(schema, kind, Capabilities::New, name, script).await.err()
         };

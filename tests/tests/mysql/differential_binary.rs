@@ -1,6 +1,6 @@
 //! Sessions of prepared statements, in the language of `atone_tests::mysql::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const BINARY: &[(&str, &str)] = &[
     ("one after another", "P a SELECT 1, 'x', NULL\nE a\nP b SELECT ? + 1, ?\nE b 41 | 'text\nE b NULL | NULL\nC a\nE b 1 | 'y\nC b"),
     ("all types", "P a SELECT * FROM k ORDER BY id\nE a\nE a\nP b SELECT g, j, bits, ti, dt FROM k WHERE id = ?\nE b 2\nE b 1\nE b 3"),
@@ -26,7 +26,8 @@ pub const BINARY: &[(&str, &str)] = &[
     ("large values", "P a INSERT INTO l (b) VALUES (?)\nE a '{x*17000000}\nP s SELECT LENGTH(b), b, 5 FROM l\nE s\nP e SELECT ?, 1\nE e '{y*16777300}\nE e '{z*16777200}\nL e 0 {w*17000000}\nE e long"),
     ("cursors", "P a SELECT id, s FROM t ORDER BY id\nO a\nF a 2\nF a 2\nF a 2\nO a\nF a 1\nO a\nF a 10\nR a\nF a 1"),
     ("a cursor with nothing", "P a SELECT id FROM t WHERE id > ?\nO a 100\nF a 1\nF a 1\nO a 2\nF a 0\nF a 5\nP b INSERT INTO t (v) VALUES (9)\nO b\nF b 1"),
-    // Not an execution without a cursor while the statement has one open: MySQL 9 never answers it.
+    // MySQL 9 never answers an execution without a cursor while the statement has an open cursor, so that is
+    // omitted.
     ("two cursors", "P a SELECT id FROM t ORDER BY id\nP b SELECT id FROM t ORDER BY id DESC\nO a\nO b\nF a 1\nF b 1\nF a 1\nQ SELECT 1\nF b 5\nC a\nF a 1"),
     ("a cursor over a transaction's end", "Q BEGIN\nP a SELECT id FROM t ORDER BY id\nO a\nF a 1\nQ COMMIT\nF a 1\nQ DELETE FROM t WHERE id = 3\nF a 5"),
     ("cursors and errors", "P a SELECT nope FROM t\nP b SELECT (SELECT id FROM t)\nO b\nF b 1\nP c SELECT 1\nE c\nF c 1\nP d CALL two()\nO d\nF d 1\nQ SELECT 1"),

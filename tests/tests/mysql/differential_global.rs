@@ -1,6 +1,6 @@
-//! Inside a global transaction nobody can tell the proxy from the database either, except where it refuses: each session
-//! of the differential test is played through the proxy with its first connection in a global transaction, and directly without
-//! what was refused. Every packet must be the same; and when all is rolled back nothing is left.
+//! In a global transaction the proxy responds exactly like the database, except where it refuses. Each
+//! session is played through the proxy with its first connection in a global transaction, and directly
+//! without the refused statements. All packets must be equal, and the rollback must restore the initial rows.
 
 use crate::differential::{TABLES, connect, in_lanes};
 use crate::differential_binary::BINARY;
@@ -15,7 +15,7 @@ use atone_tests::mysql::script::play;
 use atone_tests::servers::Kind;
 use std::cell::RefCell;
 
-/// A line of the client and what answered it.
+/// A client's line and the response.
 type Turn<'a> = (&'a str, &'a [String]);
 
 fn round_trips(log: &[String]) -> Vec<Turn<'_>> {
@@ -33,7 +33,7 @@ fn is_refused(turn: &Turn<'_>) -> bool {
     turn.1.iter().any(|packet| packet.contains("atone: "))
 }
 
-/// Plays a session; its first connection, if it has one, asks this before.
+/// Plays a session. Its first connection, if any, runs `first` beforehand.
 async fn played(
     schema: &Schema<'_>,
     (port, capabilities): (u16, Capabilities),
@@ -53,7 +53,7 @@ async fn played(
     Ok((log, answer.into_inner().unwrap_or_default()))
 }
 
-/// What was refused, or where the session parts from the direct one.
+/// Returns the refused lines, or the first difference from the direct session.
 async fn compare(
     schema: &Schema<'_>,
     (kind, capabilities): (Kind, Capabilities),
@@ -64,9 +64,9 @@ async fn compare(
     schema.prepare(kind, TABLES).await.expect("a fresh schema");
     let before = schema.dump(kind).await;
     let proxy = (schema.fixture.proxy.port(kind), capabilities);
-    // Large statements take a busy machine more than the usual minute.
+    // Large statements can exceed the default timeout on a busy machine.
     let (log, xid) =
-        played(schema, proxy, script, "SELECT atone_begin('battery', 600000)").await.map_err(failed)?;
+        played(schema, proxy, script, "SELECT atone_begin('differential', 600000)").await.map_err(failed)?;
     let left = schema.dump(kind).await;
     let got = round_trips(&log);
     schema.fixture.api().rollback(&xid).unwrap();
@@ -103,15 +103,15 @@ async fn compare(
     Ok(got.iter().filter(|turn| is_refused(turn)).map(|turn| said(turn).to_owned()).collect())
 }
 
-/// Whether somebody in the session is, at some time, not in the global transaction.
+/// Whether any connection of the session is ever outside the global transaction.
 fn leaves(script: &str) -> bool {
     let out = ["2 ", "reset", "user "];
     script.lines().any(|line| out.iter().any(|word| line.trim_start().starts_with(word)))
 }
 
-/// Plays a collection of sessions. Refused is what is listed, in the first list that has the session, and nothing else.
+/// Plays all sessions. Exactly the lines in the first list that names the session must be refused.
 async fn differential(kind: Kind, schema: &str, sessions: &[(&str, &str)], refused: &[Refused]) {
-    // Both kinds of client, without playing everything twice.
+    // Covers both capability sets without playing everything twice.
     let capabilities = if kind == Kind::Maria { Capabilities::Old } else { Capabilities::New };
     differential_of((kind, capabilities), schema, sessions, refused).await;
 }

@@ -1,6 +1,6 @@
-//! Sessions that write outside global transactions, whose rows are asked about: nothing of that may show.
+//! Sessions that write outside global transactions. The lock check must be invisible to them.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const GUARDED: &[(&str, &str)] = &[
     (
         "what writes leave to be asked for",
@@ -102,7 +102,8 @@ pub const GUARDED: &[(&str, &str)] = &[
     ),
 ];
 
-/// The same while others hold their rows; in a global transaction it would hold up the others.
+/// Sessions that run while other connections hold row locks. In a global transaction they would block the
+/// others.
 pub const WAITING: &[(&str, &str)] = &[
     (
         "prepared writes that wait in vain, alone and not",

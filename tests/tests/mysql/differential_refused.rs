@@ -1,9 +1,9 @@
 //! What of the differential test a global transaction answers otherwise: refusals, by how the lines begin.
 
-/// Sessions, and how their refused lines begin, in order.
+/// Session names and the prefixes of their refused lines, in order.
 pub type Refused = &'static [(&'static str, &'static [&'static str])];
 
-/// Of statements as text.
+/// For text statements.
 pub const TEXT: Refused = &[
     ("comments", &["Q /*! SELECT 1 */", "Q /*!99999 broken */ SELECT 2", "Q /*M! SELECT 3 */"]),
     ("errors of names", &["Q CALL nothing()", "Q DROP TABLE nothing"]),
@@ -40,10 +40,10 @@ pub const TEXT: Refused = &[
     (
         "functions and triggers",
         &[
-            "Q CREATE FUNCTION f(a INT) RETURNS INT DETER",
+            "Q CREATE FUNCTION plus_one(a INT) RETURNS INT DETER",
             "Q CREATE TRIGGER tr BEFORE INSERT ON t FOR E",
             "Q DROP TRIGGER tr",
-            "Q DROP FUNCTION f",
+            "Q DROP FUNCTION plus_one",
         ],
     ),
     ("character sets", &["Q SELECT * FROM `{#e4}`", "Q SELECT '{#bf5c}'"]),
@@ -105,7 +105,7 @@ pub const TEXT: Refused = &[
     ("a large file", &["Q LOAD DATA LOCAL INFILE 'any' INTO TABLE l"]),
 ];
 
-/// Of prepared statements.
+/// For prepared statements.
 pub const BINARY: Refused = &[
     ("unknown statements", &["E 999", "E a"]),
     ("too few parameters", &["E a 1", "E a", "A a 3"]),
@@ -122,29 +122,29 @@ pub const BINARY: Refused = &[
     ("empty and short commands", &["x 17", "x 1700"]),
 ];
 
-/// The same for MySQL, which does not prepare them itself.
+/// The same on MySQL, which cannot prepare some of them.
 pub const BINARY_BY_MYSQL: Refused = &[("warnings", &["E w"]), ("transactions", &["E b", "E s", "E r"])];
 
-/// Of local transactions.
+/// For local transactions.
 pub const TRANSACTIONS: Refused = &[
-    // The other session is told of the global lock.
+    // The other session gets the global lock error.
     ("a lock that is not free", &["Q SELECT v FROM t WHERE id = 1 FOR UPDATE"]),
     ("implicit commits", &["Q CREATE TABLE m (a INT)", "Q LOCK TABLES t READ", "Q UNLOCK TABLES"]),
     ("locked tables", &["Q LOCK TABLES t WRITE, c READ", "Q UNLOCK TABLES"]),
     (
         "two phases",
         &[
-            "Q XA START 'battery'",
-            "Q XA END 'battery'",
-            "Q XA PREPARE 'battery'",
-            "Q XA ROLLBACK 'battery'",
+            "Q XA START 'differential'",
+            "Q XA END 'differential'",
+            "Q XA PREPARE 'differential'",
+            "Q XA ROLLBACK 'differential'",
             "Q XA COMMIT 'nothing'",
         ],
     ),
     ("procedures inside", &["Q CALL two()", "Q CALL fails()", "Q CALL fails()"]),
 ];
 
-/// Of writes that are only asked about outside.
+/// For the sessions that test local writes.
 pub const GUARDED: Refused = &[
     ("what writes leave to be asked for", &["Q REPLACE INTO t VALUES (1, 1, 'x')"]),
     (

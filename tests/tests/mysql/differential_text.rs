@@ -1,6 +1,6 @@
 //! Sessions of statements as text, in the language of `atone_tests::mysql::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const TEXT: &[(&str, &str)] = &[
     ("values", "Q SELECT 1, 'x', NULL, '', 1.50, 1e300, x'00FF', b'101', TRUE, -9223372036854775808, DATE '2024-02-29'"),
     ("all types", "Q SELECT * FROM k ORDER BY id\nQ SELECT g, j, bits FROM k WHERE id = 2"),
@@ -60,7 +60,7 @@ pub const TEXT: &[(&str, &str)] = &[
          Q SELECT SQL_CALC_FOUND_ROWS id FROM t ORDER BY id LIMIT 1\nQ SELECT FOUND_ROWS()\nQ UPDATE t SET v = 1\nQ SELECT ROW_COUNT()\nQ SELECT ROW_COUNT()
          Q DELETE FROM c\nQ SELECT LAST_INSERT_ID() AS l, ROW_COUNT() r\nQ DELETE FROM c WHERE id = 5\nQ SELECT ROW_COUNT(); BEGIN\nQ SELECT ROW_COUNT();\nQ INSERT INTO t (v) VALUES (8)\nQ UPDATE t SET v = 2\nQ SHOW WARNINGS\nQ SELECT ROW_COUNT()",
     ),
-    // Not FOUND_ROWS(): before any SELECT it differs from one connection to MariaDB to the next.
+    // FOUND_ROWS() is omitted: before the first SELECT it varies between MariaDB connections.
     ("counts before anything", "Q SELECT ROW_COUNT(), LAST_INSERT_ID()"),
     (
         "several statements",
@@ -83,8 +83,8 @@ pub const TEXT: &[(&str, &str)] = &[
     ),
     (
         "functions and triggers",
-        "Q CREATE FUNCTION f(a INT) RETURNS INT DETERMINISTIC RETURN a + 1\nQ SELECT f(1), f(NULL)\nQ SELECT f()\nQ CREATE TRIGGER tr BEFORE INSERT ON t FOR EACH ROW SET NEW.s = 'trig'
-         Q INSERT INTO t (v) VALUES (1)\nQ SELECT s FROM t WHERE v = 1\nQ DROP TRIGGER tr\nQ DROP FUNCTION f",
+        "Q CREATE FUNCTION plus_one(a INT) RETURNS INT DETERMINISTIC RETURN a + 1\nQ SELECT plus_one(1), plus_one(NULL)\nQ SELECT plus_one()\nQ CREATE TRIGGER tr BEFORE INSERT ON t FOR EACH ROW SET NEW.s = 'trig'
+         Q INSERT INTO t (v) VALUES (1)\nQ SELECT s FROM t WHERE v = 1\nQ DROP TRIGGER tr\nQ DROP FUNCTION plus_one",
     ),
     (
         "user variables",

@@ -1,6 +1,6 @@
 //! Sessions about local transactions and their flags in each status, in the language of `atone_tests::mysql::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const TRANSACTIONS: &[(&str, &str)] = &[
     (
         "status flags",
@@ -56,7 +56,7 @@ pub const TRANSACTIONS: &[(&str, &str)] = &[
     ),
     (
         "two phases",
-        "Q XA START 'battery'\nQ INSERT INTO t (v) VALUES (7)\nQ COMMIT\nQ XA END 'battery'\nQ XA PREPARE 'battery'\nQ SELECT 1\nQ XA ROLLBACK 'battery'\nQ XA COMMIT 'nothing'\nQ SELECT COUNT(*) FROM t",
+        "Q XA START 'differential'\nQ INSERT INTO t (v) VALUES (7)\nQ COMMIT\nQ XA END 'differential'\nQ XA PREPARE 'differential'\nQ SELECT 1\nQ XA ROLLBACK 'differential'\nQ XA COMMIT 'nothing'\nQ SELECT COUNT(*) FROM t",
     ),
     (
         "tracked",
@@ -68,7 +68,7 @@ pub const TRANSACTIONS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Of clients that hear of every step of their local transactions.
+/// For clients that track transaction state.
 pub const TRACKED: &[(&str, &str)] = &[
     (
         "tracked writes and reads",

@@ -1,4 +1,5 @@
-//! A row that somebody changed behind the proxy: the rollback stops, keeps its locks and says so, until a person mends it.
+//! A row changed without the proxy: the rollback blocks, keeps its locks and reports the row until an
+//! operator fixes it.
 
 use crate::case::schema;
 use atone_tests::api::atone;
@@ -11,7 +12,7 @@ INSERT INTO t VALUES (1, 10), (2, 20);
 ";
 
 #[tokio::test]
-async fn a_dirty_row_blocks_and_is_shown_and_mended() {
+async fn a_dirty_row_blocks_until_it_is_fixed() {
     let schema = schema("dirty", TABLES).await;
     let api = schema.fixture.api();
     for kind in Kind::MYSQL_FAMILY {
@@ -19,8 +20,8 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
         let mut conn = schema.app(kind).await;
         let xid = sql::begin(&mut conn).await.unwrap();
         conn.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
-        let mut stranger = schema.direct(kind).await;
-        stranger.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
+        let mut outsider = schema.direct(kind).await;
+        outsider.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
         assert_eq!(sql::rollback(&mut conn).await.unwrap(), "blocked", "{kind:?}");
 
         let (_, body) = api.transaction(&xid).unwrap();
@@ -35,11 +36,11 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
         );
         let (code, shown, _) = atone(&schema.fixture.coordinator.url(), &["tx", "show", &xid]).unwrap();
         assert!(code == 0 && shown.contains("blocked") && shown.contains(&xid), "{code}\n{shown}");
-        let value: Option<i32> = stranger.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
+        let value: Option<i32> = outsider.query_first("SELECT v FROM t WHERE id = 1").await.unwrap();
         assert_eq!(value, Some(99), "the stranger's value stays");
 
-        stranger.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
-        wait::until("the mended transaction is rolled back", async || {
+        outsider.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+        wait::until("the rollback completes after the fix", async || {
             let (_, body) = api.rollback(&xid).map_err(|error| error.to_string())?;
             if body["status"] == "rolled_back" { Ok(()) } else { Err(body.to_string()) }
         })
@@ -50,7 +51,7 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_as_before_already_needs_nothing() {
+async fn an_already_restored_row_is_not_dirty() {
     let schema = schema("dirty_undone", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -59,10 +60,10 @@ async fn a_row_that_is_as_before_already_needs_nothing() {
         conn.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         conn.query_drop("INSERT INTO t VALUES (3, 30)").await.unwrap();
         conn.query_drop("DELETE FROM t WHERE id = 2").await.unwrap();
-        let mut stranger = schema.direct(kind).await;
-        stranger.query_drop("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
-        stranger.query_drop("DELETE FROM t WHERE id = 3").await.unwrap();
-        stranger.query_drop("INSERT INTO t VALUES (2, 20)").await.unwrap();
+        let mut outsider = schema.direct(kind).await;
+        outsider.query_drop("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
+        outsider.query_drop("DELETE FROM t WHERE id = 3").await.unwrap();
+        outsider.query_drop("INSERT INTO t VALUES (2, 20)").await.unwrap();
         assert_eq!(sql::rollback(&mut conn).await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump(kind).await, before);
         schema.wait_until_idle(&xid).await;
@@ -70,11 +71,11 @@ async fn a_row_that_is_as_before_already_needs_nothing() {
 }
 
 #[tokio::test]
-async fn a_deleted_and_a_reborn_row_are_dirty() {
+async fn deleted_and_reinserted_rows_are_dirty() {
     let schema = schema("dirty_gone", TABLES).await;
     let api = schema.fixture.api();
     for kind in Kind::MYSQL_FAMILY {
-        for (write, behind, mend) in [
+        for (write, behind, fix) in [
             (
                 "UPDATE t SET v = 11 WHERE id = 1",
                 "DELETE FROM t WHERE id = 1",
@@ -91,11 +92,11 @@ async fn a_deleted_and_a_reborn_row_are_dirty() {
             let mut conn = schema.app(kind).await;
             let xid = sql::begin(&mut conn).await.unwrap();
             conn.query_drop(write).await.unwrap();
-            let mut stranger = schema.direct(kind).await;
-            stranger.query_drop(behind).await.unwrap();
+            let mut outsider = schema.direct(kind).await;
+            outsider.query_drop(behind).await.unwrap();
             assert_eq!(sql::rollback(&mut conn).await.unwrap(), "blocked", "{kind:?}: {write}, {behind}");
-            stranger.query_drop(mend).await.unwrap();
-            wait::until("the mended transaction is rolled back", async || {
+            outsider.query_drop(fix).await.unwrap();
+            wait::until("the rollback completes after the fix", async || {
                 let (_, body) = api.rollback(&xid).map_err(|error| error.to_string())?;
                 if body["status"] == "rolled_back" { Ok(()) } else { Err(body.to_string()) }
             })
@@ -105,7 +106,7 @@ async fn a_deleted_and_a_reborn_row_are_dirty() {
     }
 }
 
-/// A table that changed its shape in between is a person's matter, or is undone exactly; never something else.
+/// If the table was altered, the rollback either blocks or restores the rows exactly.
 #[tokio::test]
 async fn a_table_that_changed_in_between() {
     let schema = schema("dirty_shape", TABLES).await;
@@ -131,14 +132,14 @@ async fn a_table_that_changed_in_between() {
             app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
             app.query_drop("DELETE FROM t WHERE id = 2").await.unwrap();
             app.query_drop("COMMIT").await.unwrap();
-            let mut stranger = schema.direct(kind).await;
-            stranger.query_drop(change).await.unwrap();
+            let mut outsider = schema.direct(kind).await;
+            outsider.query_drop(change).await.unwrap();
             let strange = schema.dump(kind).await;
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {change}");
             let (_, body) = api.transaction(&xid).unwrap();
             let branch = &body["branches"][0];
             assert!(branch["reason"].as_str().unwrap().contains(word), "{kind:?}: {change}: {body}");
-            // Not even by force.
+            // A forced restore fails too.
             let page =
                 format!("/v1/transactions/{xid}/branches/{}/resolve", branch["branch"].as_str().unwrap());
             let force = serde_json::json!({ "how": "restore", "by": "anna", "reason": "it was so" });
@@ -152,8 +153,8 @@ async fn a_table_that_changed_in_between() {
                 assert_eq!(schema.dump(kind).await, strange, "{kind:?}: {change}");
                 continue;
             };
-            stranger.query_drop(back).await.unwrap();
-            wait::until("the mended transaction is rolled back", async || {
+            outsider.query_drop(back).await.unwrap();
+            wait::until("the rollback completes after the fix", async || {
                 let (_, body) = api.rollback(&xid).map_err(|error| error.to_string())?;
                 if body["status"] == "rolled_back" { Ok(()) } else { Err(format!("{change}: {body}")) }
             })
@@ -163,7 +164,7 @@ async fn a_table_that_changed_in_between() {
     }
 }
 
-/// The labels of ENUM and SET stand behind numbers, which mean others when labels were put into another order.
+/// ENUM and SET values are stored as numbers, which change meaning when the labels are reordered.
 #[tokio::test]
 async fn labels_in_another_order_are_another_type_and_more_labels_are_not() {
     const LABELLED: &str = "CREATE TABLE t (id INT PRIMARY KEY, e ENUM('new','it''s \\\\ paid') NOT NULL, s SET('a','b'), v INT);
@@ -199,7 +200,7 @@ INSERT INTO t VALUES (1, 'new', 'a,b', 0), (2, 'it''s \\\\ paid', 'b', 0);
                     assert!(branch["reason"].as_str().unwrap().contains("was changed or dropped"), "{body}");
                     let page =
                         format!("/v1/transactions/{xid}/branches/{}", branch["branch"].as_str().unwrap());
-                    // They are shown as they were called.
+                    // The values are shown with their original labels.
                     let (_, rows) = api.get(&format!("{page}/rows")).unwrap();
                     let columns = &rows["rows"][1]["columns"];
                     assert_eq!(columns[1]["before"], "'it's \\ paid'", "{kind:?}: {rows}");
@@ -220,9 +221,9 @@ INSERT INTO t VALUES (1, 'new', 'a,b', 0), (2, 'it''s \\\\ paid', 'b', 0);
     }
 }
 
-/// A row is known by how its key compares. When the key's collation is another one, it must not be taken for gone.
+/// A row is identified by key comparison. After a collation change it must not be treated as deleted.
 #[tokio::test]
-async fn a_key_that_compares_otherwise_now_is_no_missing_row() {
+async fn a_changed_key_collation_is_not_a_missing_row() {
     const KEYED: &str =
         "CREATE TABLE t (id VARCHAR(20) CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci PRIMARY KEY, v INT);
 INSERT INTO t VALUES ('One', 1);
@@ -240,11 +241,11 @@ INSERT INTO t VALUES ('One', 1);
             let mut app = schema.app(kind).await;
             let xid = sql::begin(&mut app).await.unwrap();
             app.query_drop(write).await.unwrap();
-            let mut stranger = schema.direct(kind).await;
+            let mut outsider = schema.direct(kind).await;
             let change = |collation: &str| {
                 format!("ALTER TABLE t MODIFY id VARCHAR(20) CHARACTER SET utf8mb4 COLLATE {collation}")
             };
-            stranger.query_drop(change("utf8mb4_bin")).await.unwrap();
+            outsider.query_drop(change("utf8mb4_bin")).await.unwrap();
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}: {write}");
             let (_, body) = api.transaction(&xid).unwrap();
             let branch = &body["branches"][0];
@@ -252,7 +253,7 @@ INSERT INTO t VALUES ('One', 1);
             let page = format!("/v1/transactions/{xid}/branches/{}/rows", branch["branch"].as_str().unwrap());
             let (_, rows) = api.get(&page).unwrap();
             assert!(rows["trouble"].as_str().unwrap().contains("compare"), "{kind:?}: {write}: {rows}");
-            stranger.query_drop(change("utf8mb4_general_ci")).await.unwrap();
+            outsider.query_drop(change("utf8mb4_general_ci")).await.unwrap();
             assert_eq!(api.rollback(&xid).unwrap().1["status"], "rolled_back", "{kind:?}: {write}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?}: {write}");
             schema.wait_until_idle(&xid).await;

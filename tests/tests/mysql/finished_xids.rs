@@ -10,7 +10,7 @@ const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10);
 ";
 
-/// Tries to write in a transaction that is over; the first error counts, and there must be one.
+/// Writes in a finished transaction and returns the first error. There must be one.
 async fn must_fail(conn: &mut Conn, statements: &[&str]) -> (u16, String) {
     for statement in statements {
         if let Err(mysql_async::Error::Server(error)) = conn.query_drop(*statement).await {
@@ -77,7 +77,7 @@ async fn an_unknown_or_malformed_xid_is_an_error() {
 }
 
 #[tokio::test]
-async fn ending_twice_tells_the_first_outcome_or_an_error() {
+async fn ending_twice_returns_the_first_outcome_or_an_error() {
     let schema = schema("twice", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut conn = schema.app(kind).await;

@@ -1,5 +1,5 @@
-//! Parents of foreign keys are held as long as an undo may need them, or their going; by those who begin or cease to refer to them
-//! together.
+//! A foreign key's parent row is locked while an undo may depend on it. Transactions that add or remove
+//! references share the lock.
 
 use crate::case::schema;
 use atone_tests::foreign_keys::{CASES, Case, TABLES};
@@ -8,7 +8,7 @@ use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
 #[tokio::test]
-async fn what_a_foreign_key_refers_to_is_held_with_it() {
+async fn a_referenced_parent_row_is_locked() {
     for kind in Kind::MYSQL_FAMILY {
         for Case { held, waits, free } in &CASES {
             let schema = schema("references", TABLES).await;

@@ -1,5 +1,5 @@
-//! One row that two hundred global transactions want at once, a tenth of which are rolled back: each of the others adds one to
-//! it in the end, and nothing else does.
+//! Two hundred global transactions update one row at once, and a tenth roll back. Each of the others adds
+//! exactly one.
 
 use crate::case::{error_of, schema};
 use atone_tests::fixture::Schema;
@@ -10,10 +10,10 @@ use mysql_async::prelude::Queryable;
 
 const CLIENTS: usize = 200;
 
-/// What a driver tries again for.
+/// Retryable errors.
 const AGAIN: [u16; 3] = [0, 1205, 1213];
 
-/// Adds one, as often as it takes. One in ten changes its mind first, and is the last to come then.
+/// Adds one, retrying as needed. One in ten rolls back first and queues again.
 async fn add(schema: &Schema<'_>, kind: Kind, client: usize) {
     let mut app = schema.app(kind).await;
     let mut gives_up = client % 10 == 9;
@@ -37,7 +37,7 @@ async fn add(schema: &Schema<'_>, kind: Kind, client: usize) {
 
 #[tokio::test]
 #[ignore = "full tier"]
-async fn everybody_gets_a_hot_row_in_the_end() {
+async fn every_client_eventually_gets_a_hot_row() {
     let _alone = atone_tests::load::run_alone();
     let tables = "CREATE TABLE hot (id INT PRIMARY KEY, v INT);\nINSERT INTO hot VALUES (1, 0);\n";
     let schema = schema("hot_row", tables).await;

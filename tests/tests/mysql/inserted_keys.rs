@@ -162,14 +162,14 @@ INSERT INTO t VALUES (1, 1);
 }
 
 #[tokio::test]
-async fn numbers_of_other_sessions_are_not_taken_for_ones_own() {
+async fn keys_generated_by_other_sessions_are_not_captured() {
     let tables = "CREATE TABLE kv (id INT AUTO_INCREMENT PRIMARY KEY, who INT, n INT);
 INSERT INTO kv VALUES (10, 0, 0);
 ";
-    let schema = schema("mixed_crowd", tables).await;
+    let schema = schema("mixed_concurrent", tables).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
-        // Plain inserts of others come in between.
+        // Other sessions insert concurrently.
         let mut other = schema.direct(kind).await;
         let noise = async {
             for _ in 0..60 {
@@ -213,7 +213,7 @@ INSERT INTO kv VALUES (10, 0, 0);
 }
 
 #[tokio::test]
-async fn what_cannot_be_asked_for_is_refused() {
+async fn keys_that_cannot_be_determined_are_refused() {
     let tables = "CREATE TABLE t (id BIGINT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 1);
 CREATE TABLE s (k VARCHAR(40) PRIMARY KEY, v INT);
@@ -237,7 +237,7 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
             ("INSERT INTO t VALUES (NULLIF(1, 1), 1)", "gives no value for its key column id"),
             ("INSERT INTO t VALUES (CONCAT('x', 'y'), 1)", "key column id that does not match"),
             ("INSERT INTO t VALUES (2.5 + 1, 1)", "found by the keys"),
-            // 49 to the server, '1' to a cast.
+            // The server stores 49, but a cast gives '1'.
             ("INSERT INTO n VALUES ((0x31), 1)", "found by the keys"),
             ("INSERT INTO e VALUES (CONCAT('a', ''))", "computes its key column k"),
             ("INSERT INTO x (v) VALUES (1)", "gives no value for its key column k"),

@@ -1,5 +1,5 @@
-//! `@atone_isolation = 'read_committed'`: plain reads see nothing of a global transaction that is not decided, and nothing that
-//! was undone while they read.
+//! With `@atone_isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
+//! undone during the read.
 
 use crate::case::schema;
 use atone_tests::fixture::Schema;
@@ -21,7 +21,7 @@ CREATE TABLE said (n INT);
 CREATE FUNCTION says() RETURNS INT MODIFIES SQL DATA BEGIN INSERT INTO said VALUES (1); RETURN (SELECT SUM(v) FROM t); END;
 ";
 
-/// What is undecided: a row changed, one deleted, one inserted.
+/// The undecided writes: one update, one delete and one insert.
 const WRITES: [&str; 3] =
     ["UPDATE t SET v = 11 WHERE id = 1", "DELETE FROM t WHERE id = 2", "INSERT INTO t VALUES (4, 40)"];
 
@@ -45,7 +45,7 @@ async fn run(conn: &mut Conn, sql: &str) {
     assert_eq!(code, 0, "{sql}: {message}");
 }
 
-/// A session that wants to see what is decided, and waits for it.
+/// A read_committed session that waits for decisions.
 async fn strict(schema: &Schema<'_>, kind: Kind) -> Conn {
     let mut conn = schema.app(kind).await;
     run(&mut conn, "SET @atone_isolation = 'read_committed'").await;
@@ -62,9 +62,9 @@ async fn writer(schema: &Schema<'_>, kind: Kind, writes: &[&str]) -> (Conn, Stri
     (conn, xid)
 }
 
-/// It may be wanted in the same text, and a read may lock rows that cannot be told.
+/// The setting may be in the same query, and a read may lock rows that cannot be determined.
 #[tokio::test]
-async fn whatever_way_it_is_wanted_and_read() {
+async fn every_way_to_set_the_level_and_to_read() {
     const SET: &str = "SET @atone_isolation = 'read_committed'";
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("wanted", TABLES).await;
@@ -130,7 +130,7 @@ async fn end(conn: &mut Conn, how: &str) {
 }
 
 #[tokio::test]
-async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
+async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::MYSQL_FAMILY {
         for ended in ["committed", "rolled_back"] {
             let schema = schema("isolation_waits", TABLES).await;
@@ -142,7 +142,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
             let (mut writer, xid) = writer(&schema, kind, &WRITES).await;
             let mut usual = schema.app(kind).await;
             for (sql, before) in READS.iter().zip(&before).filter(|(sql, _)| !sql.contains("says")) {
-                // By default they are seen, and nobody waits.
+                // By default undecided writes are visible, and reads do not wait.
                 assert_ne!(&read(&mut usual, sql, How::Text).await, before, "{kind:?}: {sql}");
             }
             let mut readers = Vec::new();
@@ -151,7 +151,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
                     readers.push((sql, how, strict(&schema, kind).await));
                 }
             }
-            // Only now, since none waits for more than three seconds.
+            // Started only now, because no read waits longer than three seconds.
             let start = |(sql, how, mut conn)| {
                 (sql, how, tokio::spawn(async move { read(&mut conn, sql, how).await }))
             };
@@ -160,7 +160,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
-            // Tables that nobody writes are read at once, and its own changes by himself.
+            // Reads of unlocked tables and of the transaction's own writes do not wait.
             let mut other = strict(&schema, kind).await;
             run(&mut other, "SELECT * FROM other").await;
             run(&mut writer, "SET @atone_isolation = 'read_committed'").await;
@@ -171,7 +171,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
                 let right = read(&mut loose, sql, How::Text).await;
                 let got = reader.await.unwrap();
                 if how == How::Block {
-                    // Its snapshot is taken, perhaps between two of the branches.
+                    // The read takes its snapshot, possibly between two branches.
                     assert!(got.contains("1213") && got.contains("40001"), "{kind:?}: {sql}: {got}");
                     continue;
                 }
@@ -182,7 +182,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
 }
 
 #[tokio::test]
-async fn what_was_undone_just_before_the_question_is_read_again() {
+async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("isolation_undone", TABLES).await;
         let database = schema.fixture.database(kind);
@@ -215,7 +215,7 @@ async fn what_was_undone_just_before_the_question_is_read_again() {
         assert_eq!((again.as_str(), says.as_str()), ("60; ", "60; "), "{kind:?}");
         assert!(fixed.contains("1213") && fixed.contains("atone_isolation"), "{kind:?}: {fixed}");
         assert_eq!(read(conn, "SELECT SUM(v) FROM t", How::Text).await, "60; ", "{kind:?}");
-        // What a function wrote in the read that did not count is gone.
+        // A function's writes in the discarded read are rolled back.
         let mut direct = schema.direct(kind).await;
         assert_eq!(read(&mut direct, "SELECT COUNT(*) FROM said", How::Text).await, "1; ", "{kind:?}");
     }
@@ -268,7 +268,7 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
         let large = "SELECT REPEAT('x', 1000000) FROM other a, other b, other c, other d";
         let (code, message) = sql::error_of(&mut conn, large).await;
         assert!(code == 1105 && message.contains("64 MiB"), "{kind:?}: {code} {message}");
-        // Errors of the server's own, and what is asked about a read behind it.
+        // Server errors, and diagnostics after a read.
         assert_eq!(sql::error_of(&mut conn, "SELECT nothing FROM other").await.0, 1054, "{kind:?}");
         run(&mut conn, "SELECT * FROM other").await;
         assert_eq!(read(&mut conn, "SELECT FOUND_ROWS()", How::Text).await, "3; ", "{kind:?}");
@@ -276,13 +276,13 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
         assert_eq!(sql::error_of(&mut conn, "SELECT says()").await.0, 1205, "{kind:?}");
         run(&mut conn, "SELECT * FROM other").await;
         run(&mut conn, "UNLOCK TABLES").await;
-        // Inside, what may write is refused as it always is.
+        // In a global transaction, statements that may write are refused as usual.
         sql::begin(&mut conn).await.unwrap();
         assert_eq!(sql::error_of(&mut conn, "SELECT says()").await.0, 1235, "{kind:?}");
         assert_eq!(sql::error_of(&mut conn, sum).await.0, 1205, "{kind:?}");
         run(&mut conn, "SELECT atone_rollback()").await;
         end(&mut writer, "rolled_back").await;
-        // A function may have prepared another under its name.
+        // A function may have prepared another statement under the same name.
         run(&mut conn, "PREPARE s FROM 'SELECT SUM(v) FROM t'").await;
         assert_eq!(read(&mut conn, "EXECUTE s", How::Text).await, "60; ", "{kind:?}");
     }
@@ -315,7 +315,7 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_wrote_fails_with_the_rollback_and_one_that_goes_waits_no_more() {
+async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("isolation_wrote", TABLES).await;
         let mut conn = strict(&schema, kind).await;
@@ -332,7 +332,7 @@ async fn a_transaction_that_wrote_fails_with_the_rollback_and_one_that_goes_wait
         let (reported, mut conn) = waiting.await.unwrap();
         assert!(reported.contains("1213"), "{kind:?}: {reported}");
         schema.wait_until_idle(&xid).await;
-        // Of one branch all is seen, or nothing; this proxy has heard of the rollback.
+        // A branch is visible entirely or not at all. This proxy knows about the rollback.
         assert_eq!(read(&mut conn, "SELECT SUM(v) FROM t", How::Text).await, "60; ", "{kind:?}");
         let (mut writer, xid) = self::writer(&schema, kind, &WRITES[..1]).await;
         let mut block = strict(&schema, kind).await;

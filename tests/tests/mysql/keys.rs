@@ -23,7 +23,7 @@ async fn a_key_is_changed() {
 }
 
 #[tokio::test]
-async fn what_a_move_leaves_behind_can_be_asked_for() {
+async fn a_key_update_keeps_its_diagnostics() {
     let statements = [
         "SET sql_mode = ''",
         "UPDATE t SET id = 4000, v = 'x' WHERE id = 1",
@@ -55,7 +55,7 @@ async fn keys_are_shifted() {
         "UPDATE t SET id = id + 1 WHERE id > 0 ORDER BY id DESC LIMIT 3",
         "UPDATE t SET id = id - 1 ORDER BY id",
         "UPDATE t SET id = id + 1 WHERE id IN (SELECT id FROM (SELECT id FROM t WHERE v = 70) z)",
-        // Taken by a row that stays.
+        // The key belongs to a row that does not move.
         "UPDATE t SET id = id + 1 WHERE id = 1",
         "UPDATE t SET id = 5 WHERE v > 0",
         "UPDATE t SET u = u + 100, id = id + 50 WHERE u >= 100 ORDER BY u DESC",
@@ -166,7 +166,7 @@ CREATE TABLE k (id INT PRIMARY KEY, pid INT, FOREIGN KEY (pid) REFERENCES p (id)
 INSERT INTO k VALUES (1, 1);
 ";
     let statements = [
-        // Pointed at by k.
+        // Referenced by k.
         "UPDATE p SET id = 9 WHERE id = 1",
         "UPDATE p SET id = 8 WHERE id = 2",
         "DELETE FROM k",
@@ -214,11 +214,11 @@ async fn many_rows_move() {
 }
 
 #[tokio::test]
-async fn a_stranger_at_either_end_blocks_the_rollback() {
+async fn a_dirty_write_to_either_key_blocks_the_rollback() {
     let schema = schema("key_strangers", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
-        for (stranger, mended) in [
+        for (outsider, fix) in [
             ("INSERT INTO t (id, u) VALUES (1, 77)", "DELETE FROM t WHERE id = 1"),
             (
                 "UPDATE t SET v = 11, changed = changed WHERE id = 50",
@@ -233,18 +233,18 @@ async fn a_stranger_at_either_end_blocks_the_rollback() {
             let mut app = schema.app(kind).await;
             let xid = sql::begin(&mut app).await.unwrap();
             app.query_drop("UPDATE t SET id = 50 WHERE id = 1").await.unwrap();
-            direct.query_drop(stranger).await.unwrap();
-            assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?} {stranger}");
-            direct.query_drop(mended).await.unwrap();
+            direct.query_drop(outsider).await.unwrap();
+            assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?} {outsider}");
+            direct.query_drop(fix).await.unwrap();
             let status = sql::one(&mut app, &format!("SELECT atone_rollback('{xid}')")).await.unwrap();
-            assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?} {stranger}");
-            assert_eq!(schema.dump(kind).await, before, "{kind:?} {stranger}");
+            assert_eq!(status.as_deref(), Some("rolled_back"), "{kind:?} {outsider}");
+            assert_eq!(schema.dump(kind).await, before, "{kind:?} {outsider}");
         }
     }
 }
 
 #[tokio::test]
-async fn what_cannot_be_foreseen_is_refused() {
+async fn unpredictable_keys_are_refused() {
     let schema = schema(
         "key_refused",
         "CREATE TABLE t (id INT PRIMARY KEY, v INT);
@@ -276,7 +276,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
             ("UPDATE t SET id = NULL WHERE id = 1", "key column id"),
             ("UPDATE t SET id = 5.4 WHERE id = 1", "shop_key_refused.t"),
             ("UPDATE t SET id = 2.5 + id WHERE id = 1", "shop_key_refused.t"),
-            // 49 to the server, whose row 1 looks like the one that moves.
+            // The server stores 49, and its row 1 resembles the moved row.
             ("UPDATE twins SET id = 0x31 WHERE id = 2", "shop_key_refused.twins"),
             ("UPDATE y SET y = '0' WHERE y = 1999", "shop_key_refused.y"),
             ("INSERT INTO y VALUES ('0', 1)", "a string of zeros"),
@@ -289,7 +289,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
             assert!(message.contains(named), "{kind:?} {statement}: {message}");
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{xid}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {statement}");
-            // In a local transaction nothing of it may be committed either.
+            // A local transaction must not commit any part of it either.
             sql::begin(&mut app).await.unwrap();
             app.query_drop("BEGIN").await.unwrap();
             assert_eq!(sql::error_of(&mut app, statement).await.0, 1235, "{kind:?} {statement}");
@@ -297,7 +297,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?} {statement}");
             assert_eq!(schema.dump(kind).await, before, "{kind:?} {statement}");
         }
-        // Assigning a key to itself fires nothing.
+        // Assigning a key to itself triggers no cascade.
         sql::begin(&mut app).await.unwrap();
         app.query_drop("UPDATE parent SET id = id, v = 5").await.unwrap();
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");

@@ -1,5 +1,5 @@
-//! Statements outside global transactions that empty tables, take them away or give them another shape wait until no global
-//! transaction holds a row there, or fail; an undo finds its table as it was.
+//! TRUNCATE, DROP and ALTER outside global transactions wait until the table has no global locks, or fail. An
+//! undo therefore finds its table unchanged.
 
 use crate::case::schema;
 use atone_tests::fixture::Schema;
@@ -25,7 +25,7 @@ async fn holder(schema: &Schema<'_>, kind: Kind) -> Conn {
 }
 
 #[tokio::test]
-async fn a_table_with_locked_rows_stays_what_it_is() {
+async fn a_table_with_locked_rows_cannot_be_altered() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("tables_stay", TABLES).await;
         let before = schema.dump(kind).await;
@@ -73,7 +73,7 @@ async fn a_table_with_locked_rows_stays_what_it_is() {
 }
 
 #[tokio::test]
-async fn others_tables_and_what_takes_nothing_wait_for_nobody() {
+async fn other_tables_and_harmless_ddl_do_not_wait() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("tables_free", TABLES).await;
         let mut holder = holder(&schema, kind).await;
@@ -102,9 +102,9 @@ async fn others_tables_and_what_takes_nothing_wait_for_nobody() {
     }
 }
 
-/// A statement that is killed while our lock waits for its table does not run.
+/// A statement that is killed while the proxy waits for its table does not run.
 #[tokio::test]
-async fn what_is_killed_while_it_waits_for_the_table_does_not_run() {
+async fn a_statement_killed_while_waiting_does_not_run() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("tables_vain", TABLES).await;
         let before = schema.dump(kind).await;
@@ -132,7 +132,7 @@ async fn what_is_killed_while_it_waits_for_the_table_does_not_run() {
     }
 }
 
-/// The holder's local transaction is still open when the statement comes, and holds no global lock yet.
+/// The holder's local transaction is still open when the statement arrives, so it has no global lock yet.
 #[tokio::test]
 async fn a_local_transaction_under_way_is_waited_for_as_well() {
     for kind in Kind::MYSQL_FAMILY {
@@ -165,7 +165,7 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
                 let left = sql::one(&mut holder, "SELECT COUNT(*) FROM t").await.unwrap();
                 assert_eq!(left.as_deref(), Some("0"), "{kind:?}");
             } else {
-                // The undo needs the table: it is not waited for.
+                // The undo needs the table, so the statement does not wait for it.
                 assert!([1205, 1213].contains(&reported.0), "{kind:?}: {text}: {reported:?}");
                 assert_eq!(schema.dump(kind).await, before, "{kind:?}: {text}");
             }

@@ -1,5 +1,5 @@
-//! Writers and readers outside global transactions where they are easily lost sight of: by the protocol's side doors, behind errors
-//! that end a local transaction, and in words that look like others.
+//! Reads and writes outside global transactions that are easy to miss: unusual protocol commands, statements
+//! after errors that end a local transaction, and misleading tokens.
 
 use crate::case::{error_of, inside, schema};
 use crate::differential::connect;
@@ -13,7 +13,7 @@ use mysql_async::prelude::Queryable;
 const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
 #[tokio::test]
-async fn side_doors_lead_past_no_lock() {
+async fn no_protocol_command_bypasses_a_lock() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("corner_doors", TABLES).await;
         let mut holder = holding(&schema, kind, HELD).await;
@@ -21,14 +21,14 @@ async fn side_doors_lead_past_no_lock() {
         let mut scripts = vec![
             // A view that calls a function which writes.
             "P s SELECT b FROM wv\nE s",
-            // The last statement of a text that nobody can cut fails.
+            // The last statement of a query that cannot be split fails.
             "Q BEGIN\nQ SELECT v FROM t WHERE id = 2 FOR UPDATE; DELETE FROM t WHERE id = 1; /*!50000 SELECT */ 1 FROM nowhere\nQ COMMIT",
-            // What was written before is committed by such a text.
+            // Such a query commits the earlier writes.
             "Q BEGIN\nQ UPDATE t SET v = 7 WHERE id = 1\nQ /*!50000 SET @a = 1 */; COMMIT",
             "Q PREPARE s FROM 'COMMIT'\nQ BEGIN\nQ UPDATE t SET v = 7 WHERE id = 1\nQ EXECUTE s",
             "Q SET autocommit = 0\nQ PREPARE s FROM 'SET autocommit = 1'\nQ UPDATE t SET v = 7 WHERE id = 1\nQ EXECUTE s",
             "Q /*!99999 SELECT 1; SELECT */ DELETE FROM t WHERE id = 1",
-            // Nine words are not the text.
+            // The first nine tokens do not determine the statement.
             "Q /* Migration 42: make the mail address of all users unique */ CREATE UNIQUE INDEX uv ON t (v)",
         ];
         if kind == Kind::Maria {
@@ -62,7 +62,7 @@ async fn the_statement_prepared_last_may_join() {
 }
 
 #[tokio::test]
-async fn words_that_look_like_locks_wait_for_nobody() {
+async fn tokens_that_resemble_locking_clauses_do_not_wait() {
     for kind in Kind::MYSQL_FAMILY {
         let schema =
             schema("corner_words", &format!("{TABLES}CREATE TABLE block (id INT, t_id INT);\n")).await;
@@ -82,7 +82,7 @@ async fn words_that_look_like_locks_wait_for_nobody() {
     }
 }
 
-/// The server has undone the whole local transaction, and says so to a question of ours.
+/// The server has rolled back the local transaction, and reports it in reply to the proxy's query.
 #[tokio::test]
 async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
     let schema = schema("corner_snapshot", TABLES).await;
@@ -109,7 +109,7 @@ async fn a_row_changed_since_the_snapshot_ends_the_local_transaction() {
     }
 }
 
-/// As Django asks for one row and what belongs to it.
+/// Django reads a row and its related rows this way.
 #[tokio::test]
 async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
     for kind in Kind::MYSQL_FAMILY {
@@ -131,9 +131,9 @@ async fn a_join_with_a_limit_holds_the_rows_that_it_gives() {
     }
 }
 
-/// As Laravel's workers take their next job.
+/// Laravel's workers take their next job this way.
 #[tokio::test]
-async fn a_prepared_read_behind_begin_passes_over_locked_rows() {
+async fn a_prepared_read_after_begin_skips_locked_rows() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("corner_jobs", TABLES).await;
         let mut holder = holding(&schema, kind, HELD).await;
@@ -149,7 +149,8 @@ async fn a_prepared_read_behind_begin_passes_over_locked_rows() {
     }
 }
 
-/// As Django and Rails insert on MariaDB: what was there and is locked is waited for, and nothing else of the table.
+/// Django and Rails insert this way on MariaDB. The insert waits only for the locked rows that it conflicts
+/// with.
 #[tokio::test]
 async fn an_insert_that_returns_waits_for_its_own_rows() {
     let kind = Kind::Maria;

@@ -1,4 +1,4 @@
-//! Writers outside global transactions whose sessions are not the usual ones: other settings, other rights, and mistakes.
+//! Writes outside global transactions in sessions with unusual settings, limited privileges or errors.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::{TABLES, holding, value};
@@ -6,9 +6,9 @@ use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
-/// A procedure may change the session's settings, by which what comes next is read.
+/// A procedure may change settings that affect how the next statement is parsed.
 #[tokio::test]
-async fn what_a_procedure_sets_is_known_behind_it() {
+async fn settings_changed_by_a_procedure_are_noticed() {
     let more = "CREATE PROCEDURE spread() BEGIN SET SESSION auto_increment_increment = 5; UPDATE t SET v = 1 WHERE id = 3; END;\n";
     for call in ["CALL spread()", "BEGIN | CALL spread() | COMMIT"] {
         let schema = schema("local_settings", &format!("{TABLES}{more}")).await;
@@ -26,9 +26,9 @@ async fn what_a_procedure_sets_is_known_behind_it() {
     }
 }
 
-/// EXECUTE runs in the schema in which its text was prepared, and waits for no other tables than that names.
+/// EXECUTE runs in the schema in which it was prepared, and waits only for the tables that it names.
 #[tokio::test]
-async fn what_is_prepared_in_a_text_keeps_its_schema() {
+async fn sql_prepare_keeps_its_schema() {
     let schema = schema("local_prepared_in_text", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         for script in [
@@ -51,9 +51,9 @@ async fn what_is_prepared_in_a_text_keeps_its_schema() {
     }
 }
 
-/// What stands before a statement that fails is committed in one text with it, and asked about first.
+/// In a multi-statement query, the statements before a failing one commit, so they are checked first.
 #[tokio::test]
-async fn what_stands_before_a_mistake_is_asked_about() {
+async fn statements_before_an_error_are_checked() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_mistake", TABLES).await;
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -71,9 +71,9 @@ async fn what_stands_before_a_mistake_is_asked_about() {
     }
 }
 
-/// The keys of its rows cannot be read by such an account: all of the table is asked about.
+/// This account cannot read the keys, so the check covers the whole table.
 #[tokio::test]
-async fn an_account_that_may_only_insert_does() {
+async fn an_insert_only_account_can_insert() {
     let account = ("insertonly", "may-insert");
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_inserts", TABLES).await;

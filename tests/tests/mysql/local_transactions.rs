@@ -1,4 +1,4 @@
-//! Local transactions that end in ways the application did not ask for, and what a statement leaves behind it.
+//! Local transactions that end unexpectedly, and diagnostics after a write.
 
 use crate::case::schema;
 use atone_tests::{servers::Kind, sql, wait};
@@ -10,13 +10,13 @@ CREATE TABLE many (id INT PRIMARY KEY, v INT);
 INSERT INTO many VALUES (1, 0), (2, 0), (3, 0), (4, 0), (5, 0), (6, 0), (7, 0), (8, 0);
 ";
 
-/// `SELECT … FOR UPDATE` of row 2 as the victim of a deadlock: the other side has written more.
+/// Makes `SELECT … FOR UPDATE` of row 2 a deadlock victim: the other side has written more.
 async fn deadlock(victim: &mut Conn, other: &mut Conn) -> u16 {
     other.query_drop("BEGIN").await.unwrap();
     other.query_drop("UPDATE many SET v = v + 1").await.unwrap();
     other.query_drop("UPDATE t SET v = v + 1 WHERE id = 2").await.unwrap();
     let read = victim.query_drop("SELECT v FROM t WHERE id = 2 FOR UPDATE");
-    // Whichever of the two waits first, the circle closes with the second.
+    // In either order, the second wait closes the cycle.
     let write = other.query_drop("UPDATE t SET v = v + 1 WHERE id = 1");
     let (read, write) = tokio::join!(read, write);
     write.unwrap();
@@ -35,14 +35,14 @@ async fn a_deadlock_on_a_read_ends_the_local_transaction() {
         app.query_drop("BEGIN").await.unwrap();
         app.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         assert_eq!(deadlock(&mut app, &mut direct).await, 1213, "{kind:?}");
-        // Nothing more may be written, or it would commit by itself.
+        // Further writes must be refused, or they would autocommit.
         let (code, message) = sql::error_of(&mut app, "UPDATE t SET v = 12 WHERE id = 3").await;
         assert_eq!(code, 1213, "{kind:?}: {message}");
         let (code, _) = sql::error_of(&mut app, "COMMIT").await;
         assert_eq!(code, 1213);
         let all: Vec<i32> = direct.query("SELECT v FROM t ORDER BY id").await.unwrap();
         assert_eq!(all, [10, 10, 10], "{kind:?}");
-        // The session goes on.
+        // The session stays usable.
         app.query_drop("UPDATE t SET v = 13 WHERE id = 3").await.unwrap();
         assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
         let all: Vec<i32> = direct.query("SELECT v FROM t ORDER BY id").await.unwrap();
@@ -68,7 +68,7 @@ async fn an_idle_local_transaction_does_not_hold_up_the_rollback() {
     }
 }
 
-/// Nothing is to be undone of it, so that no task finds it.
+/// It has no branch, so no phase-two task refers to it.
 #[tokio::test]
 async fn an_idle_local_transaction_ends_with_its_global_one() {
     let schema = schema("idle_other", TABLES).await;
@@ -87,9 +87,9 @@ async fn an_idle_local_transaction_ends_with_its_global_one() {
     }
 }
 
-/// A write that waits for an ALTER TABLE was planned for the table of before.
+/// A write that waited for ALTER TABLE was planned for the old table definition.
 #[tokio::test]
-async fn a_write_behind_a_change_of_its_table() {
+async fn a_write_that_waited_for_alter_table() {
     let schema = schema("altered", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let (mut app, mut reader, mut owner) =
@@ -124,7 +124,7 @@ async fn a_write_behind_a_change_of_its_table() {
                 tokio::join!(app.query_drop(write), both_wait).0
             });
             altered.unwrap();
-            // Then all of it is rolled back.
+            // If so, the whole write is rolled back.
             let changed = |error: &mysql_async::Error| error.to_string().contains("was altered concurrently");
             assert!(written.as_ref().err().is_none_or(changed), "{kind:?}: {written:?}");
             assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back", "{kind:?}: {write}");
@@ -151,7 +151,7 @@ async fn settings_that_would_cut_an_image_are_refused() {
 
 #[tokio::test]
 async fn a_write_leaves_its_warnings_and_row_count() {
-    let schema = schema("leavings", TABLES).await;
+    let schema = schema("diagnostics", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut app = schema.app(kind).await;
         app.query_drop("SET sql_mode = ''").await.unwrap();

@@ -1,5 +1,5 @@
-//! Writers outside global transactions, and rows that a global transaction has locked: they wait, or fail, as they would
-//! before a row lock, and never write over what may be undone.
+//! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
+//! overwrite a row that may be undone.
 
 use crate::case::{error_of, schema};
 use crate::differential::connect;
@@ -40,7 +40,7 @@ CREATE TABLE m (id INT PRIMARY KEY, v INT) ENGINE=MyISAM;
 INSERT INTO m VALUES (1, 0);
 ";
 
-/// A session that has run this inside a global transaction that is not decided yet.
+/// A session that has run this in an undecided global transaction.
 pub async fn holding(schema: &Schema<'_>, kind: Kind, write: &str) -> Conn {
     let mut holder = schema.app(kind).await;
     sql::begin(&mut holder).await.unwrap();
@@ -53,7 +53,7 @@ pub async fn value(conn: &mut Conn, query: &str) -> String {
 }
 
 #[tokio::test]
-async fn nobody_writes_over_a_locked_row() {
+async fn a_locked_row_is_never_overwritten() {
     let held = "UPDATE t SET v = 5 WHERE id = 1";
     for (held, local, free) in [
         (held, "UPDATE t SET v = v + 1 WHERE id = 1", "UPDATE t SET v = v + 1 WHERE id = 2"),
@@ -155,7 +155,7 @@ async fn nobody_writes_over_a_locked_row() {
             assert_eq!(code, refused(local), "{place}: {message}");
             assert!(message.contains("is locked by global transaction"), "{place}: {message}");
             assert_eq!(error_of(&mut writer, free).await, Default::default(), "{place}: {free}");
-            // Nothing of the local writer's stands in the way of the undo.
+            // The local writer leaves nothing that blocks the undo.
             assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{place}");
             let (code, message) = error_of(&mut writer, "ROLLBACK | UPDATE t SET v = 1 WHERE id = 1").await;
             assert_eq!(code, 0, "{place}, afterwards: {message}");
@@ -163,7 +163,7 @@ async fn nobody_writes_over_a_locked_row() {
     }
 }
 
-/// With what these statements are refused for a lock: 1205 takes back one, and 1213 a whole local transaction.
+/// The error code for a lock conflict: 1205 rolls back the statement, 1213 the local transaction.
 pub fn refused(statements: &str) -> u16 {
     let whole = ["BEGIN", "SET autocommit", "XA"].iter().any(|word| statements.starts_with(word));
     if whole { 1213 } else { 1205 }
@@ -178,15 +178,15 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
         let script = "BEGIN | UPDATE t SET v = 7 WHERE id = 2 | UPDATE t SET v = 8 WHERE id = 1 | SELECT 1";
         assert_eq!(error_of(&mut writer, script).await, Default::default(), "{kind:?}");
         let (code, message) = error_of(&mut writer, "COMMIT").await;
-        // Not 1205, after which clients say COMMIT again.
+        // Not 1205, after which clients would repeat the COMMIT.
         assert_eq!(code, 1213, "{kind:?}: {message}");
         assert!(message.contains("rolled back"), "{kind:?}: {message}");
         assert_eq!(value(&mut writer, "SELECT v FROM t WHERE id = 2").await, "20", "{kind:?}");
-        // What is taken back to a savepoint needs no lock.
+        // Writes rolled back to a savepoint need no lock.
         let script = "BEGIN | UPDATE t SET v = 7 WHERE id = 2 | SAVEPOINT s | UPDATE t SET v = 8 WHERE id = 1 | ROLLBACK TO s | COMMIT";
         assert_eq!(error_of(&mut writer, script).await, Default::default(), "{kind:?}");
         assert_eq!(value(&mut writer, "SELECT v FROM t WHERE id = 2").await, "7", "{kind:?}");
-        // Nor does what was rolled back, or failed.
+        // Neither do writes that were rolled back or failed.
         let script = "BEGIN | UPDATE t SET v = 8 WHERE id = 1 | ROLLBACK | BEGIN | UPDATE t SET v = 9 WHERE id = 3 | COMMIT";
         assert_eq!(error_of(&mut writer, script).await, Default::default(), "{kind:?}");
         assert_eq!(sql::commit(&mut holder).await.unwrap(), "committed", "{kind:?}");
@@ -196,7 +196,7 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 }
 
 #[tokio::test]
-async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
+async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
     for kind in Kind::MYSQL_FAMILY {
         for rolls_back in [false, true] {
             let schema = schema("local_waits", TABLES).await;
@@ -204,7 +204,7 @@ async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
             let mut writer = schema.app(kind).await;
             let waiting = tokio::spawn(async move {
                 let mut reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                // The default patience is half a second; a busy machine may need more than one try.
+                // The default lock wait is half a second, so a busy machine may need several attempts.
                 for _ in 0..20 {
                     if reported.0 == 1205 {
                         reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
@@ -320,7 +320,7 @@ async fn a_local_transaction_that_the_server_ended_does_not_write_on_unguarded()
         second.unwrap();
         assert_eq!(sql::errno(&first), 1213, "{kind:?}");
         other.query_drop("ROLLBACK").await.unwrap();
-        // It commits by itself now, and is asked about by itself.
+        // It now autocommits and is checked on its own.
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let (code, message) = error_of(&mut writer, "UPDATE t SET v = 6 WHERE id = 1").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
@@ -329,7 +329,7 @@ async fn a_local_transaction_that_the_server_ended_does_not_write_on_unguarded()
 }
 
 #[tokio::test]
-async fn what_has_no_transactions_or_is_temporary_is_nobodys_business() {
+async fn non_transactional_and_temporary_tables_are_not_checked() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_others", TABLES).await;
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -340,7 +340,7 @@ async fn what_has_no_transactions_or_is_temporary_is_nobodys_business() {
 }
 
 #[tokio::test]
-async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
+async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_mode", TABLES).await;
         let fixture = schema.fixture;
@@ -351,10 +351,10 @@ async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
         let _holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = sql::connect_app(letting.port(kind), &schema.name).await.unwrap();
         assert_eq!(error_of(&mut writer, "UPDATE t SET v = 6 WHERE id = 1").await, Default::default());
-        // As the global transaction left it, so that it can be undone.
+        // Restore the global transaction's value so that the undo succeeds.
         assert_eq!(error_of(&mut writer, "UPDATE t SET v = 5 WHERE id = 1").await, Default::default());
 
-        // Where nobody listens.
+        // Nothing listens on this port.
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         for (mode, code) in [("guard", 1105), ("pass", 0)] {
             let more = format!("local_writes = \"{mode}\"");
@@ -367,10 +367,10 @@ async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
     }
 }
 
-/// How often each client writes.
+/// Writes per client.
 const ROUNDS: i64 = 6;
 
-/// Adds one to the row until it is done; the global transactions that it took, each with how it ended.
+/// Adds one to the row, retrying as needed. Returns the global transactions used and their outcomes.
 async fn add(schema: &Schema<'_>, kind: Kind, client: i64) -> (i64, Vec<(String, &'static str)>) {
     let mut app = schema.app(kind).await;
     let (mut added, mut ended) = (0, Vec::new());
@@ -448,9 +448,9 @@ async fn a_comment_behind_a_semicolon_hides_no_write() {
     }
 }
 
-/// Made past the proxy, right after it had a look at everything, and used at once.
+/// Objects created without the proxy directly after a catalog refresh, and used at once.
 #[tokio::test]
-async fn what_was_made_a_moment_ago_is_known() {
+async fn new_objects_are_noticed() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_new", TABLES).await;
         let mut direct = schema.direct(kind).await;

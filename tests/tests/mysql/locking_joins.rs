@@ -1,5 +1,5 @@
-//! Locking reads that may find other rows when they are run twice: joins with LIMIT or SKIP LOCKED, and conditions on the time.
-//! What the server answers when it has the rows locked itself is what they must answer.
+//! Locking reads that may find different rows when repeated: joins with LIMIT or SKIP LOCKED, and conditions
+//! on the time. They must return what the server returns when it holds the row locks itself.
 
 use crate::case::{Mode, error_of, inside, outcome, schema};
 use atone_tests::servers::Kind;
@@ -16,7 +16,7 @@ const JOINED: &str = "jobs j JOIN queues q ON q.site = j.site AND q.name = j.que
 const OUTER: &str = "jobs j LEFT JOIN queues q ON q.site = j.site AND q.name = j.queue";
 const MODES: [Mode; 2] = [Mode::Autocommit, Mode::Prepared];
 
-/// Reads, and the jobs that each gives.
+/// Reads, and the jobs that each returns.
 fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
     let mut reads: Vec<(String, &[u32])> = vec![
         (format!("SELECT j.id, q.open FROM {JOINED} WHERE j.id = 2 ORDER BY j.id LIMIT 1 FOR UPDATE"), &[2]),
@@ -36,7 +36,7 @@ fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
         (format!("SELECT j.id, q.name FROM {JOINED} ORDER BY j.id LIMIT 9, 1 FOR UPDATE"), &[]),
         ("SELECT id FROM jobs WHERE site IN (SELECT site FROM queues WHERE open = 0) ORDER BY id DESC LIMIT 2 FOR UPDATE".into(), &[4, 6]),
         ("SELECT id FROM jobs ORDER BY FIELD(queue, 'z', 'b') DESC, jobs.id % 4 LIMIT 1 FOR UPDATE".into(), &[4]),
-        // Job 1 with the last queue and job 2 with the first: these rows make two more matches.
+        // Job 1 with the last queue and job 2 with the first: these rows produce two more matches.
         ("SELECT j.id, q.* FROM jobs j, queues q ORDER BY j.id, q.site, q.name LIMIT 3, 2 FOR UPDATE".into(), &[1, 2]),
         (format!("SELECT j.id, q.name FROM {OUTER} WHERE j.id > 3 ORDER BY j.id LIMIT 2 FOR UPDATE SKIP LOCKED"), &[4, 5]),
     ];
@@ -55,7 +55,7 @@ fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
 }
 
 #[tokio::test]
-async fn they_hold_the_rows_that_they_give_and_wait_for_no_others() {
+async fn joins_lock_and_wait_for_only_the_returned_rows() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("joins_hold", TABLES).await;
         let (mut direct, mut outside) = (schema.direct(kind).await, schema.app(kind).await);
@@ -119,7 +119,7 @@ async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
 }
 
 #[tokio::test]
-async fn they_skip_what_a_global_transaction_holds_of_either_table() {
+async fn joins_skip_locked_rows_of_either_table() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("joins_skip", TABLES).await;
         let mut reads = vec![
@@ -154,7 +154,7 @@ async fn they_skip_what_a_global_transaction_holds_of_either_table() {
                 let mut worker = inside(&schema, kind, "SELECT 1").await;
                 assert_eq!(outcome(&mut worker, read, mode).await, right, "{kind:?}: inside: {hold}: {read}");
                 assert_eq!(sql::commit(&mut worker).await.unwrap(), "committed");
-                // Here it cannot let go of what it has met.
+                // Here the proxy cannot release the row locks that the read took.
                 let mut worker = inside(&schema, kind, "BEGIN | SAVEPOINT a").await;
                 let behind = outcome(&mut worker, read, mode).await;
                 assert_eq!(behind, right, "{kind:?}: behind another: {hold}: {read}");
@@ -167,9 +167,9 @@ async fn they_skip_what_a_global_transaction_holds_of_either_table() {
     }
 }
 
-/// The server may find other rows when it is asked for their keys alone, since another index has these.
+/// A query for the keys alone may use another index and find different rows.
 #[tokio::test]
-async fn they_give_no_other_rows_than_were_asked_about() {
+async fn joins_return_only_checked_rows() {
     let tables = "CREATE TABLE t (id INT PRIMARY KEY, k INT, v INT, KEY (k));
 INSERT INTO t VALUES (1, 9, 0), (2, 1, 0), (3, 5, 0);
 CREATE TABLE one (id INT PRIMARY KEY);

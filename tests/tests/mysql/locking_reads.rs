@@ -1,5 +1,5 @@
-//! SELECT … FOR UPDATE and its sisters: inside a global transaction they take the global locks, outside they wait until nobody
-//! holds them; what they return is never undone later.
+//! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
+//! return are never undone later.
 
 use crate::case::{error_of, inside, schema};
 use crate::differential::connect;
@@ -71,7 +71,7 @@ async fn a_global_transaction_holds_what_it_has_read_for_update() {
 }
 
 #[tokio::test]
-async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
+async fn for_share_takes_a_shared_lock() {
     let done = <(u16, String)>::default();
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("read_shares", TABLES).await;
@@ -80,7 +80,7 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
             "BEGIN | SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE | COMMIT",
         ] {
             let (mut one, mut two) = (inside(&schema, kind, read).await, inside(&schema, kind, read).await);
-            // Readers outside may share it too.
+            // Reads outside a global transaction can share it too.
             let mut other = schema.app(kind).await;
             assert_eq!(error_of(&mut other, read).await, done, "{kind:?}: {read}");
             let mut writer = inside(&schema, kind, "SELECT 1").await;
@@ -91,7 +91,7 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
             assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
             let (code, message) = error_of(&mut other, "UPDATE t SET v = 11 WHERE id = 1").await;
             assert_eq!(code, 1205, "{kind:?}: {read}: {message}");
-            // The last who holds it may change it, and nobody can share it then.
+            // The last holder can update it, which makes the lock exclusive.
             assert_eq!(
                 error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await,
                 done,
@@ -104,7 +104,7 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
                 sql::one(&mut writer, "SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE").await.unwrap();
             assert_eq!(seen.as_deref(), Some("10"), "{kind:?}: {read}");
             assert_eq!(sql::commit(&mut writer).await.unwrap(), "committed");
-            // What writes nothing is only told apart.
+            // Statements that write nothing are only classified.
             let read_only =
                 "START TRANSACTION READ ONLY | SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE | COMMIT";
             let mut reader = inside(&schema, kind, read_only).await;
@@ -166,9 +166,9 @@ async fn what_is_returned_is_never_undone() {
     }
 }
 
-/// Outside a global transaction a read is easily overlooked.
+/// Outside a global transaction, a locking read is easy to miss.
 #[tokio::test]
-async fn a_read_meets_locks_wherever_it_stands() {
+async fn a_read_is_checked_at_any_position() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("read_hidden", TABLES).await;
         let mut holder = inside(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -177,7 +177,7 @@ async fn a_read_meets_locks_wherever_it_stands() {
             ("SELECT 1", "SELECT v FROM t WHERE id = 1 FOR UPDATE; SELECT 1", 1205),
             ("SELECT 1", "BEGIN; SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE", 1213),
             ("START TRANSACTION READ ONLY", "SELECT v FROM t WHERE id = 1 LOCK IN SHARE MODE", 1213),
-            // A client takes 1205 for the statement's alone, and goes on.
+            // Clients treat 1205 as a statement error and continue.
             ("BEGIN", "SELECT v FROM t WHERE id = 1 FOR UPDATE", 1213),
         ] {
             let mut reader = schema.app(kind).await;
@@ -190,7 +190,7 @@ async fn a_read_meets_locks_wherever_it_stands() {
     }
 }
 
-/// The server may find other rows when it is asked for their keys alone, since another index has these.
+/// A query for the keys alone may use another index and find different rows.
 #[tokio::test]
 async fn a_limit_gives_the_rows_that_are_locked() {
     let tables = "CREATE TABLE jobs (id INT PRIMARY KEY, rank INT, v INT, KEY (rank));\nINSERT INTO jobs VALUES (1, 9, 0), (2, 1, 0), (3, 5, 0);\n";
@@ -256,7 +256,7 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 }
 
 #[tokio::test]
-async fn rows_that_cannot_be_told_are_refused_inside() {
+async fn reads_of_unknown_rows_are_refused_inside() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("read_unclear", TABLES).await;
         let mut inside = inside(&schema, kind, "SELECT v FROM free FOR UPDATE").await;
@@ -273,9 +273,9 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
     }
 }
 
-/// Outside they are given when no row of a table is held that the read may reach.
+/// Outside a global transaction they return when no table that the read may reach has a locked row.
 #[tokio::test]
-async fn rows_that_cannot_be_told_are_waited_for_outside() {
+async fn reads_of_unknown_rows_wait_outside() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("read_untold", TABLES).await;
         let run = async |port: u16, reads: &str| {

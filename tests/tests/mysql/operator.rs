@@ -1,4 +1,4 @@
-//! What a person sees: the HTTP API and the `atone` command line.
+//! The operator's interfaces: the HTTP API and the `atone` CLI.
 
 use crate::case::{both, schema};
 use atone_tests::api::atone;
@@ -59,7 +59,7 @@ async fn transactions_and_locks_are_listed() {
 }
 
 #[tokio::test]
-async fn mistakes_are_told_apart() {
+async fn usage_errors_are_distinguished() {
     let schema = schema("mistakes", TABLES).await;
     let api = schema.fixture.api();
     assert_eq!(api.get("/v1/transactions/nonsense").unwrap().0, 400);
@@ -67,11 +67,11 @@ async fn mistakes_are_told_apart() {
     let mut conn = schema.app(atone_tests::servers::Kind::Maria).await;
     let xid = sql::begin(&mut conn).await.unwrap();
     let last = if xid.ends_with('0') { '1' } else { '0' };
-    let stranger = format!("{}{last}", &xid[..xid.len() - 1]);
+    let outsider = format!("{}{last}", &xid[..xid.len() - 1]);
     for (code, body) in [
-        api.transaction(&stranger).unwrap(),
-        api.commit(&stranger).unwrap(),
-        api.rollback(&stranger).unwrap(),
+        api.transaction(&outsider).unwrap(),
+        api.commit(&outsider).unwrap(),
+        api.rollback(&outsider).unwrap(),
     ] {
         assert!(code == 404 && body["error"].is_string(), "{code} {body}");
     }

@@ -42,7 +42,7 @@ async fn bound_values_of_every_kind() {
     }
 }
 
-/// Drivers bind bytes as strings of the connection's character set, which they need not be.
+/// Drivers bind bytes as strings, even if they are invalid in the connection's character set.
 #[tokio::test]
 async fn bytes_bound_as_strings() {
     let tables = "CREATE TABLE k (id VARBINARY(16) PRIMARY KEY, b BINARY(4), v INT);
@@ -71,9 +71,9 @@ async fn bytes_bound_as_strings() {
     }
 }
 
-/// As a literal MySQL does not compare it with a date, as a parameter it does.
+/// MySQL compares it with a date as a parameter, but not as a literal.
 #[tokio::test]
-async fn dates_that_are_none() {
+async fn invalid_dates() {
     let tables = "CREATE TABLE d (at DATE PRIMARY KEY, v INT);
         INSERT INTO d VALUES ('2024-02-29', 1);\n";
     let schema = schema("dates", tables).await;
@@ -144,7 +144,7 @@ async fn a_batch_in_one_local_transaction() {
 }
 
 #[tokio::test]
-async fn a_bulk_of_mariadbs_is_protected_or_refused() {
+async fn mariadb_bulk_execution_is_captured_or_refused() {
     let schema = schema("bulk", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -184,15 +184,15 @@ async fn atones_functions_work_prepared() {
     assert_eq!(schema.dump_both().await, before);
 }
 
-/// Takes the types out of every execution of a statement of `count` parameters but its first, as clients do that bind
-/// once and execute often: the C library, PHP. Notes the statements of which it did.
+/// Removes the parameter types from all but the first execution of statements with `count` parameters, as the
+/// C library and PHP do. Records the affected statements.
 fn types_once(
     count: usize,
     taken: Arc<Mutex<Vec<u32>>>,
 ) -> impl Fn(Vec<u8>) -> Vec<u8> + Send + Sync + 'static {
     let known = Mutex::new(BTreeSet::new());
     move |mut frame| {
-        // COM_STMT_EXECUTE, id, flags, iterations, which are NULL, whether types follow, types, values.
+        // COM_STMT_EXECUTE, id, flags, iterations, NULL bitmap, new-types flag, types, values.
         let bound = 4 + 10 + count.div_ceil(8);
         if frame[3] != 0 || frame[4] != 0x17 || frame.get(bound) != Some(&1) {
             return frame;
@@ -222,7 +222,7 @@ async fn types_that_were_bound_before_may_be_left_out() {
         let outside = conn.prep("UPDATE p SET n = ?, s = ?, d = ? WHERE id = ?").await.unwrap();
         let inside = conn.prep("UPDATE p SET n = ? + 1, s = ?, d = ? WHERE id = ?").await.unwrap();
         let read = conn.prep("SELECT ? + n, ?, ?, ? FROM p").await.unwrap();
-        // Bound outside of a global transaction, where nobody needs to understand it, and used inside.
+        // The types are bound outside a global transaction and used inside one.
         conn.exec_drop(&outside, (-7, "free", 0.25, 9)).await.unwrap();
         sql::begin(&mut conn).await.unwrap();
         conn.exec_drop(&outside, (-1, "one", 1e100, 1)).await.unwrap();

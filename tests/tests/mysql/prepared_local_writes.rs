@@ -1,4 +1,5 @@
-//! Prepared writers outside global transactions, whose keys are known in other ways than those of text.
+//! Prepared writes outside global transactions, whose keys are determined differently from those of text
+//! statements.
 
 use crate::case::schema;
 use crate::local_writes::{TABLES, holding, value};
@@ -8,7 +9,7 @@ use mysql_async::prelude::Queryable;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// However a prepared write comes to know its keys: alone, and in a local transaction with others before and behind it.
+/// Covers each way to determine the keys, in autocommit and between other statements of a local transaction.
 #[tokio::test]
 async fn prepared_writes_meet_every_lock() {
     let (row, one) = ("UPDATE t SET v = 5 WHERE id = 1", "UPDATE u SET v = 5 WHERE id = 1");
@@ -64,14 +65,16 @@ INSERT INTO child VALUES (1, 1);
     }
 }
 
-/// Statements of the server's clients may be killed at any moment, and ours among them: none may then let a write pass that
-/// stands behind it.
+/// KILL QUERY can hit the proxy's own statements. The write that follows must then not run unchecked.
 #[tokio::test]
 async fn a_kill_lets_no_prepared_write_pass() {
-    const ROUNDS: usize = 300;
+    let rounds = atone_tests::tier::pick(100, 300);
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("local_killed", TABLES).await;
-        let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut holder = schema.app(kind).await;
+        // The rounds can exceed the default timeout on a busy machine.
+        holder.query_drop("SELECT atone_begin('holder', 600000)").await.unwrap();
+        holder.query_drop("UPDATE t SET v = 5 WHERE id = 1").await.unwrap();
         holder.query_drop("DELETE FROM u WHERE id = 1").await.unwrap();
         let mut writer = schema.app(kind).await;
         writer.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
@@ -82,12 +85,14 @@ async fn a_kill_lets_no_prepared_write_pass() {
         let mut killer = schema.direct(kind).await;
         let killing = tokio::spawn(async move {
             loop {
-                killer.query_drop(format!("KILL QUERY {id}")).await.unwrap();
+                let killed = killer.query_drop(format!("KILL QUERY {id}")).await;
+                // 1095: the session is running with the definer's privileges.
+                assert!([0, 1095].contains(&sql::errno(&killed)), "{killed:?}");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
         let mut reported = BTreeMap::new();
-        for _ in 0..ROUNDS {
+        for _ in 0..rounds {
             for statement in [&by_condition, &insert, &call] {
                 let refused = writer.exec_drop(statement, (1,)).await;
                 *reported.entry(sql::errno(&refused)).or_insert(0) += 1;
@@ -107,7 +112,7 @@ async fn a_kill_lets_no_prepared_write_pass() {
     }
 }
 
-/// What is read behind an UPDATE are its own rows: at SERIALIZABLE a plain read waits for those of others.
+/// The key query after an UPDATE reads only its rows: at SERIALIZABLE a plain read would wait for other rows.
 #[tokio::test]
 async fn an_update_waits_for_no_rows_but_its_own() {
     for kind in Kind::MYSQL_FAMILY {
@@ -126,7 +131,7 @@ async fn an_update_waits_for_no_rows_but_its_own() {
     }
 }
 
-/// A deadlock ends the local transaction when the rows of a prepared write are locked, before it runs: it must not run then.
+/// A deadlock while locking a prepared write's rows ends the local transaction. The write must then not run.
 #[tokio::test]
 async fn a_deadlock_lets_no_prepared_write_pass() {
     for kind in Kind::MYSQL_FAMILY {

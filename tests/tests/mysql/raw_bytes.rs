@@ -1,4 +1,4 @@
-//! Bytes that are no UTF-8 in the text of statements: drivers that have no prepared statements write keys and files so.
+//! Invalid UTF-8 in statement text. Drivers without prepared statements send binary keys and files this way.
 
 use crate::case::schema;
 use atone_tests::{servers::Kind, sql};
@@ -18,7 +18,7 @@ async fn run(conn: &mut Conn, sql: &[u8]) -> u64 {
 }
 
 #[tokio::test]
-async fn they_are_captured_and_put_back() {
+async fn raw_bytes_are_captured_and_restored() {
     let schema = schema("raw_bytes", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -46,7 +46,7 @@ async fn they_are_captured_and_put_back() {
     }
 }
 
-/// Nothing but a number may stand behind LIMIT, but drivers bind what they have.
+/// LIMIT requires a number, but drivers may bind a string.
 #[tokio::test]
 async fn a_limit_may_be_bound_as_a_string() {
     let schema = schema("bound_limit", TABLES).await;

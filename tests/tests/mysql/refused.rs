@@ -31,7 +31,7 @@ CREATE FUNCTION f_bump() RETURNS INT DETERMINISTIC MODIFIES SQL DATA
 BEGIN UPDATE other SET v = v + 1; RETURN 1; END;
 ";
 
-/// Refused in the shape of this version. All of them would work directly.
+/// Statements that this version refuses. All work on a direct connection.
 const REFUSED: &[&str] = &[
     "INSERT IGNORE INTO kv (id, name, v) VALUES (3002, 'y', 9), (7, 'new', 9)",
     "REPLACE INTO kv (id, name, v) VALUES (50, 'dup', 2)",
@@ -79,7 +79,7 @@ async fn inside_a_global_transaction() {
             if code != 1235 || !message.starts_with("atone: ") {
                 wrong.push(format!("{statement}\n    answered {code} {message}"));
             }
-            // The refusal is the statement's alone: the transaction goes on.
+            // Only the statement fails. The transaction continues.
             if let Err(error) = conn.query_drop("UPDATE kv SET v = 70 WHERE id = 3003").await {
                 wrong.push(format!("{statement}\n    and afterwards a plain UPDATE failed: {error}"));
             }
@@ -142,7 +142,7 @@ async fn several_statements_in_one_text() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
-        // Either refused as a whole, or each protected; never a write without its image.
+        // The query is refused as a whole, or every write is captured.
         let _ = conn.query_drop("UPDATE kv SET v = 5 WHERE id = 3002; DELETE FROM other WHERE id = 1").await;
         for text in [
             "SELECT 1; REPLACE INTO kv (id, name) VALUES (51, 'dup')",
@@ -200,8 +200,7 @@ async fn execute_in_text_does_not_hide_a_write() {
     }
 }
 
-/// Statements that a version may protect or refuse. Nothing else is allowed: not to change rows that a rollback
-/// does not restore.
+/// Statements that may be captured or refused. They must never change rows that a rollback does not restore.
 const EITHER: &[&str] = &[
     "UPDATE kv SET id = 4000 WHERE name = 'dup' AND id = 3002",
     "UPDATE kv SET id = id + 1 ORDER BY id DESC",

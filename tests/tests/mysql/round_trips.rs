@@ -1,4 +1,4 @@
-//! What writers outside global transactions pay for being guarded: round trips to their database, counted on the wire.
+//! The cost of checking local writes, in database round trips counted on the wire.
 
 use crate::case::schema;
 use crate::differential::connect;
@@ -22,7 +22,7 @@ INSERT INTO g (w, id) SELECT id, id FROM t;
 CREATE PROCEDURE bump(at INT) BEGIN UPDATE t SET v = v + 1 WHERE id = at; SELECT v FROM t WHERE id = at; UPDATE t SET v = v + 1 WHERE id = at; END;
 ";
 
-/// What is prepared first.
+/// Statements that are prepared first.
 const PREPARED: &str = "P ut UPDATE t SET v = v + 1 WHERE id = ?
 P us UPDATE s SET v = v + 1 WHERE code = ? AND v >= 0
 P uw UPDATE t SET v = v + 1 WHERE w = ?
@@ -38,9 +38,9 @@ P ia INSERT INTO a (v, name) VALUES (1, ?)
 P is INSERT INTO s VALUES (?, 0, ?)
 ";
 
-/// Local transactions, and how many round trips each costs on top of one per command. # is the number of the round.
+/// Local transactions, and their extra round trips beyond one per command. # is the round number.
 const SHAPES: &[(&str, usize)] = &[
-    // Nothing for reads.
+    // Reads cost nothing extra.
     ("Q SELECT v FROM t WHERE id = #", 0),
     ("Q BEGIN\nQ SELECT v FROM t WHERE id = #\nQ COMMIT", 0),
     // Text.
@@ -52,7 +52,7 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q UPDATE s SET name = CONCAT(name, 'x') WHERE code LIKE 'k#'", 1),
     ("Q UPDATE f SET s = 'k#' WHERE w = 1", 1),
     ("Q DELETE FROM t WHERE id = #", 1),
-    // What is asked about by its tables.
+    // Statements with a table-level check.
     ("Q REPLACE INTO n VALUES (#, 5)", 1),
     ("Q INSERT INTO a (v, name) VALUES (1, 'm#') ON DUPLICATE KEY UPDATE v = v + 1", 1),
     ("Q CALL bump(#)", 1),
@@ -69,13 +69,13 @@ const SHAPES: &[(&str, usize)] = &[
         "Q BEGIN\nQ INSERT INTO a (v, name) VALUES (1, 'm#')\nQ INSERT INTO s VALUES ('m#', 0, 'm#')\nQ COMMIT",
         1,
     ),
-    // Values that are stored otherwise than they are written, or with a warning, or that nobody can foresee.
+    // Values that the server converts, stores with a warning, or computes.
     ("Q UPDATE g SET at = '20#-01-01 10:00' WHERE w = #", 1),
     ("Q UPDATE g SET stamp = '20#-01-01', kind = 'a' WHERE w = #", 1),
     ("Q UPDATE g SET price = '#', raw = 'r#', kind = 1 WHERE w = #", 1),
     ("Q UPDATE g SET kind = DEFAULT WHERE w = #", 1),
     ("Q UPDATE s SET name = CONCAT('m#', SPACE(30)) WHERE name = 'n#'", 1),
-    // What may change the session's settings has them asked for again, in the message of the next write.
+    // After a statement that may change settings, they are queried again with the next write.
     ("Q BEGIN\nQ CALL bump(#)\nQ COMMIT", 0),
     ("Q BEGIN\nQ CALL bump(#)\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
     ("Q SET NAMES utf8mb4\nQ BEGIN\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
@@ -90,15 +90,15 @@ const SHAPES: &[(&str, usize)] = &[
         "Q SET sql_mode = 'ANSI_QUOTES'\nP x UPDATE t SET v = v + 1 WHERE id = ?\nE x #\nQ SET sql_mode = ''",
         1,
     ),
-    // A statement that fails undoes itself alone.
+    // A failed statement rolls back only itself.
     ("Q BEGIN\nQ INSERT INTO t VALUES (1, 1, 1)\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
-    // As connection pools do it.
+    // As connection pools do.
     ("Q SET autocommit = 0\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT\nQ SET autocommit = 1", 0),
     (
         "Q SET SESSION TRANSACTION READ WRITE\nQ SET autocommit=0\nQ INSERT INTO a (v, name) VALUES (1, 'm#')\nQ COMMIT\nQ SET autocommit=1",
         1,
     ),
-    // Prepared, alone.
+    // Prepared, autocommit.
     ("E ut #", 1),
     ("E us 'k#", 1),
     ("E dt #", 1),
@@ -123,7 +123,7 @@ const SHAPES: &[(&str, usize)] = &[
     ),
 ];
 
-/// What only MariaDB knows.
+/// MariaDB only.
 const RETURNING: &[(&str, usize)] = &[
     ("Q INSERT INTO n (v) VALUES (#) RETURNING id", 1),
     ("Q INSERT INTO a (v, name) VALUES (1, 'm#') RETURNING id", 1),
@@ -135,7 +135,7 @@ const RETURNING: &[(&str, usize)] = &[
     ("Q BEGIN\nQ INSERT INTO a (v, name) VALUES (1, 'm#') RETURNING id\nQ COMMIT", 1),
 ];
 
-/// The round trips of so many rounds, in a session of their own.
+/// Counts the round trips of this many rounds in a new session.
 async fn trips(
     schema: &Schema<'_>,
     kind: Kind,
@@ -183,7 +183,7 @@ async fn guarded_writes_cost_what_is_promised() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// As applications do that connect for each request: a session that is like another before it asks for no settings first.
+/// For applications that connect per request: a session like an earlier one needs no settings query.
 #[tokio::test]
 async fn a_new_session_pays_no_more() {
     let schema = schema("round_trips_new", TABLES).await;
@@ -200,7 +200,7 @@ async fn a_new_session_pays_no_more() {
             round_trips.most_since(before)
         };
         let (mut read, mut written) = (usize::MAX, usize::MAX);
-        // The proxy's own questions may be among them, on a busy machine for long.
+        // The count may include the proxy's background queries, especially on a busy machine.
         for _ in 0..10 * RoundTripCounter::ATTEMPTS {
             read = read.min(session("Q SELECT v FROM t WHERE id = 1").await);
             written = written.min(session("Q UPDATE t SET v = v + 1 WHERE id = 1").await);
@@ -212,9 +212,9 @@ async fn a_new_session_pays_no_more() {
     }
 }
 
-/// Clients send the types of parameters once, and long values ahead. The server has not seen an execution that was refused.
+/// Clients send parameter types once, and long data in advance. The server never saw the refused execution.
 #[tokio::test]
-async fn what_was_refused_is_executed_as_it_was_meant_the_next_time() {
+async fn a_refused_execution_keeps_its_parameter_types() {
     let script = "2 Q SELECT atone_begin()
         2 Q UPDATE t SET v = 5 WHERE id = 1
         P up UPDATE t SET v = ? WHERE id = ?

@@ -72,7 +72,7 @@ async fn a_reset_unbinds() {
                 assert!(conn.reset().await.unwrap(), "COM_RESET_CONNECTION was sent");
             }
             assert_eq!(sql::one(&mut conn, "SELECT atone_xid()").await.unwrap(), None);
-            // Bound to another transaction, the same session works on; the row is still the first one's.
+            // The session continues in another transaction. The first still holds the row.
             sql::begin(&mut conn).await.unwrap();
             let (code, message) = sql::error_of(&mut conn, "UPDATE t SET v = 21").await;
             assert!([1205, 1213].contains(&code), "{kind:?}: {code} {message}");
@@ -130,12 +130,12 @@ async fn functions_inside_a_local_transaction() {
         let mut conn = schema.app(kind).await;
         conn.query_drop("BEGIN").await.unwrap();
         conn.query_drop("UPDATE t SET v = 55").await.unwrap();
-        // A write is already there without an image: to bind now would leave it unprotected.
+        // The local transaction has an uncaptured write, so it cannot join.
         let (code, message) = sql::error_of(&mut conn, "SELECT atone_begin()").await;
         assert!(code != 0 && message.starts_with("atone: "), "{kind:?}: {code} {message}");
         conn.query_drop("ROLLBACK").await.unwrap();
         assert_eq!(schema.dump(kind).await, before);
-        // To end the global transaction with a local one still open must not lose or leak that one.
+        // Ending the global transaction must not lose or leak an open local transaction.
         let xid = sql::begin(&mut conn).await.unwrap();
         conn.query_drop("BEGIN").await.unwrap();
         conn.query_drop("UPDATE t SET v = 56").await.unwrap();
@@ -150,7 +150,7 @@ async fn functions_inside_a_local_transaction() {
     }
 }
 
-/// What a server does with the option when it forgets the session is its own matter: MySQL and MariaDB leave it.
+/// MySQL and MariaDB keep the option across a session reset.
 #[tokio::test]
 async fn several_statements_turned_off_stay_off_behind_a_reset() {
     let schema = schema("several_off", "CREATE TABLE t (id INT PRIMARY KEY, v INT);\n").await;
@@ -177,15 +177,15 @@ async fn several_statements_turned_off_stay_off_behind_a_reset() {
     }
 }
 
-/// PHP compresses what it sends whether that was offered or not.
+/// PHP uses compression even if the server did not offer it.
 #[tokio::test]
-async fn a_client_that_will_compress_is_told_not_to() {
+async fn a_client_that_forces_compression_is_refused() {
     let schema = schema("compressed", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut stream = TcpStream::connect(("127.0.0.1", schema.fixture.proxy.port(kind))).await.unwrap();
         let mut greeting = [0; 1024];
         assert!(stream.read(&mut greeting).await.unwrap() > 4);
-        // Protocol 4.1, passwords as they are now, compression.
+        // CLIENT_PROTOCOL_41, CLIENT_SECURE_CONNECTION and CLIENT_COMPRESS.
         let flags = 0x200_u32 | 0x8000 | 0x20;
         let answer = [&flags.to_le_bytes()[..], &[0; 28], b"app\0\0"].concat();
         let header = [u8::try_from(answer.len()).unwrap(), 0, 0, 1];

@@ -1,5 +1,5 @@
-//! Behind a SET or USE a write outside global transactions is planned by what the settings presumably are. Where they are
-//! otherwise, nobody writes over a locked row, or waits for one that is not his, all the same.
+//! After SET or USE, a local write is planned with cached settings. If they are wrong, the write still never
+//! overwrites a locked row or waits for an unrelated one.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::{TABLES, holding, refused};
@@ -8,7 +8,7 @@ use atone_tests::sql;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-/// Text and prepared, alone and not, captured by keys and not.
+/// Text and prepared, autocommit and not, with and without known keys.
 const WRITES: [&str; 6] = [
     "UPDATE t SET v = v + 1 WHERE id = 1",
     "UPDATE t SET v = v + 1 WHERE v > 0 AND id < 2",
@@ -18,14 +18,14 @@ const WRITES: [&str; 6] = [
     "CALL bump(1)",
 ];
 
-/// Prepared anew in `schema`: it stays there.
+/// Prepares it again in `schema`, to which it stays bound.
 async fn prepared(writer: &mut Conn, write: &str, schema: &str) -> (u16, String) {
     let reported =
         writer.exec_drop(format!("{write} -- {schema}"), ()).await.map_err(|error| error.to_string());
     reported.map_or_else(|why| (1, why), |()| Default::default())
 }
 
-/// Each is tried twice: what the first time was presumed wrongly is known the second time.
+/// Runs each write twice: with wrong cached settings, then with corrected ones.
 #[tokio::test]
 async fn a_schema_that_is_new_to_the_session_is_the_one_that_is_written() {
     let (here, there) = (schema("presumed_here", TABLES).await, schema("presumed_there", TABLES).await);
@@ -58,9 +58,9 @@ async fn a_schema_that_is_new_to_the_session_is_the_one_that_is_written() {
     }
 }
 
-/// A name in double quotes is a string to whoever presumes another sql_mode.
+/// Under another sql_mode, a double-quoted identifier is a string.
 #[tokio::test]
-async fn a_text_is_never_run_as_it_is_misread() {
+async fn a_misparsed_statement_never_runs() {
     let schema = schema("presumed_mode", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
@@ -82,9 +82,9 @@ async fn a_text_is_never_run_as_it_is_misread() {
     }
 }
 
-/// There BEGIN begins a block of statements.
+/// In Oracle mode, BEGIN starts a compound statement.
 #[tokio::test]
-async fn nobody_writes_over_a_locked_row_in_the_mode_of_oracle() {
+async fn a_locked_row_is_never_overwritten_in_oracle_mode() {
     let schema = schema("presumed_oracle", TABLES).await;
     let mut holder = holding(&schema, Kind::Maria, "UPDATE t SET v = 5 WHERE id = 1").await;
     for write in ["UPDATE t SET v = v + 1 WHERE id = 1", "REPLACE INTO t VALUES (1, 5)"] {

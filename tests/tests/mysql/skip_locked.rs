@@ -1,4 +1,4 @@
-//! SELECT … SKIP LOCKED passes over rows that only a global transaction holds, as over rows that are locked in the database.
+//! SELECT … SKIP LOCKED skips globally locked rows like rows that are locked in the database.
 
 use crate::case::{Mode, error_of, inside, outcome, schema};
 use atone_tests::servers::Kind;
@@ -31,7 +31,7 @@ fn reads(kind: Kind) -> Vec<&'static str> {
     reads
 }
 
-/// What stands around a read: before and behind.
+/// Statements before and after the read.
 const AROUND: [(&[&str], &[&str]); 6] = [
     (&[], &["SELECT FOUND_ROWS()"]),
     (
@@ -57,7 +57,7 @@ const AROUND: [(&[&str], &[&str]); 6] = [
     (&["SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "START TRANSACTION"], &["ROLLBACK"]),
 ];
 
-/// Runs the read with what is around it; every answer.
+/// Runs the read with its surrounding statements and returns all responses.
 async fn reported(conn: &mut Conn, read: &str, around: (&[&str], &[&str])) -> Vec<String> {
     let mut reported = Vec::new();
     for sql in around.0.iter().chain(&[read]).chain(around.1) {
@@ -106,7 +106,7 @@ async fn as_if_the_database_had_the_rows_locked(name: &str, arounds: &[(&[&str],
 }
 
 #[tokio::test]
-async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
+async fn the_holder_can_be_undone_while_a_worker_continues() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("skip_undone", TABLES).await;
         let before = schema.dump(kind).await;
@@ -120,7 +120,7 @@ async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
             worker.query_drop("BEGIN").await.unwrap();
             let next = sql::one(&mut worker, NEXT).await.unwrap();
             assert_eq!(next.as_deref(), Some("3"), "{kind:?}");
-            // What it passed over nobody has locked.
+            // The skipped row is not left locked.
             let mut direct = schema.direct(kind).await;
             for id in [1, 2] {
                 let free = format!("SELECT id FROM jobs WHERE id = {id} FOR UPDATE NOWAIT");
@@ -164,11 +164,11 @@ async fn workers_of_global_transactions_take_different_jobs() {
     }
 }
 
-/// What a local transaction has done before the read, or how it was to be, is not lost.
+/// The local transaction keeps its earlier work and its characteristics.
 #[tokio::test]
-async fn where_row_locks_cannot_be_let_go_of_it_answers_all_the_same() {
+async fn it_works_where_row_locks_cannot_be_released() {
     const LOGGED: &str = "SELECT COUNT(*) FROM log";
-    // Whether the local transaction is still the same shows in what comes behind the read.
+    // The statements after the read show whether the local transaction is the same.
     let arounds: [(&[&str], &[&str]); 8] = [
         (&["BEGIN", "INSERT INTO log VALUES (9, 9)"], &["SELECT FOUND_ROWS()", LOGGED, "ROLLBACK", LOGGED]),
         (&["BEGIN", "SELECT id FROM jobs WHERE id = 5 FOR UPDATE"], &["COMMIT"]),
@@ -204,9 +204,9 @@ async fn a_row_that_stays_locked_is_not_held_and_is_undone_when_the_local_transa
     }
 }
 
-/// Our own account cannot lock it then, and the read could.
+/// The service account cannot lock the row then, although the read could.
 #[tokio::test]
-async fn a_row_that_somebody_shares_in_the_database_is_passed_over_too() {
+async fn a_row_with_a_shared_database_lock_is_skipped_too() {
     for kind in Kind::MYSQL_FAMILY {
         let schema = schema("skip_shared", TABLES).await;
         let _holder = inside(&schema, kind, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
@@ -231,14 +231,14 @@ async fn among_several_statements_of_a_text_nothing_is_lost() {
         assert!(answers.collect::<u32>().await.unwrap().is_empty());
         assert_eq!(answers.collect_and_drop::<u32>().await.unwrap(), [2], "{kind:?}");
         conn.query_drop("ROLLBACK").await.unwrap();
-        // Each by itself, the read in the midst of them.
+        // Separate statements, with the read in the middle.
         conn.query_drop(format!("{insert}; {NEXT}; BEGIN; {NEXT}; {insert}; COMMIT")).await.unwrap();
         let left = sql::one(&mut conn, "SELECT COUNT(*) FROM log").await.unwrap();
         assert_eq!(left.as_deref(), Some("2"), "{kind:?}");
     }
 }
 
-/// Takes jobs until all are done, each in a global transaction of its own, of which every third is rolled back.
+/// Takes jobs until none remain, each in its own global transaction. Every third is rolled back.
 async fn work(mut conn: Conn, number: usize) -> usize {
     let (mut conflicts, mut taken) = (0, number);
     loop {

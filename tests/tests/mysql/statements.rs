@@ -1,4 +1,4 @@
-//! Statements that are protected: every shape of single-table INSERT, UPDATE and DELETE.
+//! Captured statements: every form of single-table INSERT, UPDATE and DELETE.
 
 use crate::case::{Mode, check, check_modes};
 
@@ -181,7 +181,7 @@ async fn foreign_keys_without_cascades() {
     check("foreign_keys", tables, &statements).await;
 }
 
-/// InnoDB does not delete such a row, so that its INSERT cannot be undone by a plain DELETE.
+/// InnoDB refuses to delete such a row, so a plain DELETE cannot undo its INSERT.
 #[tokio::test]
 async fn rows_that_point_at_themselves() {
     let tables = "CREATE TABLE root (id INT PRIMARY KEY, pid INT NOT NULL, FOREIGN KEY (pid) REFERENCES root (id));

@@ -1,4 +1,5 @@
-//! TLS on one leg, on both, on none: whoever may sign in directly may sign in through the proxy, with whole passwords too.
+//! TLS to the client, to the server, both or neither. Any account that can authenticate directly can do so
+//! through the proxy, including with full authentication.
 
 use atone_tests::install::run;
 use atone_tests::servers::binaries::Profile;
@@ -11,7 +12,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, crypto::aws_lc_rs};
 
-/// MySQL makes itself a certificate.
+/// MySQL generates a certificate.
 fn certificate(of: &Database) -> (String, String) {
     let file = |name: &str| of.dir().join("data").join(name).display().to_string();
     (file("server-cert.pem"), file("server-key.pem"))
@@ -22,13 +23,13 @@ fn with_tls(of: &Database) -> String {
     format!("[tls]\ncertificate = \"{certificate}\"\nkey = \"{key}\"\n")
 }
 
-/// Forgets the accounts that the server remembers: the next client must send the whole password.
+/// Clears the server's password cache, so the next client needs full authentication.
 async fn forget_accounts(database: &Database) {
     let mut conn = sql::connect(database.port(), SERVICE, None).await.unwrap();
     conn.query_drop("FLUSH PRIVILEGES").await.unwrap();
 }
 
-/// A session of MySQL's command line: the cipher between the proxy and the database, or what it fails with.
+/// Runs the mysql client. Returns the cipher between proxy and database, or the error.
 fn cipher(client: &Database, port: u16, user: (&str, &str), more: &[&str]) -> Result<String, String> {
     let mut command = client.client();
     command.args(["--no-defaults", "--protocol=TCP", "--host=127.0.0.1", "--batch", "--skip-column-names"]);
@@ -46,7 +47,7 @@ async fn a_plain_client_before_a_database_with_tls() {
     let fixture = Fixture::shared();
     let (orders, port) = (&fixture.orders, fixture.proxy.port(Kind::MySql));
     for _ in 0..2 {
-        // Twice: with the whole password, then with what the server remembers.
+        // Twice: full authentication, then the cached fast path.
         forget_accounts(orders).await;
         assert_ne!(cipher(orders, port, APP, &PLAIN).unwrap(), "", "the database's side is on TLS");
         assert_ne!(cipher(orders, port, APP, &PLAIN).unwrap(), "");
@@ -59,12 +60,12 @@ async fn a_plain_client_before_a_database_with_tls() {
 }
 
 #[tokio::test]
-async fn a_client_that_has_the_databases_own_key_is_told_what_to_do() {
+async fn a_client_with_the_servers_public_key_gets_a_clear_error() {
     let fixture = Fixture::shared();
     let orders = &fixture.orders;
     let flag = format!("--server-public-key-path={}", orders.dir().join("data/public_key.pem").display());
     let mut reported = Ok(String::new());
-    // Whoever signs in meanwhile reminds the server of the account, which asks for no whole password then.
+    // A concurrent login refills the server's cache, which then skips full authentication.
     for _ in 0..20 {
         forget_accounts(orders).await;
         reported = cipher(orders, fixture.proxy.port(Kind::MySql), APP, &["--ssl-mode=DISABLED", &flag]);
@@ -107,7 +108,7 @@ async fn a_client_on_tls_before_a_database_without() {
     forget_accounts(&bare).await;
     let wrong = cipher(&bare, port, (APP.0, "wrong"), &TLS).unwrap_err();
     assert!(wrong.contains("ERROR 1045 (28000): Access denied for user 'app'"), "{wrong}");
-    // A client that sends the password in clear text unasked: it must not travel on.
+    // A cleartext password that the client sends unrequested must not be forwarded.
     let clear = ["--ssl-mode=REQUIRED", "--enable-cleartext-plugin", "--default-auth=mysql_clear_password"];
     let reported = cipher(&bare, port, APP, &clear).unwrap_err();
     assert!(reported.contains("clear text"), "{reported}");
@@ -154,7 +155,7 @@ async fn mariadb_with_tls() {
     assert_ne!(row.unwrap().1, "", "the database's side is on TLS");
 }
 
-/// The request for TLS and the handshake's first message may arrive in one piece.
+/// The SSL request and the TLS ClientHello may arrive in one read.
 #[tokio::test]
 async fn a_client_that_does_not_pause_before_the_handshake() {
     let fixture = Fixture::shared();

@@ -1,4 +1,4 @@
-//! Outside a global transaction the proxy is not there; inside one, reads are what they were.
+//! The proxy is transparent outside a global transaction, and for reads inside one.
 
 use crate::case::{Mode, outcome, schema};
 use atone_tests::servers::Kind;
@@ -156,7 +156,7 @@ async fn local_transactions_are_the_databases() {
     }
 }
 
-/// The text as the contents of a file, as the driver wants it.
+/// The text as file contents, in the form that the driver expects.
 fn once(text: impl Into<Vec<u8>>) -> InfileData {
     let bytes: Vec<u8> = text.into();
     Box::pin(futures_util::stream::iter([Ok(bytes.into())]))

@@ -1,4 +1,4 @@
-//! The undo table is Atone's own: no client reads or writes it through the proxy, whatever its rights are.
+//! No client can read or write the undo table through the proxy, whatever its privileges.
 
 use crate::case::schema;
 use atone_tests::servers::{Kind, database::SERVICE};
@@ -28,7 +28,7 @@ const STATEMENTS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn nobody_touches_the_undo_table() {
+async fn clients_cannot_access_the_undo_table() {
     let schema = schema("secrecy", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
@@ -63,7 +63,7 @@ async fn nobody_touches_the_undo_table() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_the_databases_to_refuse() {
+async fn the_database_rejects_a_wrong_password() {
     let schema = schema("password", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         for user in [("app", "wrong"), ("app", "")] {

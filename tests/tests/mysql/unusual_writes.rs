@@ -1,4 +1,4 @@
-//! Writers outside global transactions by whom it is easily overlooked that they meet a lock, or that there must be one.
+//! Writes outside global transactions whose lock conflicts are easy to miss.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::holding;
@@ -24,9 +24,9 @@ CREATE TABLE old (id INT PRIMARY KEY, v INT); INSERT INTO old VALUES (2, 0);
 CREATE TABLE b (id INT PRIMARY KEY, b LONGTEXT); INSERT INTO b VALUES (1, ''), (2, '');
 ";
 
-/// What a global transaction has done; who must wait for it; who need not.
+/// The global transaction's write, statements that must wait, and statements that must not.
 const CASES: &[(&str, &[&str], &[&str])] = &[
-    // Values that follow from others are unique as well.
+    // Generated columns can be unique too.
     (
         "UPDATE users SET deleted_at = NOW() WHERE id = 1",
         &[
@@ -44,7 +44,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
         &["INSERT INTO codes (id, a, b) VALUES (9, 1, 1)", "UPDATE codes SET a = 1, b = 1 WHERE id = 2"],
         &["INSERT INTO codes (id, a, b) VALUES (9, 0, 2)", "UPDATE codes SET a = 5 WHERE id = 2"],
     ),
-    // The undo goes back by each state that a row was in.
+    // The undo passes through every earlier state of the row.
     (
         "BEGIN; UPDATE c SET p_id = 3 WHERE id = 10; UPDATE c SET p_id = 2 WHERE id = 10; COMMIT",
         &["DELETE FROM p WHERE id = 3", "DELETE FROM p WHERE id = 1"],
@@ -55,7 +55,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
         &["DELETE FROM p WHERE id = 3"],
         &["DELETE FROM p WHERE id = 2"],
     ),
-    // A table that is the session's alone says nothing of what is called.
+    // A temporary table's name says nothing about the routines that are called.
     (
         "UPDATE counters SET n = n + 1 WHERE name = 'inv'",
         &["CREATE TEMPORARY TABLE x (no INT) | INSERT INTO x VALUES (next_no('inv'))"],
@@ -69,11 +69,11 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
 ];
 
 #[tokio::test]
-async fn they_wait_as_all_others_do() {
+async fn unusual_writes_wait_for_locks() {
     check("unusual_writes", TABLES, &Kind::MYSQL_FAMILY, CASES).await;
 }
 
-/// MySQL's indexes on expressions, which MariaDB has not.
+/// Functional indexes, which MariaDB lacks.
 const FUNCTIONAL: &str = "CREATE TABLE users (id INT PRIMARY KEY, email VARCHAR(99), gone DATE, price DECIMAL(9,2), doc JSON, seen INT,
   UNIQUE live ((IF(gone IS NULL, email, NULL))), UNIQUE twice ((price * 2), seen),
   UNIQUE code ((CAST(doc->>'$.code' AS CHAR(20)) COLLATE utf8mb4_bin)), UNIQUE sign ((CONCAT(LOWER(email), '''', seen))));
@@ -119,7 +119,7 @@ async fn check(name: &str, tables: &str, kinds: &[Kind], cases: &[(&str, &[&str]
             for local in *waits {
                 let (code, message) = error_of(&mut writer, local).await;
                 assert_eq!(code, 1205, "{kind:?}: {held}, then {local}: {message}");
-                // Nor does another global transaction.
+                // Another global transaction must wait too.
                 sql::begin(&mut writer).await.unwrap();
                 if !local.contains("TABLE") && !local.contains("REPLACE") {
                     let (code, message) = error_of(&mut writer, local).await;
@@ -142,7 +142,7 @@ async fn check(name: &str, tables: &str, kinds: &[Kind], cases: &[(&str, &[&str]
     }
 }
 
-/// Its text is sent once, and never again.
+/// Its text is sent only once.
 #[tokio::test]
 async fn a_large_prepared_statement_waits_too() {
     let schema = schema("unusual_large", TABLES).await;

@@ -1,4 +1,5 @@
-//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions wait for the rows that they meet, and for no others.
+//! REPLACE, INSERT IGNORE and ON DUPLICATE KEY UPDATE outside global transactions wait only for the rows that
+//! they conflict with.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::{TABLES, holding};
@@ -6,7 +7,8 @@ use atone_tests::servers::Kind;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
-/// What is held, what must wait for it, and what must not. ODKU stands for its four words.
+/// The locked write, statements that must wait, and statements that must not. ODKU means ON DUPLICATE KEY
+/// UPDATE.
 const CASES: [(&str, &[&str], &[&str]); 6] = [
     (
         "UPDATE t SET v = 5 WHERE id = 1",
@@ -55,7 +57,7 @@ const CASES: [(&str, &[&str], &[&str]); 6] = [
 ];
 
 #[tokio::test]
-async fn they_wait_for_their_own_rows() {
+async fn upserts_wait_only_for_conflicting_rows() {
     let schema = schema("upserts", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let mut app = schema.app(kind).await;

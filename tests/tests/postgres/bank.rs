@@ -1,5 +1,5 @@
-//! A bank in two databases: global transfers between them, some taken back, beside local ones by clients that know nothing of
-//! global transactions. No money is made or lost, no read under a lock is undone, and no rollback ever needs a person.
+//! A bank in two databases with global transfers, some rolled back, and concurrent local transfers. The total
+//! stays constant, no locking read is undone, and no rollback blocks.
 
 use crate::case::{error_in, existing_schema};
 use atone_tests::postgres::message::Message;
@@ -15,7 +15,7 @@ const TABLES: &str = "CREATE TABLE a (id int PRIMARY KEY, v int NOT NULL, moves 
 
 const NAME: &str = "mixed_bank";
 
-/// Runs statements until one fails; whether all did.
+/// Runs statements up to the first error. Returns whether all succeeded.
 async fn all(raw: &mut Raw, statements: &[String]) -> bool {
     for statement in statements {
         let answer = raw.query(statement).await.unwrap();
@@ -27,10 +27,10 @@ async fn all(raw: &mut Raw, statements: &[String]) -> bool {
     true
 }
 
-/// An error must be one that a driver tries again for.
+/// Only retryable errors are allowed.
 fn fine(statement: &str, answer: &[Message]) -> bool {
     let (state, message) = error_in(answer);
-    // 25006: somebody else, or the deadline, has ended the global transaction.
+    // 25006: another session or the timeout ended the global transaction.
     let known = ["", "55P03", "40P01", "40001", "25006"].contains(&state.as_str());
     assert!(known, "{statement}: {state} {message}");
     state.is_empty()
@@ -40,7 +40,7 @@ fn add(x: i32, id: i32) -> String {
     format!("UPDATE a SET v = v + {x} WHERE id = {id}")
 }
 
-/// One client's work; the xids of its global transactions.
+/// Runs one client and returns the xids of its global transactions.
 async fn client(seed: u64) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
     let schemas = [existing_schema(Kind::Pg15, NAME), existing_schema(Kind::Pg18, NAME)];
@@ -65,7 +65,7 @@ async fn client(seed: u64) -> Vec<String> {
                 all(&mut raws[side], &[function]).await;
             }
             3 => {
-                // What it read under a lock must still be so when it writes.
+                // A value read under a lock must be unchanged at the write.
                 let raw = &mut raws[side];
                 let read = format!("SELECT v FROM a WHERE id = {from} FOR UPDATE");
                 let begun = all(raw, &text(&["BEGIN"])).await;

@@ -1,4 +1,5 @@
-//! A blocked rollback has a desk: its rows are shown before, after and now, and a person ends it in one of three ways.
+//! A blocked rollback shows its rows' before, after and current values. An operator resolves it in one of
+//! three ways.
 
 use crate::case::{error_of, schema};
 use atone_tests::api::atone;
@@ -14,13 +15,13 @@ const TABLES: &str = "CREATE TYPE mood AS ENUM ('sad', 'glad');
 
 /// A transaction whose only branch is blocked: its xid and the branch.
 async fn blocked(schema: &PgSchema<'_>, writes: &[&str], behind: &[&str]) -> (String, String) {
-    let (mut app, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+    let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
     let xid = app.one("SELECT atone_begin()").await.unwrap();
     for write in ["BEGIN"].iter().chain(writes).chain(&["COMMIT"]) {
         assert_eq!(error_of(&mut app, write).await, Default::default(), "{write}");
     }
     for behind in behind {
-        assert_eq!(error_of(&mut stranger, behind).await, Default::default(), "{behind}");
+        assert_eq!(error_of(&mut outsider, behind).await, Default::default(), "{behind}");
     }
     let status = app.one("SELECT atone_rollback()").await.unwrap();
     assert_eq!(status, "blocked", "{:?}: {writes:?}, {behind:?}", schema.kind);
@@ -29,7 +30,7 @@ async fn blocked(schema: &PgSchema<'_>, writes: &[&str], behind: &[&str]) -> (St
     (xid, branch)
 }
 
-/// `atone tx resolve`: exit code and all that was printed.
+/// Runs `atone tx resolve` and returns the exit code and output.
 fn resolve(schema: &PgSchema<'_>, xid: &str, branch: &str, way: &str) -> (i32, String) {
     let args = ["tx", "resolve", xid, "--branch", branch, way, "--reason", "counted by hand", "--by", "anna"];
     let (code, out, err) = atone(&schema.fixture.coordinator.url(), &args).unwrap();
@@ -51,7 +52,7 @@ fn column(row: &Value, name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
+async fn before_after_and_current_values_are_shown() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "resolved_rows", TABLES).await;
         let writes = [
@@ -103,10 +104,10 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
             );
         }
 
-        // A table that is not as it was, a type that is gone: what is known of the rows is shown all the same.
-        let mut stranger = schema.raw(false).await.unwrap();
+        // The recorded values are shown even if the table was altered or a type was dropped.
+        let mut outsider = schema.raw(false).await.unwrap();
         for change in ["ALTER TABLE t DROP m", "DROP TYPE mood"] {
-            assert_eq!(error_of(&mut stranger, change).await, Default::default());
+            assert_eq!(error_of(&mut outsider, change).await, Default::default());
         }
         let page = rows(&schema, &xid, &b);
         assert_eq!((&page["unknown"], &page["in_the_way"]), (&json!(5), &json!(0)), "{page}");
@@ -117,7 +118,7 @@ async fn rows_are_shown_as_they_were_as_they_were_left_and_as_they_are() {
     }
 }
 
-/// Writes of a branch, and what somebody does to its rows behind the proxy.
+/// A branch's writes, and the dirty write that bypasses the proxy.
 const CASES: [(&[&str], &[&str]); 8] = [
     (&["UPDATE t SET v = 11 WHERE id = 1"], &["UPDATE t SET v = 99, s = 'x' WHERE id = 1"]),
     (&["UPDATE t SET v = 11 WHERE id = 1"], &["DELETE FROM t WHERE id = 1"]),
@@ -147,7 +148,7 @@ const CASES: [(&[&str], &[&str]); 8] = [
 ];
 
 #[tokio::test]
-async fn what_was_is_restored_whatever_stands_there_now() {
+async fn restore_overwrites_the_current_rows() {
     for kind in Kind::postgres_versions() {
         for (writes, behind) in CASES {
             let schema = schema(kind, "resolved_restore", TABLES).await;
@@ -165,7 +166,7 @@ async fn what_was_is_restored_whatever_stands_there_now() {
 }
 
 #[tokio::test]
-async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
+async fn keep_leaves_all_rows_of_the_branch() {
     for kind in Kind::postgres_versions() {
         for (writes, behind) in CASES {
             let schema = schema(kind, "resolved_keep", TABLES).await;
@@ -177,7 +178,7 @@ async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
             let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
             assert!(body.to_string().contains("keep-current by anna: counted by hand"), "{body}");
-            // Its rows belong to everybody again.
+            // Its locks are released.
             let mut app = schema.raw(true).await.unwrap();
             app.one("SELECT atone_begin()").await.unwrap();
             assert_eq!(error_of(&mut app, "UPDATE t SET v = v + 1").await, Default::default());
@@ -187,7 +188,7 @@ async fn what_stands_there_now_is_kept_in_all_rows_of_the_branch() {
 }
 
 #[tokio::test]
-async fn a_retry_undoes_what_was_mended_and_nothing_else() {
+async fn retry_succeeds_only_after_the_row_is_fixed() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "resolved_retry", TABLES).await;
         let before = schema.dump().await;
@@ -196,8 +197,8 @@ async fn a_retry_undoes_what_was_mended_and_nothing_else() {
         let (code, out) = resolve(&schema, &xid, &b, "--retry");
         assert!(code == 1 && out.contains("was changed by someone else (v)"), "{kind:?}: {out}");
         assert!(!schema.fixture.api().locks(&format!("xid={xid}")).unwrap().is_empty(), "it keeps its locks");
-        let mut stranger = schema.raw(false).await.unwrap();
-        stranger.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
+        let mut outsider = schema.raw(false).await.unwrap();
+        outsider.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         let (code, out) = resolve(&schema, &xid, &b, "--retry");
         assert!(code == 0 && out.contains("is done (retry)"), "{kind:?}: {out}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
@@ -206,9 +207,9 @@ async fn a_retry_undoes_what_was_mended_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn what_the_database_forbids_keeps_even_a_restore_blocked_and_nothing_changes() {
+async fn a_constraint_violation_blocks_restore_without_changes() {
     for kind in Kind::postgres_versions() {
-        for (write, behind, why, mend) in [
+        for (write, behind, why, fix) in [
             (
                 "DELETE FROM t WHERE id = 2",
                 "INSERT INTO t (id, u) VALUES (8, 200)",
@@ -234,8 +235,8 @@ async fn what_the_database_forbids_keeps_even_a_restore_blocked_and_nothing_chan
                 assert_eq!(schema.dump().await, strange, "{kind:?}: nothing was changed");
                 assert_eq!(schema.fixture.api().status(&xid).unwrap(), "blocked");
             }
-            let mut stranger = schema.raw(false).await.unwrap();
-            assert_eq!(error_of(&mut stranger, mend).await, Default::default());
+            let mut outsider = schema.raw(false).await.unwrap();
+            assert_eq!(error_of(&mut outsider, fix).await, Default::default());
             assert_eq!(resolve(&schema, &xid, &b, "--restore").0, 0);
             assert_eq!(schema.dump().await, before, "{kind:?}");
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");

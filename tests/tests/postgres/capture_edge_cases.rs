@@ -1,10 +1,10 @@
-//! Odd statements and tables: what is let through is undone exactly, and what is not is an error that leaves nothing.
-//! Which of the two is not this file's matter.
+//! Unusual statements and tables. Each is either undone exactly or fails without effect. These tests accept
+//! both.
 
 use crate::case::{TABLE, error_in, schema};
 use atone_tests::servers::Kind;
 
-/// Runs each statement in a global transaction of its own, alone and in a local transaction.
+/// Runs each statement in its own global transaction, in autocommit and in a local transaction.
 async fn honest(name: &str, tables: &str, statements: &[&str]) {
     for kind in Kind::postgres_versions() {
         let mut failed = Vec::new();
@@ -63,7 +63,7 @@ async fn triggers_that_change_the_row_itself() {
 }
 
 #[tokio::test]
-async fn rows_picked_by_chance() {
+async fn randomly_chosen_rows() {
     let tables =
         "CREATE TABLE r (id int PRIMARY KEY, v int); INSERT INTO r SELECT g, 0 FROM generate_series(1, 50) g";
     let statements = [
@@ -123,7 +123,7 @@ async fn functions_that_reach_far() {
 }
 
 #[tokio::test]
-async fn tables_of_other_makes() {
+async fn unusual_kinds_of_tables() {
     let tables = "CREATE TABLE parts (a int, d date, v int) PARTITION BY RANGE (d);
         CREATE TABLE parts_1 PARTITION OF parts (PRIMARY KEY (a)) FOR VALUES FROM ('2023-01-01') TO ('2024-01-01');
         CREATE TABLE parts_2 PARTITION OF parts (PRIMARY KEY (a)) FOR VALUES FROM ('2024-01-01') TO ('2025-01-01');

@@ -1,13 +1,13 @@
-//! One case: tables and statements, run three ways on each server and compared.
+//! Runs tables and statements three ways on each server and compares the results.
 //!
-//! Directly, which says what is right; inside a global transaction that commits, which must answer and leave the same;
-//! and inside one that rolls back, which must answer the same and leave what was there before, byte for byte.
+//! The direct run is the reference. A global transaction that commits must give the same responses and rows.
+//! One that rolls back must give the same responses and restore the initial rows byte for byte.
 
 use atone_tests::postgres::message::{Message, line};
 use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
 
-/// A table for tests that need just one, and one that points at it.
+/// A general-purpose table, and one that references it.
 pub const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v >= 0), s text);
     INSERT INTO t VALUES (1, 10, 'one'), (2, 20, NULL), (3, 30, 'drei ß');
     CREATE TABLE c (id int PRIMARY KEY, t_id int REFERENCES t);
@@ -16,11 +16,11 @@ pub const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v >= 0
 /// How the statements reach the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// Text, each statement a local transaction of its own.
+    /// Simple queries, each in its own local transaction.
     Autocommit,
-    /// Text, all in one local transaction.
+    /// Simple queries, all in one local transaction.
     Local,
-    /// Prepared, each a local transaction of its own, with results in binary.
+    /// Prepared, each in its own local transaction, with binary results.
     Prepared,
     /// Prepared, all in one local transaction, with results in text.
     PreparedLocal,
@@ -90,7 +90,7 @@ async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode
     }
 }
 
-/// Runs statements and tells what the server answered to each.
+/// Runs statements and returns the responses.
 pub async fn run(raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> {
     if mode.is_local() {
         raw.query("BEGIN").await.unwrap();
@@ -110,8 +110,8 @@ pub async fn run(raw: &mut Raw, statements: &[&str], mode: Mode) -> Vec<String> 
     answers
 }
 
-/// An answer as one line, without the places in the server's source that errors name: the proxy prepares what the
-/// client says as text.
+/// A response as one line. Server source locations are omitted from errors, because the proxy prepares the
+/// client's simple queries.
 fn reported(answer: &[Message]) -> String {
     let line = line(answer);
     match (line.find(" F=\""), line.find(" R=\"")) {
@@ -123,12 +123,12 @@ fn reported(answer: &[Message]) -> String {
     }
 }
 
-/// The SQLSTATE and the sentence of a statement's error; empty if there was none.
+/// The SQLSTATE and message of a statement's error, or empty strings.
 pub async fn error_of(raw: &mut Raw, sql: &str) -> (String, String) {
     error_in(&raw.query(sql).await.unwrap_or_else(|error| panic!("{sql}: {error}")))
 }
 
-/// The same of an answer.
+/// The same for a response.
 pub fn error_in(answer: &[Message]) -> (String, String) {
     let error = answer.iter().find(|message| message.kind == b'E');
     error.map(|error| (error.field('C'), error.field('M'))).unwrap_or_default()

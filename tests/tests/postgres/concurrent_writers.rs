@@ -1,12 +1,11 @@
-//! Writers beside a write: what was recorded is what was written, whoever came in between.
+//! The undo record holds exactly the statement's own changes, even with concurrent writers.
 
 use crate::case::{TABLE, error_of, schema};
 use atone_tests::postgres::{message, sql};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 
-/// A statement waits for a row that a stranger holds; when it goes on, it sees another row than before. The undo must
-/// be of the row as it was then.
+/// A statement waits for a row that another session then changes. The before image must be the changed row.
 #[tokio::test]
 async fn a_row_that_changed_while_the_statement_waited() {
     for kind in Kind::postgres_versions() {
@@ -16,11 +15,11 @@ async fn a_row_that_changed_while_the_statement_waited() {
             "UPDATE t SET s = 'x' WHERE v < 50",
         ] {
             let schema = schema(kind, "unseen", TABLE).await;
-            let (mut raw, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+            let (mut raw, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
-            stranger.query("BEGIN").await.unwrap();
-            stranger.query("UPDATE t SET v = 40 WHERE id = 1").await.unwrap();
-            stranger.query("UPDATE c SET id = 11").await.unwrap();
+            outsider.query("BEGIN").await.unwrap();
+            outsider.query("UPDATE t SET v = 40 WHERE id = 1").await.unwrap();
+            outsider.query("UPDATE c SET id = 11").await.unwrap();
             raw.send(&message::message(b'Q', &message::texts(&[write]))).await.unwrap();
             let watcher = schema.service().await.unwrap();
             wait::until("the statement waits", async || {
@@ -31,7 +30,7 @@ async fn a_row_that_changed_while_the_statement_waited() {
                 }
             })
             .await;
-            stranger.query("COMMIT").await.unwrap();
+            outsider.query("COMMIT").await.unwrap();
             let answer = raw.until(b'Z').await.unwrap();
             assert!(!answer.iter().any(|message| message.kind == b'E'), "{kind:?}: {write}: {answer:?}");
             assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}: {write}");
@@ -49,11 +48,11 @@ async fn a_row_that_changed_while_the_statement_waited() {
 async fn an_insert_beside_an_update_of_all() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "unseen_insert", TABLE).await;
-        let (mut raw, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+        let (mut raw, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
         raw.query("BEGIN").await.unwrap();
         assert_eq!(error_of(&mut raw, "UPDATE t SET v = 1").await, Default::default());
-        stranger.query("INSERT INTO t VALUES (50, 50)").await.unwrap();
+        outsider.query("INSERT INTO t VALUES (50, 50)").await.unwrap();
         assert_eq!(error_of(&mut raw, "UPDATE t SET v = v + 1 RETURNING id").await, Default::default());
         raw.query("COMMIT").await.unwrap();
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
@@ -63,9 +62,9 @@ async fn an_insert_beside_an_update_of_all() {
     }
 }
 
-/// A table is searched for what the local transaction changed: what others did there since it began is theirs.
+/// A table scan for the local transaction's changes must exclude those of other sessions.
 #[tokio::test]
-async fn strangers_beside_a_search() {
+async fn concurrent_writes_during_a_table_scan() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "unseen_search", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
@@ -95,7 +94,7 @@ async fn strangers_beside_a_search() {
     }
 }
 
-/// An application that may not do everything: the proxy must not need more of it, nor give it more.
+/// For an account with few privileges, the proxy neither needs nor grants more.
 #[tokio::test]
 async fn an_account_with_few_rights() {
     for kind in Kind::postgres_versions() {
@@ -128,7 +127,7 @@ async fn an_account_with_few_rights() {
         ] {
             raw.one("SELECT atone_begin()").await.unwrap();
             let (state, message) = error_of(&mut raw, statement).await;
-            // Done exactly, or refused: both are honest.
+            // An exact undo and a refusal are both correct.
             assert!(
                 ["", "0A000", "42501"].contains(&state.as_str()),
                 "{kind:?}: {statement}: {state} {message}"

@@ -1,4 +1,4 @@
-//! Two global transactions that want the same row.
+//! Two global transactions that write the same row.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::Raw;
@@ -8,7 +8,7 @@ use atone_tests::wait::until;
 const CONFLICT: [&str; 3] = ["55P03", "40P01", "40001"];
 
 #[tokio::test]
-async fn the_second_is_told_to_try_again_and_may() {
+async fn the_second_gets_a_retryable_error() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "conflict", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
@@ -65,7 +65,7 @@ async fn it_rolls_the_local_transaction_back() {
 }
 
 #[tokio::test]
-async fn one_that_is_waited_for_in_time_is_got() {
+async fn a_wait_that_ends_in_time_succeeds() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "conflict_wait", TABLE).await;
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
@@ -73,7 +73,7 @@ async fn one_that_is_waited_for_in_time_is_got() {
         first.query("UPDATE t SET v = v + 1 WHERE id = 1").await.unwrap();
         second.one("SELECT atone_begin()").await.unwrap();
         let waiting = tokio::spawn(async move {
-            // The default patience is half a second; a busy machine may need more than one try.
+            // The default lock wait is half a second, so a busy machine may need several attempts.
             let mut reported = error_of(&mut second, "UPDATE t SET v = v + 1 WHERE id = 1").await;
             for _ in 0..20 {
                 if reported.0 == "55P03" {
@@ -139,7 +139,7 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
         ] {
             let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
             first.one("SELECT atone_begin()").await.unwrap();
-            // A key whose equal values differ is either refused from the start, or one key in all its spellings.
+            // A key type with several representations of a value is refused, or maps all of them to one lock.
             let (refused, _) = error_of(&mut first, write).await;
             assert!(["", "0A000"].contains(&refused.as_str()), "{kind:?}: {write}: {refused}");
             second.one("SELECT atone_begin()").await.unwrap();
@@ -153,7 +153,7 @@ async fn keys_that_the_database_calls_equal_are_one_key() {
     }
 }
 
-/// However a row is named, whoever names it, it is one lock.
+/// Every spelling of a key maps to the same lock.
 #[tokio::test]
 async fn all_spellings_of_a_row_are_one_lock() {
     let tables = "CREATE TABLE at (k timestamptz PRIMARY KEY, v int); INSERT INTO at VALUES ('2026-01-01 12:00+00', 0);
@@ -206,12 +206,11 @@ async fn all_spellings_of_a_row_are_one_lock() {
     }
 }
 
-/// Many clients add one to the same row; some take it back. What is left is what was committed.
-/// Adds one to the row, in this client's way; whether it did, for good.
+/// Adds one to the row in this client's way. Returns whether the increment was committed.
 async fn one_more(raw: &mut Raw, client: usize, round: usize) -> bool {
     let mut reported = Vec::new();
     match client % 10 {
-        // They know nothing of global transactions.
+        // These clients use no global transactions.
         0 => reported.push(error_of(raw, "UPDATE t SET v = v + 1 WHERE id = 1").await),
         1 => {
             raw.query("BEGIN").await.unwrap();
@@ -269,7 +268,7 @@ async fn two_hundred_clients_on_one_row() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_leaves_the_queue() {
+async fn a_disconnected_client_leaves_the_queue() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "conflict_leaves", TABLE).await;
         let api = schema.fixture.api();
@@ -285,7 +284,7 @@ async fn a_client_that_goes_leaves_the_queue() {
         })
         .await;
         waiting.abort();
-        // One whose time was over would not have been registered, and had no branch.
+        // A request that had timed out would not be registered and would have no branch.
         until("its branch is given up", async || {
             let (_, transaction) = api.transaction(&gone).unwrap();
             if transaction["branches"][0]["status"] == "failed" { Ok(()) } else { Err(transaction) }

@@ -40,7 +40,7 @@ async fn two_services_on_two_connections() {
     }
 }
 
-/// Writes in MySQL and in both PostgreSQLs, and ends it from one of them.
+/// Writes to MySQL and both PostgreSQL servers, and ends the transaction from one of them.
 async fn span(ends_in: usize, end: &str) {
     let fixture = PgFixture::shared();
     let name = format!("together_{ends_in}_{end}");

@@ -1,4 +1,4 @@
-//! Those who wait for each other, one in the database and one at the coordinator; and how long one waits.
+//! Deadlocks between a wait in the database and a wait at the coordinator, and lock wait timeouts.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::{PgSchema, Raw};
@@ -6,8 +6,8 @@ use atone_tests::servers::Kind;
 use atone_tests::wait;
 use std::time::Instant;
 
-/// A session that has row 1 at the coordinator, and one that has row 2 in the database and now wants row 1: its COMMIT is under
-/// way and waits.
+/// One session holds the global lock on row 1. Another holds row 2 in the database, and its COMMIT waits for
+/// row 1.
 async fn facing(schema: &PgSchema<'_>, global: bool) -> (Raw, Raw, [String; 2]) {
     let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
     let first = one.one("SELECT atone_begin('one')").await.unwrap();
@@ -29,7 +29,7 @@ async fn facing(schema: &PgSchema<'_>, global: bool) -> (Raw, Raw, [String; 2]) 
     (one, two, [first, second])
 }
 
-/// Until somebody waits for a key of this transaction.
+/// Waits until a request queues for a lock of this transaction.
 async fn waited_for(schema: &PgSchema<'_>, xid: &str) {
     let api = schema.fixture.api();
     wait::until("somebody waits", async || {
@@ -48,7 +48,7 @@ fn query(sql: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_database() {
+async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
     for kind in Kind::postgres_versions() {
         for global in [true, false] {
             let schema = schema(kind, "deadlock_mixed", TABLE).await;
@@ -59,7 +59,7 @@ async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_
             let took = begun.elapsed();
             println!("{kind:?}, global {global}: {took:?}");
             let (state, message) = error_in(&refused);
-            // Not 55P03: his time was not up.
+            // Not 55P03: the wait did not time out.
             assert_eq!(state, "40P01", "{kind:?}, global {global}: {message}");
             let other = if global { second.as_str() } else { "connection " };
             assert!(
@@ -82,7 +82,7 @@ async fn he_who_waits_at_the_coordinator_yields_to_him_who_waits_for_him_in_the_
 }
 
 #[tokio::test]
-async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
+async fn the_younger_of_two_coordinator_waiters_is_the_victim() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "deadlock_global", TABLE).await;
         let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
@@ -97,10 +97,10 @@ async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
         waited_for(&schema, &second).await;
         let (state, message) = error_of(&mut two, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(state, "40P01", "{kind:?}: {message}");
-        let circle = format!("deadlock: {second} waits for {first} waits for {second}");
-        assert!(message.contains(&circle), "{kind:?}: {message}");
+        let cycle = format!("deadlock: {second} waits for {first} waits for {second}");
+        assert!(message.contains(&cycle), "{kind:?}: {message}");
         assert_eq!(two.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
-        // It fails when the other rolls back, or gets the row behind it.
+        // It fails when the other rolls back, or gets the row afterwards.
         let (state, message) = error_in(&one.until(b'Z').await.unwrap());
         assert!(["", "40001"].contains(&state.as_str()), "{kind:?}: {state} {message}");
         assert_eq!(one.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
@@ -108,26 +108,26 @@ async fn of_two_who_wait_at_the_coordinator_the_younger_is_told_the_circle() {
 }
 
 #[tokio::test]
-async fn a_session_says_how_long_it_waits() {
+async fn a_session_can_set_its_lock_wait() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "lock_wait", TABLE).await;
         let (mut one, mut two) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let first = one.one("SELECT atone_begin()").await.unwrap();
         assert_eq!(error_of(&mut one, "UPDATE t SET v = 11 WHERE id = 1").await, Default::default());
-        // Not at all: nobody is ever seen waiting.
+        // With a zero wait, the request never appears in the queue.
         assert_eq!(error_of(&mut two, "SET atone.lock_wait = 0").await, Default::default());
         let (state, message) = error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await;
         assert_eq!(state, "55P03", "{kind:?}: {message}");
         for (value, wrong) in [("5s", "'5s'"), ("soon", "'soon'")] {
             let (state, said) = error_of(&mut two, &format!("SET atone.lock_wait = '{value}'")).await;
             assert!(state == "22023" && said.contains(wrong) && said.contains("3000"), "{kind:?}: {said}");
-            // What a function says is known when it is wanted.
+            // A value set by a function is read when it is needed.
             let sets = format!("SELECT set_config('atone.lock_wait', '{value}', false)");
             assert_eq!(error_of(&mut two, &sets).await, Default::default());
             let (_, message) = error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 2").await;
             assert!(message.contains(wrong) && message.contains("3000"), "{kind:?}: {message}");
         }
-        // Long enough for the first to end meanwhile.
+        // Long enough for the first transaction to end.
         assert_eq!(error_of(&mut two, "SET atone.lock_wait TO '3s'").await, Default::default());
         two.send(&query("UPDATE t SET v = 12 WHERE id = 1")).await.unwrap();
         waited_for(&schema, &first).await;

@@ -1,5 +1,5 @@
-//! Outside a global transaction nobody can tell the proxy from the database: each session of the differential test is played to
-//! both, and every message must be the same.
+//! Outside a global transaction the proxy is transparent: each session is played directly and through the
+//! proxy, and all responses must be equal.
 
 use crate::case::{TABLE, schema};
 use crate::differential_blocks::{BLOCKS, WELCOME};
@@ -15,7 +15,7 @@ use atone_tests::servers::postgres::SHOP;
 use atone_tests::wait;
 use std::fmt::Write;
 
-/// Plays a session to the database and through the proxy, and tells where they part.
+/// Plays a session directly and through the proxy, and returns the first difference.
 async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
     let direct = schema(kind, "differential", TABLE).await;
     let expected =
@@ -45,7 +45,7 @@ async fn turn(kind: Kind) -> tokio::sync::MutexGuard<'static, ()> {
     TURNS[usize::from(kind == Kind::Pg18)].lock().await
 }
 
-/// Plays a collection of sessions, to the end even if some differ.
+/// Plays all sessions, even if some differ.
 async fn differential(kind: Kind, sessions: &[(&str, &str)]) {
     let _turn = turn(kind).await;
     let mut failed = Vec::new();
@@ -55,8 +55,8 @@ async fn differential(kind: Kind, sessions: &[(&str, &str)]) {
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));
 }
 
-/// Plays a session directly, and through the proxy with its first connection in a global transaction. Every message must be
-/// the same up to a refusal; and when all is rolled back nothing is left.
+/// Plays a session directly, and through the proxy with its first connection in a global transaction. All
+/// messages up to a refusal must be equal, and the rollback must restore the initial rows.
 async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<String>, String> {
     let direct = schema(kind, "differential", TABLE).await;
     let expected =
@@ -99,8 +99,8 @@ async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<S
     Ok(refused.map(|at| format!("{name}: {}", got[at])))
 }
 
-/// Plays a collection of sessions inside. Refused, or otherwise known to differ, are those of `refused`, for a reason with these
-/// words, and no others.
+/// Plays all sessions in a global transaction. Exactly those in `refused` must be refused or differ, with the
+/// given reason.
 async fn differential_global(kind: Kind, sessions: &[(&str, &str)], refused: &[(&str, &str)]) {
     let _turn = turn(kind).await;
     let mut failed = Vec::new();
@@ -127,7 +127,7 @@ async fn simple_queries_inside() {
             ("writes and what they return", "TRUNCATE"),
             ("definitions", "CREATE"),
             ("two phases", "PREPARE TRANSACTION"),
-            // The other session, which is in none.
+            // The other session, outside any global transaction.
             ("a lock that is not free", "is locked by global transaction"),
         ];
         differential_global(kind, SIMPLE, &refused).await;
@@ -187,7 +187,7 @@ async fn blocks_on_18() {
     differential(Kind::Pg18, WELCOME).await;
 }
 
-/// Definitions outside of blocks are said by another session, in no global transaction: inside they are refused.
+/// Moves DDL outside transaction blocks to another session, because a global transaction refuses it.
 fn aside(script: &str) -> String {
     let mut block = false;
     let mut reported = String::new();
@@ -210,7 +210,7 @@ async fn local_writes_inside() {
         let sessions: Vec<_> = sessions.iter().map(|(name, script)| (*name, script.as_str())).collect();
         let refused = [
             ("views and rules", "something other than a table"),
-            // In the server's words: what an account may not read it cannot have returned.
+            // The server's own error: RETURNING requires the SELECT privilege.
             ("tables that hide their rows", "violates row-level security policy"),
             ("temporary tables and new ones", "CREATE"),
             ("columns and tables of odd kinds", "no usable binary format"),
@@ -218,7 +218,7 @@ async fn local_writes_inside() {
             ("procedures that end transactions", "CALL or DO"),
             ("locking reads that do not tell their rows", "anything but plain tables"),
             ("cursors that lock", "within a cursor, COPY, view"),
-            // DISCARD ALL ends the binding; what is written behind it is not undone.
+            // DISCARD ALL ends the binding, so later writes are not undone.
             ("names that are used again", "something is left"),
             ("two phases of a writer", "PREPARE TRANSACTION"),
             ("other settings of the session", "client_encoding is not UTF8"),
@@ -260,7 +260,7 @@ async fn queries_within_pipelines_inside() {
         let refused = [("what refuses blocks", "VACUUM"), ("what needs blocks", "LOCK TABLE")];
         differential_global(kind, WITHIN, &refused).await;
         differential_global(kind, LOST, &[]).await;
-        // A branch that was not committed though its client was told so: the global transaction can only be rolled back.
+        // The branch was acknowledged but not committed, so the global transaction can only roll back.
         let refused = [("more writes", "failed")];
         differential_global(kind, LOST_AND_MORE, if kind == Kind::Pg18 { &refused } else { &[] }).await;
     }

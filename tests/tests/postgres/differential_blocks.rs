@@ -1,7 +1,7 @@
-//! Statements that the server runs outside transaction blocks only, or within them only: alone, among others of one text, in
-//! blocks and in pipelines. In the language of `atone_tests::postgres::script`.
+//! Statements that run only outside or only inside transaction blocks: alone, in multi-statement queries, in
+//! blocks and in pipelines. Written in the language of `atone_tests::postgres::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const BLOCKS: &[(&str, &str)] = &[
     (
         "what refuses blocks, behind a write",
@@ -43,7 +43,7 @@ pub const BLOCKS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Nothing in it is refused inside a global transaction.
+/// Sessions that a global transaction does not refuse.
 pub const WELCOME: &[(&str, &str)] = &[(
     "blocks of texts",
     "Q UPDATE t SET v = 11; LOCK TABLE t IN SHARE MODE; SELECT 1\nQ LOCK TABLE t IN SHARE MODE; UPDATE t SET v = 12\nQ UPDATE t SET v = 13; DECLARE x CURSOR FOR SELECT v FROM t; FETCH x; CLOSE x\nQ FETCH x\nQ UPDATE t SET v = 15; SET LOCAL work_mem = 1000; SHOW work_mem\nQ SHOW work_mem

@@ -1,7 +1,7 @@
-//! Sessions that write outside global transactions to whatever can be written to: that they are checked for global locks
-//! must not show. In the language of `atone_tests::postgres::script`.
+//! Sessions that write to every kind of relation outside global transactions. The lock check must be
+//! invisible to them. Written in the language of `atone_tests::postgres::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const LOCAL: &[(&str, &str)] = &[
     (
         "views and rules",

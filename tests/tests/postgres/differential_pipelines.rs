@@ -1,9 +1,9 @@
-//! Simple Queries that stand within a pipeline of the extended protocol. Up to PostgreSQL 17 each ends it. On 18 one of a single
-//! statement, behind an Execute, is a part of it, and a Sync right behind the Query commits nothing: the next statement then
-//! fails («StartTransactionCommand: unexpected state STARTED»), and all of it is undone. In the language of
-//! `atone_tests::postgres::script`.
+//! Simple queries within an extended-protocol pipeline. Up to PostgreSQL 17 a Query ends the pipeline. On 18
+//! a single-statement Query after an Execute is part of it, and a Sync directly after the Query commits
+//! nothing: the next statement fails ("StartTransactionCommand: unexpected state STARTED") and everything is
+//! rolled back. Written in the language of `atone_tests::postgres::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const WITHIN: &[(&str, &str)] = &[
     (
         "a read behind a write",
@@ -50,7 +50,7 @@ pub const WITHIN: &[(&str, &str)] = &[
     ),
 ];
 
-/// Writes that 18 undoes though it has said that it was ready. Nothing else is written behind them.
+/// Writes that 18 rolls back after ReadyForQuery. No write follows them.
 pub const LOST: &[(&str, &str)] = &[
     (
         "a read behind a write",
@@ -86,7 +86,7 @@ pub const LOST: &[(&str, &str)] = &[
     ),
 ];
 
-/// The same, and a write behind it.
+/// The same, followed by a write.
 pub const LOST_AND_MORE: &[(&str, &str)] = &[(
     "more writes",
     "P i INSERT INTO t VALUES ($1)\nB - i 7\nE -\nQ SELECT count(*) FROM t\nS\nQ SELECT count(*) FROM t\nB - i 7\nE -\nS\nB - i 9\nE -\nQ UPDATE t SET v = 5\nS\nQ UPDATE t SET v = 6\nQ UPDATE t SET v = 7\nQ TABLE t",

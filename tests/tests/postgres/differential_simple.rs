@@ -1,6 +1,6 @@
 //! Sessions of simple queries, in the language of `atone_tests::postgres::script`.
 
-/// A name and what is said.
+/// Session names and scripts.
 pub const SIMPLE: &[(&str, &str)] = &[
     ("values", "Q SELECT 1, 'x', NULL, '', 1.50::numeric, true, 'infinity'::timestamptz, '{a,NULL}'::text[]"),
     ("nothing", "Q\nQ ;\nQ -- a remark\nQ /* one /* in another */ */ ;;\nQ SELECT\nQ VALUES (1), (2)\nQ TABLE t"),

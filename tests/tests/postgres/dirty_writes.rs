@@ -1,4 +1,5 @@
-//! A row that somebody changed behind the proxy: the rollback stops, keeps its locks and says so, until a person mends it.
+//! A row changed without the proxy: the rollback blocks, keeps its locks and reports the row until an
+//! operator fixes it.
 
 use crate::case::{TABLE, error_of, schema};
 use atone_tests::api::atone;
@@ -6,9 +7,9 @@ use atone_tests::servers::Kind;
 use atone_tests::wait;
 
 #[tokio::test]
-async fn a_dirty_row_blocks_and_is_shown_and_mended() {
+async fn a_dirty_row_blocks_until_it_is_fixed() {
     for kind in Kind::postgres_versions() {
-        for (write, behind, mend) in [
+        for (write, behind, fix) in [
             (
                 "UPDATE t SET v = 11 WHERE id = 2",
                 "UPDATE t SET v = 99 WHERE id = 2",
@@ -29,10 +30,10 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
             let schema = schema(kind, "dirty", TABLE).await;
             let api = schema.fixture.api();
             let before = schema.dump().await;
-            let (mut app, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+            let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
             let xid = app.one("SELECT atone_begin()").await.unwrap();
             assert_eq!(error_of(&mut app, write).await, Default::default(), "{kind:?}: {write}");
-            stranger.query(behind).await.unwrap();
+            outsider.query(behind).await.unwrap();
             let strange = schema.dump().await;
             assert_eq!(
                 app.one("SELECT atone_rollback()").await.unwrap(),
@@ -60,8 +61,8 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
                 "{code}\n{shown}"
             );
 
-            stranger.query(mend).await.unwrap();
-            wait::until("the mended transaction is rolled back", async || {
+            outsider.query(fix).await.unwrap();
+            wait::until("the rollback completes after the fix", async || {
                 let (_, body) = api.rollback(&xid).map_err(|error| error.to_string())?;
                 if body["status"] == "rolled_back" { Ok(()) } else { Err(body.to_string()) }
             })
@@ -73,26 +74,26 @@ async fn a_dirty_row_blocks_and_is_shown_and_mended() {
 }
 
 #[tokio::test]
-async fn a_row_that_is_as_before_already_needs_nothing() {
+async fn an_already_restored_row_is_not_dirty() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "dirty_undone", TABLE).await;
         let before = schema.dump().await;
-        let (mut app, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+        let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
         let xid = app.one("SELECT atone_begin()").await.unwrap();
         app.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         app.query("INSERT INTO t VALUES (4, 40)").await.unwrap();
         app.query("DELETE FROM t WHERE id = 2").await.unwrap();
-        stranger.query("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
-        stranger.query("DELETE FROM t WHERE id = 4").await.unwrap();
-        stranger.query("INSERT INTO t VALUES (2, 20)").await.unwrap();
+        outsider.query("UPDATE t SET v = 10 WHERE id = 1").await.unwrap();
+        outsider.query("DELETE FROM t WHERE id = 4").await.unwrap();
+        outsider.query("INSERT INTO t VALUES (2, 20)").await.unwrap();
         assert_eq!(app.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(schema.dump().await, before, "{kind:?}");
         schema.wait_until_idle(&xid).await;
     }
 }
 
-/// A table that changed its shape in between is a person's matter, who is told what has changed, or is undone exactly under its new
-/// names and types.
+/// If the table was altered, the rollback blocks and reports the change, or restores the rows exactly under
+/// the new names and types.
 #[tokio::test]
 async fn a_table_that_changed_in_between() {
     for kind in Kind::postgres_versions() {
@@ -106,7 +107,7 @@ async fn a_table_that_changed_in_between() {
         ] {
             let schema = schema(kind, "dirty_shape", TABLE).await;
             let before = schema.dump().await;
-            let (mut app, mut stranger) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
+            let (mut app, mut outsider) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
             let xid = app.one("SELECT atone_begin()").await.unwrap();
             for write in ["BEGIN", "UPDATE t SET v = 11 WHERE id = 1", "DELETE FROM t WHERE id = 3", "COMMIT"]
             {
@@ -116,7 +117,7 @@ async fn a_table_that_changed_in_between() {
                     "{kind:?}: {change}: {write}"
                 );
             }
-            assert_eq!(error_of(&mut stranger, change).await, Default::default(), "{kind:?}: {change}");
+            assert_eq!(error_of(&mut outsider, change).await, Default::default(), "{kind:?}: {change}");
             let status = app.one("SELECT atone_rollback()").await.unwrap();
             assert!(["rolled_back", "blocked"].contains(&status.as_str()), "{kind:?}: {change}: {status}");
             let branch = schema.fixture.api().transaction(&xid).unwrap().1["branches"][0].clone();
@@ -131,8 +132,8 @@ async fn a_table_that_changed_in_between() {
                 assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
                 continue;
             };
-            assert_eq!(error_of(&mut stranger, back).await, Default::default(), "{kind:?}: {back}");
-            wait::until("the mended transaction is rolled back", async || {
+            assert_eq!(error_of(&mut outsider, back).await, Default::default(), "{kind:?}: {back}");
+            wait::until("the rollback completes after the fix", async || {
                 let (_, body) = schema.fixture.api().rollback(&xid).map_err(|error| error.to_string())?;
                 if body["status"] == "rolled_back" { Ok(()) } else { Err(format!("{change}: {body}")) }
             })

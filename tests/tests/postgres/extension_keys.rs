@@ -1,12 +1,12 @@
-//! Keys of types that extensions bring along: citext, whose values are equal when the server's `lower()` of them is, hstore and
-//! ltree. They live in a schema that no search path of the proxy's leads to.
+//! Keys of extension types: citext (compared by the server's `lower()`), hstore and ltree. Their schema is
+//! not on the proxy's search path.
 
 use crate::case::{Mode, check, check_modes, error_in, error_of, schema};
 use atone_tests::postgres::{PgFixture, Raw, message};
 use atone_tests::servers::Kind;
 use tokio::sync::OnceCell;
 
-/// Makes the extensions in both databases, once.
+/// Creates the extensions in both databases, once.
 async fn extensions() {
     static MADE: OnceCell<()> = OnceCell::const_new();
     atone_tests::load::enter();
@@ -33,7 +33,7 @@ const TABLES: &str = "CREATE TABLE k (k \"Ext\".citext PRIMARY KEY, n int);
     INSERT INTO h VALUES ('b=>NULL,a=>1', 1), ('', 2), ('a=>NULL', 3), ('a=>\"NULL\"', 4), ('aa=>1', 5), ('a=>a1', 6);
     CREATE TABLE l (k \"Ext\".ltree PRIMARY KEY, n int); INSERT INTO l VALUES ('Top.Science', 1), ('', 2), ('top.science', 3)";
 
-/// The client finds the types and their operators.
+/// Puts the types and their operators on the client's search path.
 fn path(schema: &str) -> String {
     format!("SET search_path = shop_{schema}, \"Ext\"")
 }
@@ -69,7 +69,7 @@ async fn rows_named_by_citext() {
 }
 
 #[tokio::test]
-async fn rows_named_by_citext_that_no_statement_tells_of() {
+async fn citext_rows_that_the_statement_does_not_return() {
     extensions().await;
     let path = path("citext_search");
     let statements = [
@@ -105,8 +105,7 @@ async fn rows_named_by_hstore_and_ltree() {
     check("hstore", TABLES, &statements).await;
 }
 
-/// Equal values are one lock, whatever their bytes are; for other global transactions, for writers outside, and for readers
-/// that lock.
+/// Equal values map to one lock, for global transactions, local writes and locking reads.
 #[tokio::test]
 async fn equal_values_of_extensions_are_one_lock() {
     extensions().await;
@@ -208,7 +207,7 @@ async fn copied_rows_of_citext() {
     }
 }
 
-/// What is not exactly the extension's own order stays refused.
+/// Keys with any operator class other than the extension's own are refused.
 #[tokio::test]
 async fn other_keys_of_extensions_are_refused() {
     extensions().await;
@@ -228,7 +227,7 @@ async fn other_keys_of_extensions_are_refused() {
 }
 
 #[tokio::test]
-async fn what_a_foreign_key_of_citext_refers_to_is_held() {
+async fn a_citext_parent_row_is_locked() {
     extensions().await;
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "citext_parents", TABLES).await;

@@ -1,12 +1,12 @@
-//! Parents of foreign keys are held as long as an undo may need them, or their going; by those who begin or cease to refer to them
-//! together.
+//! A foreign key's parent row is locked while an undo may depend on it. Transactions that add or remove
+//! references share the lock.
 
 use crate::case::{error_of, schema};
 use atone_tests::foreign_keys::{CASES, Case, TABLES};
 use atone_tests::servers::Kind;
 
 #[tokio::test]
-async fn what_a_foreign_key_refers_to_is_held_with_it() {
+async fn a_referenced_parent_row_is_locked() {
     for kind in Kind::postgres_versions() {
         for Case { held, waits, free } in &CASES {
             let schema = schema(kind, "references", TABLES).await;
@@ -84,9 +84,9 @@ async fn the_two_columns_of_a_foreign_key_may_differ() {
     }
 }
 
-/// Who refers to a row that may be undone would keep it from being undone.
+/// A reference to an undecided row would block its undo.
 #[tokio::test]
-async fn nobody_refers_to_what_may_be_undone() {
+async fn an_undecided_row_cannot_be_referenced() {
     let tables = "CREATE TABLE p (id int PRIMARY KEY, note int); INSERT INTO p VALUES (1), (2);
         CREATE TABLE g (id int PRIMARY KEY, p_id int REFERENCES p); INSERT INTO g VALUES (1, 1), (2, 1);
         CREATE TABLE loose (p_id int REFERENCES p); INSERT INTO loose VALUES (1);

@@ -1,5 +1,5 @@
-//! `atone.isolation = 'read_committed'`: plain reads see nothing of a global transaction that is not decided, and nothing that
-//! was undone while they read.
+//! With `atone.isolation = 'read_committed'`, plain reads never see undecided writes, or writes that were
+//! undone during the read.
 
 use crate::case::{error_in, error_of, schema};
 use atone_tests::postgres::message::{self, Message, line, message};
@@ -24,7 +24,7 @@ const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int);
     CREATE FUNCTION slow() RETURNS bigint LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT sum(v) FROM t); END';
     CREATE MATERIALIZED VIEW kept AS SELECT 1 AS a";
 
-/// What is undecided: a row changed, one deleted, one inserted.
+/// The undecided writes: one update, one delete and one insert.
 const WRITES: [&str; 4] = [
     "UPDATE t SET v = 11 WHERE id = 1",
     "DELETE FROM t WHERE id = 2",
@@ -55,7 +55,7 @@ async fn run(raw: &mut Raw, sql: &str) {
     assert_eq!(error_of(raw, sql).await, Default::default(), "{sql}");
 }
 
-/// A session that wants to see what is decided, and waits for it.
+/// A read_committed session that waits for decisions.
 async fn strict(schema: &PgSchema<'_>) -> Raw {
     let mut raw = schema.raw(true).await.unwrap();
     run(&mut raw, "SET atone.isolation = 'read_committed'").await;
@@ -72,9 +72,9 @@ async fn writer(schema: &PgSchema<'_>, writes: &[&str]) -> (Raw, String) {
     (raw, xid)
 }
 
-/// The setting's name may be a parameter, and a read may lock what cannot be told.
+/// The setting's name may be a parameter, and a read may lock rows that cannot be determined.
 #[tokio::test]
-async fn whatever_way_it_is_wanted_and_read() {
+async fn every_way_to_set_the_level_and_to_read() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "wanted", TABLES).await;
         let (mut writer, _) = writer(&schema, &["UPDATE t SET v = 11 WHERE id = 1"]).await;
@@ -94,7 +94,7 @@ async fn whatever_way_it_is_wanted_and_read() {
     }
 }
 
-/// The rows of an answer, or its error.
+/// The rows of a response, or its error.
 fn rows(answer: &[Message]) -> String {
     let kept = answer.iter().filter(|m| matches!(m.kind, b'D' | b'd' | b'E'));
     line(&kept.cloned().collect::<Vec<_>>())
@@ -124,7 +124,7 @@ async fn read(raw: &mut Raw, sql: &str, how: How) -> String {
 }
 
 #[tokio::test]
-async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
+async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
     for kind in Kind::postgres_versions() {
         for end in ["committed", "rolled_back"] {
             let schema = schema(kind, "isolation_waits", TABLES).await;
@@ -135,7 +135,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
             }
             let (mut writer, xid) = writer(&schema, &WRITES).await;
             for (sql, before) in READS.iter().zip(&before) {
-                // By default they are seen, and nobody waits.
+                // By default undecided writes are visible, and reads do not wait.
                 assert_ne!(&read(&mut loose, sql, How::Query).await, before, "{kind:?}: {sql}");
             }
             let mut readers = Vec::new();
@@ -152,7 +152,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
-            // Tables that nobody writes are read at once, and its own changes by himself.
+            // Reads of unlocked tables and of the transaction's own writes do not wait.
             let mut other = strict(&schema).await;
             run(&mut other, "SELECT * FROM other").await;
             run(&mut writer, "SET atone.isolation = 'read_committed'").await;
@@ -170,7 +170,7 @@ async fn what_is_not_decided_is_waited_for_and_what_is_undone_is_read_again() {
     }
 }
 
-/// A proxy that pauses between a read and the question whether it may be given.
+/// A proxy that pauses between a read and its lock check.
 fn pausing(schema: &PgSchema<'_>) -> Proxy {
     let mut proxy = Proxy::start(
         Profile::Debug,
@@ -188,11 +188,11 @@ async fn through(proxy: &Proxy, schema: &PgSchema<'_>, more: &str) -> Raw {
 }
 
 #[tokio::test]
-async fn what_was_undone_just_before_the_question_is_read_again() {
+async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "isolation_undone", TABLES).await;
         let proxy = pausing(&schema);
-        // The setting may come with the session.
+        // The setting may be a startup parameter.
         let option = "-c atone.isolation=read_committed";
         let again = through(&proxy, &schema, option).await;
         let mut fixed = through(&proxy, &schema, option).await;
@@ -217,7 +217,7 @@ async fn what_was_undone_just_before_the_question_is_read_again() {
         assert!(!again.is_finished(), "{kind:?}: the machine is too slow for this pause");
         let (answer, mut again) = again.await.unwrap();
         assert!(answer.contains("60") && !answer.contains("81"), "{kind:?}: {answer}");
-        // Where the same cannot be read again the local transaction must be.
+        // If the read cannot be repeated, the local transaction must be retried.
         for answer in [fixed.await.unwrap().0, wrote.await.unwrap().0, cursor.await.unwrap().0] {
             assert!(answer.contains("40001") && answer.contains("atone.isolation"), "{kind:?}: {answer}");
         }
@@ -246,7 +246,7 @@ async fn the_setting_is_the_servers_and_has_two_values() {
         run(&mut raw, "SELECT set_config('atone.isolation', 'nonsense', false)").await;
         let (state, message) = error_of(&mut raw, sum).await;
         assert!(state == "22023" && message.contains("nonsense"), "{kind:?}: {message}");
-        // It may be set for a local transaction, taken back, reset, and asked for.
+        // The setting supports SET LOCAL, rollback, RESET and SHOW.
         run(&mut raw, "SET atone.isolation = read_uncommitted").await;
         assert_eq!(raw.one(sum).await.unwrap(), "61");
         run(&mut raw, "BEGIN; SET LOCAL atone.isolation = 'read_committed'").await;
@@ -289,7 +289,7 @@ async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_wi
         assert_eq!(raw.one("FETCH 1 FROM c").await.unwrap(), "10", "{kind:?}");
         assert_eq!(raw.one("FETCH 1 FROM c").await.unwrap(), "20", "{kind:?}");
         run(&mut raw, "COMMIT").await;
-        // Errors of the server's own stay what they are.
+        // Server errors pass unchanged.
         assert_eq!(error_of(&mut raw, "SELECT v / 0 FROM t").await.0, "22012", "{kind:?}");
         assert_eq!(error_of(&mut raw, "SELECT nothing FROM t").await.0, "42703", "{kind:?}");
 
@@ -398,9 +398,9 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
 }
 
 #[tokio::test]
-async fn a_reader_in_a_global_transaction_yields_in_a_circle_and_one_who_goes_waits_no_more() {
+async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "isolation_circle", TABLES).await;
+        let schema = schema(kind, "isolation_cycle", TABLES).await;
         let (mut writer, xid) = writer(&schema, &WRITES[..1]).await;
         run(&mut writer, "SET atone.lock_wait = '3s'").await;
         let mut reader = strict(&schema).await;
@@ -419,7 +419,7 @@ async fn a_reader_in_a_global_transaction_yields_in_a_circle_and_one_who_goes_wa
         assert!(state == "40P01" && message.contains("deadlock"), "{kind:?}: {state} {message}");
         assert_eq!(reader.one("SELECT atone_commit()").await.unwrap(), "committed");
         let mut writer = writing.await.unwrap();
-        // One who goes.
+        // A client that disconnects.
         let mut gone = strict(&schema).await;
         let mut frame = message::message(b'Q', b"SELECT v FROM t\0");
         frame.extend(message::message(b'X', b""));

@@ -1,4 +1,4 @@
-//! Keys of every type that a key may have, and tables that have none.
+//! Keys of every supported type, and tables without a primary key.
 
 use crate::case::{Mode, check, check_modes, error_of, schema};
 use crate::local_writes::holding;
@@ -57,7 +57,8 @@ async fn unique_indexes_and_dropped_columns() {
     check("unique", tables, &statements).await;
 }
 
-/// Values that are equal and not the same, one by one: of which type, what there is, an equal of the first, and another.
+/// Equal but not identical values: the type, the stored values, a value equal to the first, and a different
+/// value.
 const MADE: [(&str, &str, &str, &str); 13] = [
     ("interval", "'1 mon', '-1 day', '00:00:00.000001'", "'30 days'", "'1 hour'"),
     ("jsonb", "'{\"b\": 1.50, \"a\": [null]}', '1', '[1]'", "'{\"a\": [null], \"b\": 1.5}'", "'\"1.50\"'"),
@@ -74,7 +75,7 @@ const MADE: [(&str, &str, &str, &str); 13] = [
     ("amounts", "'{1.0}', '{}'", "'{1.00}'", "'{2}'"),
 ];
 
-/// Types of one's own among them.
+/// The user-defined types among them.
 const OWN: &str = "CREATE TYPE pair AS (n numeric, a interval[]); CREATE DOMAIN amounts AS numeric[]";
 
 fn tables(of: &str, values: &str) -> String {
@@ -112,7 +113,7 @@ async fn values_that_are_equal_and_not_the_same() {
     }
 }
 
-/// Equal values are one lock, whatever their bytes are.
+/// Equal values map to one lock, whatever their bytes.
 #[tokio::test]
 async fn equal_values_are_one_lock() {
     for kind in Kind::postgres_versions() {
@@ -139,7 +140,8 @@ async fn equal_values_are_one_lock() {
     }
 }
 
-/// What others refer to stays where it is when its key and more are changed, and a number that only the server gives comes back.
+/// A referenced row stays in place when its key and other columns change. A GENERATED ALWAYS value is
+/// restored.
 #[tokio::test]
 async fn rows_that_get_another_key_and_more() {
     let tables = "CREATE TABLE p (id int PRIMARY KEY, code text UNIQUE, v int); INSERT INTO p VALUES (1, 'a', 1), (2, 'b', 1);
@@ -151,7 +153,7 @@ async fn rows_that_get_another_key_and_more() {
     check("key_and_more_unseen", tables, &["SELECT moves()", "SELECT anew()"]).await;
 }
 
-/// What an undo needs back is kept for it also where only the server can tell which values meet.
+/// A value that an undo must restore stays locked even if only the server can decide which values conflict.
 #[tokio::test]
 async fn values_that_only_the_server_compares_are_held() {
     let tables = "CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
@@ -194,7 +196,7 @@ async fn values_that_only_the_server_compares_are_held() {
     }
 }
 
-/// The undo could not put such rows back.
+/// The undo could not restore such rows.
 #[tokio::test]
 async fn an_index_that_the_proxy_cannot_compute_is_refused_until_it_can() {
     let tables = "CREATE FUNCTION inner_one(int) RETURNS int IMMUTABLE RETURN abs($1);

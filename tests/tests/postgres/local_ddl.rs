@@ -1,12 +1,12 @@
-//! Statements outside global transactions that empty, drop or reshape a table: they wait for, or fail at, a global
-//! transaction that holds a row of it, whose undo would not find its rows there.
+//! TRUNCATE, DROP and ALTER outside global transactions wait or fail while the table has global locks,
+//! because an undo would not find its rows.
 
 use crate::case::{TABLE, error_of, schema};
 use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 
-/// Tables with all that can stand between a statement and a table.
+/// Tables with every kind of indirection between a statement and a table.
 fn tables() -> String {
     format!(
         "{TABLE};
@@ -18,7 +18,7 @@ fn tables() -> String {
     )
 }
 
-/// A session that has run this inside a global transaction that is not decided yet, and its xid.
+/// A session that has run this in an undecided global transaction, and its xid.
 async fn holding(schema: &PgSchema<'_>, write: &str) -> (Raw, String) {
     let mut raw = schema.raw(true).await.unwrap();
     let xid = raw.one("SELECT atone_begin('holder')").await.unwrap();
@@ -28,7 +28,7 @@ async fn holding(schema: &PgSchema<'_>, write: &str) -> (Raw, String) {
 
 const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
-/// New rows that refer to a table come all the time, and pass the lock that an index takes.
+/// Rows that reference a table are inserted constantly, and do not conflict with the lock of CREATE INDEX.
 #[tokio::test]
 async fn an_index_does_not_wait_for_rows_that_only_refer_to_its_table() {
     for kind in Kind::postgres_versions() {
@@ -124,7 +124,7 @@ async fn prepared_and_pipelined_statements_are_no_way_around() {
 async fn it_waits_for_the_end_of_a_global_transaction() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "local_tables_waits", &tables()).await;
-        // Others are not kept waiting.
+        // Other sessions are not blocked.
         let (mut holder, xid) = holding(&schema, HELD).await;
         let mut app = schema.raw(true).await.unwrap();
         for change in
@@ -142,7 +142,7 @@ async fn it_waits_for_the_end_of_a_global_transaction() {
         .await;
         assert_eq!(holder.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}");
         let (state, _) = altered.await.unwrap();
-        // On a slow machine its time may have been up.
+        // It may have timed out on a slow machine.
         assert!(["", "55P03"].contains(&state.as_str()), "{kind:?}: {state}");
         let columns = "SELECT count(*) FROM information_schema.columns WHERE table_schema = 'shop_local_tables_waits' AND table_name = 't'";
         let now = schema.raw(false).await.unwrap().one(columns).await.unwrap();
@@ -151,7 +151,7 @@ async fn it_waits_for_the_end_of_a_global_transaction() {
 }
 
 #[tokio::test]
-async fn a_blocked_rollback_keeps_its_tables_until_a_person_has_decided() {
+async fn a_blocked_rollback_protects_its_tables_until_it_is_resolved() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "local_tables_blocked", &tables()).await;
         let (mut holder, xid) = holding(&schema, HELD).await;

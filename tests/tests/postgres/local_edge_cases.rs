@@ -1,5 +1,5 @@
-//! Writers and readers outside global transactions where they are easily lost sight of: behind others in one message, by triggers of
-//! writes that tell of no row, and in what a client remembers of a refusal.
+//! Reads and writes outside global transactions that are easy to miss: later statements of a message,
+//! triggers of writes that return no row, and client state after a refusal.
 
 use crate::case::{TABLE, error_of, schema};
 use crate::local_writes::holding;
@@ -9,9 +9,10 @@ use atone_tests::servers::Kind;
 
 const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
-/// Of sessions that say nothing about waiting: what their writes tell is all that is asked, where it surely is all.
+/// In sessions with the default lock wait, only the returned rows are checked if they are known to be
+/// complete.
 #[tokio::test]
-async fn writes_that_tell_no_rows_are_found_behind_those_that_do() {
+async fn writes_without_returned_rows_are_found_after_other_writes() {
     let more = "CREATE FUNCTION hide() RETURNS trigger LANGUAGE plpgsql AS
         $$BEGIN UPDATE t SET v = 0 WHERE id = OLD.t_id; RETURN NULL; END$$;
         CREATE TRIGGER hides BEFORE DELETE ON c FOR EACH ROW EXECUTE FUNCTION hide();
@@ -19,7 +20,7 @@ async fn writes_that_tell_no_rows_are_found_behind_those_that_do() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "corner_behind", &format!("{TABLE}; {more}")).await;
         let mut holder = holding(&schema, HELD).await;
-        // So that names are known.
+        // Fill the name cache.
         let mut first = schema.raw(true).await.unwrap();
         assert_eq!(error_of(&mut first, "UPDATE t SET v = v WHERE id = 2").await, Default::default());
         for text in [
@@ -38,7 +39,7 @@ async fn writes_that_tell_no_rows_are_found_behind_those_that_do() {
     }
 }
 
-/// Drivers count a statement as prepared when they have heard so, and prepare it again when they have not.
+/// Drivers consider a statement prepared after ParseComplete, and otherwise prepare it again.
 #[tokio::test]
 async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
     for kind in Kind::postgres_versions() {
@@ -54,7 +55,7 @@ async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
         );
         assert!(!reported.contains("42P05") && !reported.contains("26000"), "{kind:?}: {reported}");
         assert!(!reported.contains("\"4321\""), "{kind:?}: {reported}");
-        // What was said to be prepared stays so, whoever refuses the rest: the proxy, or the database at the commit.
+        // An acknowledged statement stays prepared, whether the proxy or the database rejects the rest.
         let write = "P u UPDATE t SET v = 7 WHERE id = 1\nB - u\nE -\nP later SELECT 'still ' || 'here'\nB - later\nE -";
         let broken = "P u INSERT INTO late VALUES (1, 99)\nB - u\nE -\nP later SELECT 'still ' || 'here'\nB - later\nE -";
         for (refused, state) in [(format!("{write}\nH"), "55P03"), (broken.to_owned(), "23503")] {
@@ -64,7 +65,7 @@ async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
             assert!(reported.contains(state) && !reported.contains("26000"), "{kind:?}: {reported}");
             assert_eq!(reported.matches("still here").count(), 2, "{kind:?}: {reported}");
         }
-        // A local transaction that ended before it in the same message is done, and told.
+        // A local transaction that ended earlier in the same message is committed and acknowledged.
         let script = "Q SET atone.lock_wait = '50ms'\nP - BEGIN\nB - -\nE -\nP a UPDATE t SET v = 8 WHERE id = 2\nB - a\nE -\nP - COMMIT\nB - -\nE -
             P x UPDATE t SET v = 7 WHERE id = 1\nB - x\nE -\nS\nP a SELECT 1\nS\nQ SELECT 'now ' || v FROM t WHERE id = 2";
         let reported = play(script, async || schema.raw(true).await).await.unwrap().join("\n");
@@ -76,7 +77,7 @@ async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
 }
 
 #[tokio::test]
-async fn statements_of_ours_go_with_those_of_the_client() {
+async fn the_proxys_statements_are_deallocated_with_the_clients() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "corner_closed", TABLE).await;
         let one = |n| format!("P s{n} UPDATE t SET v = v WHERE id = 2\nS\nB - s{n}\nE -\nS\nC S s{n}\nS\n");
@@ -87,9 +88,9 @@ async fn statements_of_ours_go_with_those_of_the_client() {
     }
 }
 
-/// What was said for one local transaction is not true for the next.
+/// SET LOCAL does not apply to the next local transaction.
 #[tokio::test]
-async fn a_wait_said_locally_ends_with_its_local_transaction() {
+async fn a_set_local_lock_wait_ends_with_its_local_transaction() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "corner_wait", TABLE).await;
         for said in ["BEGIN; SET LOCAL atone.lock_wait = 0; COMMIT", "SET atone.lock_wait = 0; DISCARD ALL"] {
@@ -108,9 +109,9 @@ async fn a_wait_said_locally_ends_with_its_local_transaction() {
     }
 }
 
-/// What a client says when it has heard of the error already.
+/// Messages that a client sends after it has received the error.
 #[tokio::test]
-async fn behind_an_error_nothing_is_done_up_to_the_sync() {
+async fn messages_after_an_error_are_skipped_until_sync() {
     let script = "P s UPDATE t SET v = v + 1\nS\nP - SELECT nope\n< E\nP - SELECT 2\nB - -\nP - UPDATE t SET v = 2\nB - -\nE -\nS
         P - SELECT nope\n< E\nP s SELECT 1\nC S s\nS\nB - s\nE -\nS\nQ SELECT sum(v) FROM t\nP s SELECT 1\nS";
     for kind in Kind::postgres_versions() {
@@ -126,7 +127,7 @@ async fn behind_an_error_nothing_is_done_up_to_the_sync() {
     }
 }
 
-/// Npgsql sends BEGIN in front of the first command, without waiting for its answer.
+/// Npgsql sends BEGIN before the first command without waiting for the response.
 #[tokio::test]
 async fn a_block_may_begin_in_front_of_reads_and_writes() {
     for kind in Kind::postgres_versions() {

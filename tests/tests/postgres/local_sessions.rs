@@ -1,4 +1,4 @@
-//! Writers outside global transactions whose sessions are not the usual ones: what names and strings mean to them, and their rights.
+//! Writes outside global transactions in sessions with unusual name resolution, string syntax or privileges.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use crate::local_writes::holding;
@@ -7,7 +7,7 @@ use atone_tests::servers::Kind;
 
 const HELD: &str = "UPDATE t SET v = 5 WHERE id = 1";
 
-/// Drivers and dumps say how strings are read, and from then on a backslash before a quote is nothing special.
+/// Drivers and dumps set standard_conforming_strings, after which a backslash does not escape a quote.
 #[tokio::test]
 async fn a_backslash_hides_no_write() {
     for kind in Kind::postgres_versions() {
@@ -28,7 +28,7 @@ async fn a_backslash_hides_no_write() {
     }
 }
 
-/// Nor where it is something special, nor a text that is not UTF-8.
+/// The same where the backslash does escape, and for text that is not UTF-8.
 #[tokio::test]
 async fn no_spelling_hides_a_write() {
     for kind in Kind::postgres_versions() {
@@ -49,10 +49,10 @@ async fn no_spelling_hides_a_write() {
             );
         }
         assert_eq!(raw.one("SELECT s FROM t WHERE id = 2").await.unwrap(), "a'; ", "{kind:?}");
-        // Which way it is read is not told in time.
+        // The server reports the changed setting too late.
         let both = r"SET standard_conforming_strings = on; UPDATE t SET s = 'a\'; ' WHERE id = 1";
         assert_eq!(error_of(&mut raw, both).await.0, "0A000", "{kind:?}");
-        // Behind what is so already it is sure, as in dumps.
+        // If the setting already has that value, as in dumps, the syntax is known.
         let dump = r"SET standard_conforming_strings = off; SET client_encoding TO 'utf-8'; UPDATE t SET s = 'a\'; é' WHERE id = #";
         assert_eq!(error_of(&mut raw, &dump.replace('#', "1")).await.0, "55P03", "{kind:?}");
         assert_eq!(error_of(&mut raw, &dump.replace('#', "3")).await, Default::default(), "{kind:?}");
@@ -75,7 +75,7 @@ async fn no_spelling_hides_a_write() {
     }
 }
 
-/// What procedures and DO write is counted, wherever they stand.
+/// Writes of procedures and DO blocks are counted at any position.
 #[tokio::test]
 async fn no_procedure_hides_a_write() {
     let tables = format!(
@@ -88,7 +88,7 @@ async fn no_procedure_hides_a_write() {
         let mut raw = schema.raw(true).await.unwrap();
         raw.query("SET atone.lock_wait = 0").await.unwrap();
         let mut holder = holding(&schema, HELD).await;
-        // What was committed before, and is still in the counts, is not told to be undone.
+        // Earlier committed writes that are still in the counters are not reported as rolled back.
         raw.query("SET default_transaction_isolation = 'repeatable read'").await.unwrap();
         for text in ["UPDATE t SET v = v + 1 WHERE id = 3", "DO $$BEGIN COMMIT; END$$"].repeat(3) {
             assert_eq!(error_of(&mut raw, text).await, Default::default(), "{kind:?}: {text}");
@@ -106,7 +106,7 @@ async fn no_procedure_hides_a_write() {
                     });
                 }
                 assert_eq!(ran[0].0, "55P03", "{kind:?}: {wire}: {call}: {}", ran[0].1);
-                // What commits by itself waits for all of the table: its rows are known too late.
+                // A self-committing statement waits for the whole table, because its rows are known too late.
                 let other = if call.contains("twice") { "55P03" } else { "" };
                 assert_eq!(ran[1].0, other, "{kind:?}: {wire}: {call}");
             }
@@ -115,7 +115,7 @@ async fn no_procedure_hides_a_write() {
     }
 }
 
-/// Who waits for a long procedure reads what it says meanwhile.
+/// Notices of a long procedure reach the client while it runs.
 #[tokio::test]
 async fn notices_come_when_they_are_raised() {
     for kind in Kind::postgres_versions() {
@@ -130,7 +130,7 @@ async fn notices_come_when_they_are_raised() {
     }
 }
 
-/// A setting that ends with its local transaction is the former one again, however it ends.
+/// SET LOCAL reverts however the local transaction ends.
 #[tokio::test]
 async fn settings_that_come_back_are_noted() {
     for kind in Kind::postgres_versions() {
@@ -146,7 +146,7 @@ async fn settings_that_come_back_are_noted() {
             let (state, reported) = error_of(&mut raw, r"UPDATE t SET s = 'a\'; ' WHERE id = 1").await;
             assert_eq!(state, "55P03", "{kind:?}: {end}: {reported}");
         }
-        // Behind an error of the client's own, one of ours has nothing to add.
+        // The proxy adds no error after the client's own.
         let wrong = error_of(&mut raw, "SET atone.lock_wait = '1 hour'").await;
         assert!(wrong.0 == "22023" && wrong.1.contains("from 0 to 3000"), "{wrong:?}");
         raw.query("SELECT set_config('atone.lock_wait', '1 hour', false)").await.unwrap();
@@ -157,7 +157,7 @@ async fn settings_that_come_back_are_noted() {
     }
 }
 
-/// A name may mean another table for one local transaction, or by what a procedure says.
+/// SET LOCAL or a procedure can make a name resolve to another table.
 #[tokio::test]
 async fn names_mean_what_they_mean_now() {
     for kind in Kind::postgres_versions() {
@@ -204,7 +204,7 @@ async fn names_mean_what_they_mean_now() {
     }
 }
 
-/// What functions write is asked about whatever else the read does.
+/// A function's writes are checked whatever else the read does.
 #[tokio::test]
 async fn nothing_beside_it_hides_a_function_that_writes() {
     let tables = format!(
@@ -227,9 +227,9 @@ async fn nothing_beside_it_hides_a_function_that_writes() {
     }
 }
 
-/// Where the rows that were written cannot be looked at, the whole table is waited for, as for a lock.
+/// If the written rows cannot be read, the write waits for the whole table.
 #[tokio::test]
-async fn what_may_not_be_looked_at_is_waited_for() {
+async fn unreadable_rows_wait_for_the_whole_table() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "local_rights", TABLE).await;
         let service = schema.service().await.unwrap();
@@ -250,10 +250,10 @@ async fn what_may_not_be_looked_at_is_waited_for() {
     }
 }
 
-/// What stops our own question at a COMMIT has stopped the COMMIT: nobody finds the local transaction open behind it.
+/// An error in the proxy's query at COMMIT fails the COMMIT and leaves no open local transaction.
 #[tokio::test]
 async fn a_commit_that_was_stopped_leaves_nothing_open() {
-    // Counting over so many tables takes longer than the session gives a statement.
+    // Counting this many tables exceeds the session's statement_timeout.
     let tables = format!(
         "{TABLE}; DO $$BEGIN FOR n IN 1..3000 LOOP EXECUTE format('CREATE TABLE many%s ()', n); END LOOP; END$$"
     );

@@ -1,4 +1,4 @@
-//! Local transactions inside a global one: what they answer, and what becomes of a branch.
+//! Local transactions in a global one: their responses and their branches.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::message::{self, line};
@@ -28,9 +28,9 @@ async fn the_commit_of_a_failed_one_is_a_rollback() {
     }
 }
 
-/// In one text, or one pipeline, no ReadyForQuery tells that a failed local transaction is over.
+/// Within one query or pipeline, no ReadyForQuery marks the end of a failed local transaction.
 #[tokio::test]
-async fn writes_right_behind_the_end_of_a_failed_one() {
+async fn writes_directly_after_a_failed_transaction() {
     let texts = [
         "ROLLBACK; BEGIN; UPDATE t SET v = 1; COMMIT",
         "COMMIT; BEGIN; UPDATE t SET v = 1; COMMIT",
@@ -106,8 +106,8 @@ async fn a_deferred_constraint_that_fails_at_commit() {
                 "{kind:?}, local {local}: {errors:?}"
             );
             assert_eq!(schema.dump().await, before, "{kind:?}, local {local}: nothing stays");
-            // The branch may have been registered when its COMMIT failed: then part of the work is missing, and all
-            // of it is undone.
+            // The branch may have been registered before its COMMIT failed. Then the global transaction is
+            // rolled back.
             let (state, message) = error_of(&mut raw, "SELECT atone_commit()").await;
             assert!(["", "25006"].contains(&state.as_str()), "{kind:?}, local {local}: {state} {message}");
             assert_eq!(
@@ -174,7 +174,7 @@ async fn a_client_that_goes_away_leaves_nothing() {
     }
 }
 
-/// Nothing is to be undone of it, so that no task finds it.
+/// It has no branch, so no phase-two task refers to it.
 #[tokio::test]
 async fn an_idle_one_ends_with_its_global_transaction() {
     for kind in Kind::postgres_versions() {

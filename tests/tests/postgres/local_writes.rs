@@ -1,5 +1,5 @@
-//! Writers outside global transactions, and rows that a global transaction has locked: they wait, or fail, as they would
-//! before a row lock, and never write over what may be undone.
+//! Writes outside global transactions wait or fail on a globally locked row, as on a row lock. They never
+//! overwrite a row that may be undone.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::{PgSchema, Raw, message};
@@ -8,7 +8,7 @@ use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Kind, Proxy};
 
-/// Tables with all that can stand between a statement and a row.
+/// Tables with every kind of indirection between a statement and a row.
 fn tables() -> String {
     format!(
         "{TABLE};
@@ -29,7 +29,7 @@ fn tables() -> String {
     )
 }
 
-/// A session that has run this inside a global transaction that is not decided yet.
+/// A session that has run this in an undecided global transaction.
 pub async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
     let mut raw = schema.raw(true).await.unwrap();
     raw.one("SELECT atone_begin('holder')").await.unwrap();
@@ -38,7 +38,7 @@ pub async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
 }
 
 #[tokio::test]
-async fn nobody_writes_over_a_locked_row() {
+async fn a_locked_row_is_never_overwritten() {
     for kind in Kind::postgres_versions() {
         for (held, local, free) in [
             (
@@ -145,11 +145,11 @@ async fn nobody_writes_over_a_locked_row() {
             assert_eq!(state, "55P03", "{place}: {message}");
             assert!(message.contains("is locked by global transaction"), "{place}: {message}");
             assert_eq!(error_of(&mut writer, free).await, Default::default(), "{place}: {free}");
-            // Nothing of the local writer's stands in the way of the undo.
+            // The local writer leaves nothing that blocks the undo.
             assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{place}");
             error_of(&mut writer, "DEALLOCATE ALL").await;
             let (state, message) = error_of(&mut writer, local).await;
-            // What was deleted is there again, and so is its key.
+            // The deleted row and its key are restored.
             assert!(["", "23505"].contains(&state.as_str()), "{place}, afterwards: {message}");
         }
     }
@@ -173,7 +173,7 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
         assert_eq!(error_in(&commit).0, "55P03", "{kind:?}: {commit:?}");
         assert_eq!(commit.last().map(|ready| ready.body.clone()), Some(b"I".to_vec()), "{kind:?}");
         assert_eq!(writer.one("SELECT v FROM t WHERE id = 2").await.unwrap(), "20", "{kind:?}");
-        // What is taken back to a savepoint needs no lock.
+        // Writes rolled back to a savepoint need no lock.
         let script = "BEGIN; UPDATE t SET v = 7 WHERE id = 2; SAVEPOINT s; UPDATE t SET v = 8 WHERE id = 1; ROLLBACK TO s; COMMIT";
         for sql in script.split("; ") {
             assert_eq!(error_of(&mut writer, sql).await, Default::default(), "{kind:?}: {sql}");
@@ -186,7 +186,7 @@ async fn a_commit_that_meets_a_lock_rolls_back() {
 }
 
 #[tokio::test]
-async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
+async fn a_writer_waits_for_a_commit_and_gives_way_to_a_rollback() {
     for kind in Kind::postgres_versions() {
         for rolls_back in [false, true] {
             let schema = schema(kind, "local_waits", TABLE).await;
@@ -194,7 +194,7 @@ async fn a_writer_waits_for_the_commit_and_yields_to_a_rollback() {
             let mut writer = schema.raw(true).await.unwrap();
             let waiting = tokio::spawn(async move {
                 let mut reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
-                // The default patience is half a second; a busy machine may need more than one try.
+                // The default lock wait is half a second, so a busy machine may need several attempts.
                 for _ in 0..20 {
                     if reported.0 == "55P03" {
                         reported = error_of(&mut writer, "UPDATE t SET v = v + 1 WHERE id = 1").await;
@@ -253,7 +253,7 @@ async fn prepared_writes_and_copies_are_guarded_too() {
 }
 
 #[tokio::test]
-async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
+async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
     let schema = schema(Kind::Pg15, "local_mode", TABLE).await;
     let fixture = schema.fixture;
     let options = format!("-c search_path={}", schema.name);
@@ -268,10 +268,10 @@ async fn they_can_be_let_through_and_fail_while_nobody_can_be_asked() {
     let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
     let mut writer = connect(letting.port(Kind::Pg15)).await;
     assert_eq!(error_of(&mut writer, "UPDATE t SET v = 6 WHERE id = 1").await, Default::default());
-    // As the global transaction left it, so that it can be undone.
+    // Restore the global transaction's value so that the undo succeeds.
     assert_eq!(error_of(&mut writer, "UPDATE t SET v = 5 WHERE id = 1").await, Default::default());
 
-    // Where nobody listens.
+    // Nothing listens on this port.
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for (mode, state) in [("guard", "08006"), ("pass", "")] {
         let more = format!("local_writes = \"{mode}\"");
@@ -355,7 +355,7 @@ async fn a_transaction_that_is_prepared_is_checked_before() {
             assert_eq!(error_of(&mut writer, sql).await, Default::default(), "{kind:?}: {sql}");
         }
         let (state, message) = error_of(&mut writer, "PREPARE TRANSACTION 'local_phases'").await;
-        // What is prepared all the same must not outlive the test.
+        // A transaction that was prepared anyway must not outlive the test.
         let (left, _) = error_of(&mut writer, "ROLLBACK PREPARED 'local_phases'").await;
         assert_eq!((state.as_str(), left.as_str()), ("55P03", "42704"), "{kind:?}: {message}");
     }
@@ -379,7 +379,7 @@ async fn more_rows_than_are_kept_are_checked_by_their_table() {
     assert_eq!(writer.one("SELECT count(*) FROM many WHERE v = 1").await.unwrap(), "100100");
 }
 
-/// From 18 on a simple Query within a pipeline does not end it: what comes behind is no part of a block of the client's.
+/// From 18 on, a simple Query does not end a pipeline. The following statements are not in a client's block.
 #[tokio::test]
 async fn a_query_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {
@@ -402,7 +402,7 @@ async fn a_query_within_a_pipeline_does_not_hide_a_write() {
     }
 }
 
-/// Whether a block is open is told by the server at a Sync only.
+/// The server reports an open block only at a Sync.
 #[tokio::test]
 async fn the_end_of_a_block_within_a_pipeline_does_not_hide_a_write() {
     for kind in Kind::postgres_versions() {

@@ -1,5 +1,5 @@
-//! SELECT … FOR UPDATE and its sisters: inside a global transaction they take the global locks, outside they wait until nobody
-//! holds them; what they return is never undone later.
+//! Locking reads take global locks in a global transaction, and wait for them outside one. The rows that they
+//! return are never undone later.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::{PgSchema, Raw, message, script::play};
@@ -80,7 +80,7 @@ async fn a_portal_meets_locks_whenever_it_is_run() {
 }
 
 #[tokio::test]
-async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
+async fn for_share_takes_a_shared_lock() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "read_shares", TABLE).await;
         for read in [
@@ -88,7 +88,7 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
             "BEGIN; SELECT c.id, t.* FROM c JOIN t ON t.id = c.t_id FOR KEY SHARE OF t; COMMIT",
         ] {
             let (mut one, mut two) = (inside(&schema, read).await, inside(&schema, read).await);
-            // Readers outside may share it too.
+            // Reads outside a global transaction can share it too.
             let mut other = schema.raw(true).await.unwrap();
             assert_eq!(
                 error_of(&mut other, "SELECT v FROM t WHERE id = 1 FOR SHARE").await,
@@ -103,7 +103,7 @@ async fn what_is_read_for_share_is_held_together_and_changed_by_nobody() {
             assert_eq!(one.one("SELECT atone_commit()").await.unwrap(), "committed");
             let (state, message) = error_of(&mut other, "UPDATE t SET v = 11 WHERE id = 1").await;
             assert_eq!(state, "55P03", "{kind:?}: {read}: {message}");
-            // The last who holds it may change it, and nobody can share it then.
+            // The last holder can update it, which makes the lock exclusive.
             let update = error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await;
             assert_eq!(update, Default::default(), "{kind:?}: {read}");
             let (state, _) = error_of(&mut writer, "SELECT v FROM t WHERE id = 1 FOR SHARE").await;
@@ -190,7 +190,7 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 }
 
 #[tokio::test]
-async fn rows_that_cannot_be_told_are_refused_inside() {
+async fn reads_of_unknown_rows_are_refused_inside() {
     for kind in Kind::postgres_versions() {
         let schema =
             schema(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
@@ -213,9 +213,9 @@ async fn rows_that_cannot_be_told_are_refused_inside() {
     }
 }
 
-/// Outside no row of a table may be held in which such a read has locked some.
+/// Outside a global transaction, such a read waits for every table in which it locked rows.
 #[tokio::test]
-async fn rows_that_cannot_be_told_are_waited_for_outside() {
+async fn reads_of_unknown_rows_wait_outside() {
     for kind in Kind::postgres_versions() {
         let schema =
             schema(kind, "read_untold", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
@@ -246,7 +246,7 @@ async fn rows_that_cannot_be_told_are_waited_for_outside() {
             assert!(!held.contains("\"5\"") && !held.contains("D 5"), "{kind:?}: {read}: {held}");
             assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
         }
-        // A row that others only share with the tables read is nobody's matter.
+        // A shared lock on a row of these tables is no conflict.
         let holder = inside(&schema, "UPDATE c SET t_id = 1 WHERE id = 1").await;
         let other = run("Q SELECT v FROM (SELECT * FROM t WHERE id = 2 FOR UPDATE) x, c").await;
         assert!(other.contains("20") && !other.contains("atone: "), "{kind:?}: {other}");

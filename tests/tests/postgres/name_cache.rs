@@ -1,5 +1,4 @@
-//! What a name presumably means, outside global transactions: where it has come to mean something else, the write is run all the
-//! same, once, and is guarded as well.
+//! If a cached name now resolves to another table, a local write still runs exactly once and is checked.
 
 use crate::case::{error_of, schema};
 use crate::local_writes::holding;
@@ -11,7 +10,7 @@ use atone_tests::servers::postgres::SHOP;
 
 const BEFORE: &str = "CREATE TABLE w (id int PRIMARY KEY, v int); INSERT INTO w VALUES (1, 0), (2, 0)";
 
-/// What the name means next, and whether its rows can be held by a global transaction.
+/// The name's next meaning, and whether its rows can have global locks.
 const NEXT: &[(&str, bool)] = &[
     ("CREATE TABLE w (id int PRIMARY KEY, v int)", true),
     ("CREATE TABLE w (v int, more text, id bigint PRIMARY KEY)", true),
@@ -32,12 +31,12 @@ const NEXT: &[(&str, bool)] = &[
     ("CREATE TEMP TABLE w (id int PRIMARY KEY, v int)", false),
 ];
 
-/// By a simple Query; alone; with another write behind it in the same pipeline; with a Flush before the Sync; the same within BEGIN …
-/// COMMIT; behind a read that locks the row; and as JDBC begins.
+/// Simple Query; prepared alone; followed by another write in the pipeline; with a Flush before the Sync; the
+/// same in BEGIN … COMMIT; after a locking read; and with JDBC's BEGIN.
 const WAYS: [&str; 8] =
     ["query", "alone", "pipeline", "flush", "BEGIN query", "BEGIN pipeline", "BEGIN locked", "begins"];
 
-/// All that the client is told.
+/// All messages that the client receives.
 async fn write(session: &mut Raw, way: &str, sql: &str) -> String {
     if let Some(way) = way.strip_prefix("BEGIN ") {
         let mut said = Vec::new();
@@ -77,7 +76,7 @@ async fn write(session: &mut Raw, way: &str, sql: &str) -> String {
     }
 }
 
-/// The name comes to mean something else, which the session does not know.
+/// Changes the name's meaning without the session's knowledge.
 async fn change(schema: &PgSchema<'_>, session: &mut Raw, next: &str) {
     let mut other = schema.raw(false).await.unwrap();
     let own = next.contains("TEMP");
@@ -88,7 +87,7 @@ async fn change(schema: &PgSchema<'_>, session: &mut Raw, next: &str) {
 }
 
 #[tokio::test]
-async fn what_a_name_has_come_to_mean_is_written() {
+async fn a_stale_name_writes_to_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1 RETURNING v, id";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT {
@@ -103,7 +102,7 @@ async fn what_a_name_has_come_to_mean_is_written() {
                         if round == 2 {
                             change(&schema, &mut session, next).await;
                         }
-                        // Behind which names may mean anything, and mean what they did behind the last.
+                        // This invalidates the session's names, so the cached meanings are used.
                         said.push(line(&session.query("RESET ALL").await.unwrap()));
                         said.push(write(&mut session, way, sql).await);
                     }
@@ -118,9 +117,9 @@ async fn what_a_name_has_come_to_mean_is_written() {
     }
 }
 
-/// Keys of rows that come in another encoding are others.
+/// Keys differ when rows arrive in another encoding.
 #[tokio::test]
-async fn what_is_presumed_of_one_encoding_is_not_of_another() {
+async fn the_cache_is_per_encoding() {
     let tables = "CREATE TABLE w (name text PRIMARY KEY, v int); INSERT INTO w VALUES ('é', 0), ('e', 0)";
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "meanings_encoded", tables).await;
@@ -143,7 +142,7 @@ async fn what_is_presumed_of_one_encoding_is_not_of_another() {
 }
 
 #[tokio::test]
-async fn what_a_name_has_come_to_mean_is_guarded() {
+async fn a_stale_name_is_checked_against_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT.iter().filter(|(_, held)| *held) {

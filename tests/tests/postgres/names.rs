@@ -53,7 +53,7 @@ async fn qualified_names_and_search_paths() {
     check_modes("paths", tables, &statements, &modes).await;
 }
 
-/// A schema of the application that has what the server has: our own statements must not find it.
+/// An application schema that shadows built-in names must not affect the proxy's statements.
 #[tokio::test]
 async fn a_path_with_names_of_the_servers() {
     let tables = "CREATE TABLE q (id int PRIMARY KEY, v int); INSERT INTO q VALUES (1, 1), (2, 2);

@@ -1,5 +1,5 @@
-//! What becomes of a global transaction when a simple Query within a pipeline is the last that a local transaction hears, and
-//! when it is rolled back in the middle of one.
+//! A global transaction whose local transaction ends with a simple Query in a pipeline, or that is rolled
+//! back during a pipeline.
 
 use crate::case::{TABLE, error_in, schema};
 use atone_tests::postgres::Raw;
@@ -7,15 +7,15 @@ use atone_tests::postgres::message::{bind, execute, message, parse};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 
-/// An INSERT without a Sync, and a Query behind it; the status that it ends with.
+/// Sends an INSERT without a Sync, then a Query. Returns the final transaction status.
 async fn insert_and_query(raw: &mut Raw) -> u8 {
     let insert = parse("", "INSERT INTO t VALUES (7, 7)", &[]);
     raw.send(&[insert, bind("", "", &[], &[]), execute("", 0)].concat()).await.unwrap();
     raw.query("SELECT 1").await.unwrap().last().unwrap().body[0]
 }
 
-/// PostgreSQL 18 says that it is ready, and undoes all with the next statement: then nothing may be committed as if it were
-/// there, whoever asks.
+/// PostgreSQL 18 sends ReadyForQuery, then rolls everything back at the next statement. No session may then
+/// commit the global transaction.
 #[tokio::test]
 async fn what_the_server_loses_is_not_committed() {
     for kind in Kind::postgres_versions() {
@@ -51,9 +51,9 @@ async fn what_the_server_loses_is_not_committed() {
     }
 }
 
-/// Its client has been told that it is ready, so that it may say anything next.
+/// The client has received ReadyForQuery, so it may send anything next.
 #[tokio::test]
-async fn a_rollback_in_the_middle_is_told_at_once() {
+async fn a_rollback_during_a_pipeline_is_reported_at_once() {
     for next in ["Q", "S", "P"] {
         let schema = schema(Kind::Pg18, "rolled_back_in_pipelines", TABLE).await;
         let mut raw = schema.raw(true).await.unwrap();
@@ -61,7 +61,7 @@ async fn a_rollback_in_the_middle_is_told_at_once() {
         raw.query("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
         assert_eq!(insert_and_query(&mut raw).await, b'T');
         schema.fixture.api().rollback(&xid).unwrap();
-        // The row is free as soon as the session has heard of it.
+        // The row is released as soon as the session learns of the rollback.
         wait::until("the local transaction is undone", async || {
             let mut other = schema.raw(false).await.unwrap();
             other.query("SET lock_timeout = '100ms'").await.unwrap();

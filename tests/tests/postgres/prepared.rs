@@ -5,8 +5,8 @@ use atone_tests::postgres::script::play;
 use atone_tests::postgres::sql;
 use atone_tests::servers::Kind;
 
-/// Plays a session directly, and inside a global transaction that is rolled back and inside one that commits; the
-/// answers are the same, and so are the tables.
+/// Plays a session directly, in a global transaction that rolls back, and in one that commits. Responses and
+/// tables must match.
 async fn check(name: &str, tables: &str, script: &str) {
     for kind in Kind::postgres_versions() {
         let direct = schema(kind, name, tables).await;
@@ -68,7 +68,7 @@ async fn pipelines() {
     check("pipelines", TABLE, script).await;
 }
 
-/// A Parse under a name that is in use fails, and the name means what it did.
+/// A Parse of a name in use fails, and the name keeps its meaning.
 #[tokio::test]
 async fn names_in_use() {
     let script = "P s UPDATE t SET v = v + 1\nS\nP s SELECT 1\nS\nB - s\nE -\nS
@@ -102,7 +102,7 @@ async fn prepared_before_and_run_inside() {
             assert_eq!(app.execute(&insert, &[&60_i32, &None::<i32>]).await.unwrap(), 1);
             assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{kind:?}");
             assert_eq!(schema.dump().await, before, "{kind:?}");
-            // Outside again, the same statements are the server's own.
+            // After leaving, the same statements are relayed.
             assert_eq!(app.execute(&insert, &[&70_i32, &Some(1_i32)]).await.unwrap(), 1);
             app.execute("DELETE FROM t WHERE id = 70", &[]).await.unwrap();
         }
@@ -134,7 +134,7 @@ async fn a_drivers_own_transactions() {
     }
 }
 
-/// Does and undoes something in a savepoint, then does something more.
+/// Writes and rolls back to a savepoint, then writes again.
 async fn app_savepoint(mut transaction: tokio_postgres::Transaction<'_>) -> tokio_postgres::Transaction<'_> {
     let savepoint = transaction.savepoint("within").await.unwrap();
     savepoint.execute("DELETE FROM t WHERE id = 3", &[]).await.unwrap();
@@ -143,7 +143,8 @@ async fn app_savepoint(mut transaction: tokio_postgres::Transaction<'_>) -> toki
     transaction
 }
 
-/// A Sync commits an implicit local transaction: ours must not, when what it wrote is to be undone or has no undo record.
+/// A Sync commits an implicit local transaction. The proxy's own Sync must not commit writes that are
+/// uncaptured or must be rolled back.
 #[tokio::test]
 async fn no_sync_of_ours_commits_a_pipeline() {
     for kind in Kind::postgres_versions() {
@@ -163,7 +164,7 @@ async fn no_sync_of_ours_commits_a_pipeline() {
     }
 }
 
-/// Rows that the client sends, in both protocols: alone, behind another write of the same text, in savepoints.
+/// COPY FROM STDIN in both protocols: alone, after another write in the same query, and within savepoints.
 #[tokio::test]
 async fn copying() {
     let script = "q COPY t FROM STDIN\n< G\nd 7\\t70\\tseven\\n\nc\n< Z

@@ -1,9 +1,11 @@
-//! What cannot be undone exactly is refused with 0A000 and a sentence, and nothing of it stays; what is harmless passes.
+//! A statement that cannot be undone exactly is refused with 0A000 and has no effect. Harmless statements
+//! pass.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::servers::Kind;
 
-/// Each statement is refused, in both protocols, alone and in a local transaction; the table is as before.
+/// Asserts that each statement is refused in both protocols, in autocommit and in a local transaction, and
+/// that the table is unchanged.
 async fn refused(name: &str, tables: &str, statements: &[&str]) {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, name, tables).await;
@@ -19,7 +21,7 @@ async fn refused(name: &str, tables: &str, statements: &[&str]) {
                 let answer =
                     if prepared { raw.prepared(statement, 0).await } else { raw.query(statement).await }
                         .unwrap();
-                // What a function or a trigger does behind a statement may be found out at the local COMMIT.
+                // A function's or trigger's write may be detected only at the local COMMIT.
                 let mut answer = answer;
                 if local {
                     answer.extend(raw.query("COMMIT").await.unwrap());
@@ -164,7 +166,7 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
             }
             let (state, message) = error_in(&answer);
             assert_eq!(state, "0A000", "{kind:?}: {message}");
-            // Whole words, since the sentence has other letters c.
+            // Match whole words, because the message contains other letters c.
             let named = message.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == '.'));
             assert!(named.into_iter().any(|word| word.ends_with(".c") || word == "c"), "{kind:?}: {message}");
             raw.one("SELECT atone_rollback()").await.unwrap();
@@ -173,7 +175,7 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
     }
 }
 
-/// A COPY behind a write that is refused is not begun: the client would send its rows for nothing.
+/// A COPY after a refused write does not start, so the client sends no rows.
 #[tokio::test]
 async fn a_copy_behind_a_refusal() {
     for kind in Kind::postgres_versions() {
@@ -214,7 +216,7 @@ async fn temporary_tables() {
 }
 
 #[tokio::test]
-async fn a_refusal_leaves_the_session_well() {
+async fn a_refusal_leaves_the_session_usable() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "refused_well", TABLE).await;
         let before = schema.dump().await;
@@ -224,7 +226,7 @@ async fn a_refusal_leaves_the_session_well() {
         assert_eq!(error_of(&mut raw, "TRUNCATE c").await.0, "0A000");
         let answer = raw.query("UPDATE t SET v = 2 WHERE id = 2").await.unwrap();
         assert_eq!(error_in(&answer).0, "", "{kind:?}: the global transaction goes on");
-        // In a local transaction it is an error like any other: the transaction has failed.
+        // Like any error, it aborts the local transaction.
         raw.query("BEGIN").await.unwrap();
         raw.query("UPDATE t SET v = 3 WHERE id = 3").await.unwrap();
         let answer = raw.query("TRUNCATE c").await.unwrap();
@@ -273,7 +275,7 @@ async fn harmless_things_pass() {
             "SELECT pg_advisory_lock(1), pg_advisory_unlock(1)",
         ] {
             let (state, message) = error_of(&mut raw, statement).await;
-            // A harmless statement may be the server's own mistake (the sequence above), but not our refusal.
+            // A harmless statement may get a server error (the sequence above), but not a refusal.
             assert!(
                 state != "0A000" && !message.starts_with("atone"),
                 "{kind:?}: {statement}: {state} {message}"
@@ -284,7 +286,7 @@ async fn harmless_things_pass() {
     }
 }
 
-/// The client is told that all of the text has failed, whatever opened a block in it.
+/// The whole query fails, even if it opened a block.
 #[tokio::test]
 async fn what_stands_before_prepare_transaction_is_undone_with_it() {
     for kind in Kind::postgres_versions() {
@@ -309,9 +311,9 @@ async fn what_stands_before_prepare_transaction_is_undone_with_it() {
     }
 }
 
-/// A rollback would find them so, and could not put them back.
+/// A rollback could not restore such rows.
 #[tokio::test]
-async fn what_could_not_be_given_back() {
+async fn rows_that_could_not_be_restored() {
     let tables = "CREATE TABLE doc (id int PRIMARY KEY, seq bigint GENERATED ALWAYS AS IDENTITY, v int);
         INSERT INTO doc (id, v) VALUES (1, 1)";
     let statements = [
@@ -322,7 +324,7 @@ async fn what_could_not_be_given_back() {
     refused("given_back", tables, &statements).await;
 }
 
-/// The rows of a write come in the encoding that the statement before it has set.
+/// A write returns its rows in the encoding that the previous statement set.
 #[tokio::test]
 async fn an_encoding_that_changes_before_a_write() {
     for kind in Kind::postgres_versions() {
@@ -354,7 +356,7 @@ async fn parents_by_a_generated_column() {
     refused("generated_parent", tables, &["INSERT INTO p (id, v) VALUES (2, 2)"]).await;
 }
 
-/// What a statement leaves is small, and what it must be able to put back is not.
+/// The statement's result is small, but its before images are large.
 #[tokio::test]
 #[ignore = "full tier"]
 async fn more_than_an_undo_record_may_hold() {

@@ -1,4 +1,4 @@
-//! What writers outside global transactions pay for being guarded: round trips to their database, counted on the wire.
+//! The cost of checking local writes, in database round trips counted on the wire.
 
 use crate::case::schema;
 use atone_tests::postgres::script::play;
@@ -25,18 +25,18 @@ const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT 
     CREATE VIEW tv AS SELECT id, v FROM t;
     CREATE PROCEDURE bumps(at int) LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = at'";
 
-/// What is prepared first.
+/// Statements that are prepared first.
 const PREPARED: &str = "P ut UPDATE t SET v = v + 1 WHERE id = $1
 P is INSERT INTO s VALUES ($1, 0, $2)
 S
 ";
 
-/// Local transactions, and how many round trips each costs on top of one per command. # is the number of the round.
+/// Local transactions, and their extra round trips beyond one per command. # is the round number.
 const SHAPES: &[(&str, usize)] = &[
-    // Nothing for reads.
+    // Reads cost nothing extra.
     ("Q SELECT v FROM t WHERE id = #", 0),
     ("Q BEGIN\nQ SELECT v FROM t WHERE id = #\nQ COMMIT", 0),
-    // Alone.
+    // Autocommit.
     ("Q UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q UPDATE s SET name = 'm#' WHERE name = 'n#'", 1),
     ("Q UPDATE f SET s = 'k#' WHERE w = 1", 1),
@@ -51,12 +51,12 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q SELECT bump(#)", 1),
     ("Q CALL bumps(#)", 1),
     ("Q SET application_name = 'a#'\nQ UPDATE t SET v = 5 WHERE id = #", 1),
-    // As row-level rules and audits are told who it is.
+    // As applications pass the user to row-level security and audit triggers.
     ("Q SET app.role = 'a#'\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q SELECT set_config('app.who', '#', false)\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q BEGIN\nQ SELECT set_config('app.who', '#', true)\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
     ("Q UPDATE t SET v = 5 WHERE id = #; UPDATE t SET v = 6 WHERE id = 1", 1),
-    // Prepared, alone.
+    // Prepared, autocommit.
     ("B - ut #\nE -\nS", 1),
     ("B - is m# | m#\nE -\nS", 1),
     ("P - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 1),
@@ -74,11 +74,11 @@ const SHAPES: &[(&str, usize)] = &[
         "Q BEGIN\nQ UPDATE t SET v = 5 WHERE id = #\nQ SAVEPOINT a\nQ INSERT INTO t VALUES (1, 1, 1)\nQ ROLLBACK TO a\nQ COMMIT",
         0,
     ),
-    // As drivers do it: BEGIN goes with the first statement.
+    // As drivers do: BEGIN is sent with the first statement.
     ("P - BEGIN\nB - -\nE -\nB - ut #\nE -\nS\nQ COMMIT", 0),
-    // Of triggers and cascades only the server's counts tell.
+    // Only the server's counters show writes of triggers and cascades.
     ("Q BEGIN\nQ DELETE FROM p WHERE id = #\nQ UPDATE g SET v = 5 WHERE id = #\nQ COMMIT", 1),
-    // What names mean is asked for again behind what may have changed it.
+    // Names are resolved again after a statement that may change their meaning.
     ("Q SET search_path = shop_round_trips\nQ BEGIN\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
     (
         "Q RESET ALL\nQ BEGIN\nQ SELECT v FROM s WHERE code = 'k#' FOR UPDATE\nQ UPDATE t SET v = 5 WHERE id = #\nQ UPDATE f SET w = 1 WHERE id = 1\nQ COMMIT",
@@ -103,7 +103,7 @@ async fn connect(schema: &PgSchema<'_>, port: u16) -> atone_tests::Result<Raw> {
     Raw::connect(port, APP, SHOP, &[("options", &options)]).await.map(Raw::gathering)
 }
 
-/// The round trips of so many rounds, in a session of their own.
+/// Counts the round trips of this many rounds in a new session.
 async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &str, rounds: usize) -> usize {
     let schema = schema(kind, "round_trips", TABLES).await;
     let mut script = PREPARED.to_owned();
@@ -141,7 +141,8 @@ async fn guarded_writes_cost_what_is_promised() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// As applications do that connect for each request: what a session like it has learnt of names is confirmed, and not asked first.
+/// For applications that connect per request: names cached by a similar session are confirmed with the write,
+/// not queried first.
 #[tokio::test]
 async fn a_new_session_pays_no_more() {
     for kind in Kind::postgres_versions() {
@@ -163,7 +164,7 @@ async fn a_new_session_pays_no_more() {
     }
 }
 
-/// What a session knows of names grows old while it is idle.
+/// A session's cached names expire while it is idle.
 #[tokio::test]
 async fn an_idle_session_pays_no_more() {
     for kind in Kind::postgres_versions() {

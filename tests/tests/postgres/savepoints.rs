@@ -1,4 +1,4 @@
-//! Savepoints inside a branch: what is rolled back to one is neither recorded nor locked.
+//! Savepoints in a branch: writes rolled back to a savepoint are neither recorded nor locked.
 
 use crate::case::{Mode, TABLE, check_modes, error_of, schema};
 use atone_tests::servers::Kind;

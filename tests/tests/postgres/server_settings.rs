@@ -1,4 +1,4 @@
-//! Settings that a session never says, since its server gives them to it.
+//! Settings that a session inherits from its role or database.
 
 use crate::case::{TABLE, error_of, schema};
 use crate::local_writes::holding;
@@ -7,7 +7,7 @@ use atone_tests::servers::Kind;
 use atone_tests::servers::postgres::SHOP;
 
 #[tokio::test]
-async fn a_role_may_be_made_to_read_only_what_is_decided() {
+async fn a_role_can_default_to_read_committed() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "given", TABLE).await;
         let role = "CREATE ROLE auditor LOGIN PASSWORD 'counts' IN ROLE app; ALTER ROLE auditor SET search_path = shop_given;

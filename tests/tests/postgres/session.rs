@@ -1,4 +1,4 @@
-//! The functions of Atone as a session sees them, and the setting that does the same.
+//! Atone's SQL functions, and the equivalent setting.
 
 use crate::case::{TABLE, error_in, error_of, schema};
 use atone_tests::postgres::message::line;
@@ -85,7 +85,7 @@ async fn misuse() {
             "SELECT atone_nonsense()",
         ] {
             let (state, message) = error_of(&mut raw, statement).await;
-            // What is not ours to answer is a function that the server does not know.
+            // Calls that the proxy does not intercept fail on the server as unknown functions.
             assert!(["55000", "42883"].contains(&state.as_str()), "{kind:?}: {statement}: {state} {message}");
             assert_eq!(raw.one("SELECT atone_xid()").await.unwrap(), "NULL", "{kind:?}: {statement}");
         }
@@ -129,7 +129,7 @@ async fn a_transaction_that_another_session_ended() {
             raw.query("UPDATE t SET v = v WHERE id = 1").await.unwrap();
             let status = other.one(&format!("SELECT atone_{end}('{xid}')")).await.unwrap();
             assert!(["committed", "rolled_back"].contains(&status.as_str()), "{kind:?}: {status}");
-            // A local transaction that was open may be told at its COMMIT.
+            // An open local transaction may get the error at COMMIT.
             let mut answer = raw.query("UPDATE t SET v = 77 WHERE id = 2").await.unwrap();
             answer.extend(raw.query("COMMIT").await.unwrap());
             let (state, message) = error_in(&answer);
@@ -180,9 +180,9 @@ async fn a_reset_session_is_not_bound() {
     }
 }
 
-/// The settings of the client are its own, whatever the proxy does in between.
+/// The proxy's statements do not change the client's settings.
 #[tokio::test]
-async fn what_the_client_can_ask_about_is_as_if_it_were_alone() {
+async fn the_proxy_does_not_change_visible_session_state() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "session_alone", TABLE).await;
         let mut reported = Vec::new();
@@ -214,7 +214,7 @@ async fn what_the_client_can_ask_about_is_as_if_it_were_alone() {
 }
 
 #[tokio::test]
-async fn ours_in_a_pipeline() {
+async fn atone_functions_in_a_pipeline() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "session_pipeline", TABLE).await;
         let before = schema.dump().await;
@@ -244,9 +244,9 @@ async fn ours_in_a_pipeline() {
     }
 }
 
-/// A client may throw away what is prepared, which holds the proxy's own as well.
+/// A client may deallocate all prepared statements, including the proxy's.
 #[tokio::test]
-async fn what_is_thrown_away_inside() {
+async fn deallocate_in_a_global_transaction() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "session_thrown", TABLE).await;
         let before = schema.dump().await;
@@ -274,9 +274,9 @@ async fn what_is_thrown_away_inside() {
     }
 }
 
-/// What drivers' pools say before they lend a connection to somebody else.
+/// The statements that pools run before they reuse a connection.
 #[tokio::test]
-async fn what_pools_say() {
+async fn pool_reset_statements() {
     for kind in Kind::postgres_versions() {
         for reset in [
             "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;",
@@ -310,7 +310,7 @@ async fn what_pools_say() {
     }
 }
 
-/// What is written outside is not counted for the next global transaction.
+/// Writes outside a global transaction are not counted for the next one.
 #[tokio::test]
 async fn counts_end_with_the_binding() {
     for kind in Kind::postgres_versions() {

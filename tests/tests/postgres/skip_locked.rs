@@ -1,4 +1,4 @@
-//! SELECT … SKIP LOCKED passes over rows that only a global transaction holds, as over rows that are locked in the database.
+//! SELECT … SKIP LOCKED skips globally locked rows like rows that are locked in the database.
 
 use crate::case::{error_in, error_of, schema};
 use atone_tests::postgres::message::{Message, bind, execute, line, message, parse};
@@ -14,7 +14,7 @@ const TABLES: &str =
 
 const NEXT: &str = "SELECT id FROM jobs ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED";
 
-/// Reads that find row 1 first, and one that meets an error.
+/// Reads that find row 1 first, and one that fails.
 const READS: [&str; 8] = [
     NEXT,
     "SELECT id FROM jobs ORDER BY id FOR UPDATE SKIP LOCKED LIMIT 2",
@@ -26,7 +26,7 @@ const READS: [&str; 8] = [
     "SELECT id AS x, 1 / (id - 2) FROM jobs WHERE id = 2 FOR UPDATE SKIP LOCKED",
 ];
 
-/// What stands around a read: before and behind.
+/// Statements before and after the read.
 const AROUND: [(&[&str], &[&str]); 6] = [
     (&[], &[]),
     (&["BEGIN"], &["COMMIT"]),
@@ -46,7 +46,7 @@ async fn inside(schema: &PgSchema<'_>, sql: &str) -> Raw {
     raw
 }
 
-/// Runs the read with what is around it; every answer.
+/// Runs the read with its surrounding statements and returns all responses.
 async fn reported(raw: &mut Raw, read: &str, around: (&[&str], &[&str]), prepared: bool) -> Vec<String> {
     let mut reported = Vec::new();
     for sql in around.0.iter().chain(&[read]).chain(around.1) {
@@ -97,7 +97,7 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
 }
 
 #[tokio::test]
-async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
+async fn the_holder_can_be_undone_while_a_worker_continues() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skip_undone", TABLES).await;
         let before = schema.dump().await;
@@ -110,7 +110,7 @@ async fn whoever_holds_rows_is_undone_while_a_worker_goes_on() {
             }
             worker.query("BEGIN").await.unwrap();
             assert_eq!(worker.one(NEXT).await.unwrap(), "3", "{kind:?}");
-            // What it passed over nobody has locked.
+            // The skipped row is not left locked.
             let mut direct = schema.raw(false).await.unwrap();
             let free = "SELECT count(*) FROM (SELECT FROM jobs WHERE id < 3 FOR UPDATE NOWAIT) free";
             assert_eq!(direct.one(free).await.unwrap(), "2", "{kind:?}");
@@ -140,7 +140,7 @@ async fn workers_of_global_transactions_take_different_jobs() {
         assert!(late.query(NEXT).await.unwrap().iter().all(|m| m.kind != b'D'), "{kind:?}: none is left");
         assert_eq!(workers[3].one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         assert_eq!(late.one(NEXT).await.unwrap(), "4", "{kind:?}");
-        // Those who share hold nothing against each other.
+        // Shared locks do not conflict.
         let shared = "SELECT id FROM jobs WHERE id = 5 FOR SHARE SKIP LOCKED";
         assert!(late.query(shared).await.unwrap().iter().all(|m| m.kind != b'D'), "{kind:?}");
         assert_eq!(workers[4].one("SELECT atone_commit()").await.unwrap(), "committed");
@@ -152,7 +152,7 @@ async fn workers_of_global_transactions_take_different_jobs() {
 }
 
 #[tokio::test]
-async fn behind_other_statements_it_fails_and_says_why() {
+async fn after_other_statements_it_fails_with_a_reason() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skip_behind", TABLES).await;
         let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
@@ -172,7 +172,7 @@ async fn behind_other_statements_it_fails_and_says_why() {
             let (state, why) = error_of(&mut raw, &advisory).await;
             assert!(state == "55P03" && why.contains("advisory"), "{kind:?}: {state} {why}");
             if !bound {
-                // It has the row itself, and is told so at its end.
+                // It holds the row itself and gets the error when it ends.
                 let own = format!("BEGIN; UPDATE jobs SET done = 7 WHERE id = 1; {NEXT}");
                 let (state, why) = error_of(&mut raw, &own).await;
                 assert!(
@@ -182,7 +182,7 @@ async fn behind_other_statements_it_fails_and_says_why() {
                 raw.query("ROLLBACK").await.unwrap();
             }
             assert_eq!(raw.one("SELECT count(*) FROM log").await.unwrap(), "0", "{kind:?}");
-            // As the first of them it passes over the row, and they stay one local transaction.
+            // As the first statement it skips the row, and all statements stay in one local transaction.
             raw.send(&[run(NEXT), run(insert), run("SELECT 1 / 0"), message(b'S', b"")].concat())
                 .await
                 .unwrap();
@@ -233,7 +233,7 @@ async fn portals_give_rows_in_parts_and_come_again() {
     }
 }
 
-/// Nothing of the client's is undone with the read: where a portal was bound before it, which the proxy only passed on, it fails.
+/// Repeating the read must not undo the client's work. It fails if a relayed portal was bound before it.
 #[tokio::test]
 async fn a_portal_that_was_only_passed_on_is_not_lost() {
     for kind in Kind::postgres_versions() {
@@ -259,7 +259,7 @@ fn rows(answer: &[Message]) -> Vec<String> {
     answer.iter().filter(|m| m.kind == b'D').filter_map(|m| m.texts().into_iter().next()).collect()
 }
 
-/// Takes jobs until all are done, each in a global transaction of its own, of which every third is rolled back.
+/// Takes jobs until none remain, each in its own global transaction. Every third is rolled back.
 async fn work(mut raw: Raw, number: usize) -> usize {
     let (mut conflicts, mut taken) = (0, number);
     loop {

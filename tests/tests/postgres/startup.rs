@@ -1,4 +1,4 @@
-//! How a connection begins, in other ways than most clients begin it.
+//! Unusual connection startups.
 
 use crate::case::{TABLE, error_in, schema};
 use atone_tests::postgres::message::{Message, line, message};
@@ -19,14 +19,14 @@ async fn both(
     [connect(ports[0]).await.unwrap(), connect(ports[1]).await.unwrap()]
 }
 
-/// Everything but the secret, of which the length counts.
+/// Everything except the cancel key, of which only the length is compared.
 fn reported(greeting: &[Message]) -> String {
     let keys: Vec<usize> = greeting.iter().filter(|m| m.kind == b'K').map(|m| m.body.len()).collect();
     let rest = greeting.iter().filter(|m| m.kind != b'K').map(|m| m.to_string()).collect::<Vec<_>>();
     format!("{keys:?} {}", rest.join("; "))
 }
 
-/// 3.2 brings longer keys; of a later version, and of options that nobody knows, the server says so.
+/// Protocol 3.2 has longer cancel keys. The server reports unsupported versions and options.
 #[tokio::test]
 async fn versions_and_options_of_the_protocol() {
     for kind in Kind::postgres_versions() {
@@ -42,7 +42,7 @@ async fn versions_and_options_of_the_protocol() {
             let negotiated = proxied.greeting.iter().any(|m| m.kind == b'v');
             let unknown = protocol != 3 << 16 && (kind == Kind::Pg15 || protocol & 0xffff > 2);
             assert_eq!(negotiated, unknown || !parameters.is_empty(), "{kind:?}: version {protocol:x}");
-            // A key of any length finds its session, inside a global transaction too.
+            // A cancel key of any length finds its session, also in a global transaction.
             let xid = proxied.one("SELECT atone_begin()").await.unwrap();
             proxied.send(&message(b'Q', b"SELECT pg_sleep(600)\0")).await.unwrap();
             let watcher = schema.service().await.unwrap();
@@ -62,7 +62,7 @@ async fn versions_and_options_of_the_protocol() {
     }
 }
 
-/// A connection of a standby or of logical decoding is only relayed.
+/// Physical and logical replication connections are only relayed.
 #[tokio::test]
 async fn replication_connections_are_relayed() {
     for kind in Kind::postgres_versions() {
@@ -73,7 +73,7 @@ async fn replication_connections_are_relayed() {
         {
             let (left, right) =
                 (proxied.query(statement).await.unwrap(), direct.query(statement).await.unwrap());
-            // Both make a slot of one name, which is there once.
+            // Both create a slot with the same name, which can exist only once.
             if !statement.starts_with("CREATE") {
                 assert_eq!(line(&left), line(&right), "{kind:?}: {statement}");
             }
@@ -88,7 +88,7 @@ async fn replication_connections_are_relayed() {
     }
 }
 
-/// Calls of functions by their number pass outside, and are refused inside.
+/// Fast-path function calls pass outside a global transaction and are refused inside one.
 #[tokio::test]
 async fn function_calls() {
     // int4abs, one argument in text, the result in text.

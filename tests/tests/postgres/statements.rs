@@ -3,7 +3,7 @@
 
 use crate::case::{Mode, TABLE, check, check_modes};
 
-/// The tables of a small shop, with most kinds of keys and columns that writes have trouble with.
+/// A small shop's tables, with most of the key and column types that are hard to capture.
 const SHOP: &str = "CREATE TABLE t_test (id int PRIMARY KEY, name varchar(20), age int);
     INSERT INTO t_test VALUES (1, 'zhang', 1), (2, 'li', 2), (3, 'zhang', NULL), (9, 'wu', 9);
     CREATE TABLE acc (id bigserial PRIMARY KEY, u text UNIQUE, m numeric(12,2) DEFAULT 1.50);

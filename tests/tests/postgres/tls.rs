@@ -1,4 +1,4 @@
-//! TLS before PostgreSQL: on one leg, on both, on none, with each way to sign in.
+//! TLS to the client, to PostgreSQL, both or neither, with each authentication method.
 
 use atone_tests::install::run;
 use atone_tests::postgres::sql;
@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// Is the database's leg of a session on TLS; or what psql fails with.
+/// Whether the server connection uses TLS, or psql's error.
 fn leg(server: &Database, port: u16, user: (&str, &str), more: &str) -> Result<String, String> {
     let target = format!("host=127.0.0.1 port={port} user={} dbname=shop {more}", user.0);
     let mut psql = server.client();
@@ -43,7 +43,7 @@ async fn each_leg_by_itself() {
             let wrong = leg(&server, port, (APP.0, "wrong"), &more).unwrap_err();
             assert!(wrong.contains("password authentication failed"), "server {on}, {more}: {wrong}");
         }
-        // A client that could bind SCRAM to its TLS says so; the server may not hear of it on TLS.
+        // A client announces that it supports SCRAM channel binding. A server on TLS must not see that flag.
         let could = leg(&server, port, APP, "sslmode=require channel_binding=prefer").unwrap();
         assert_eq!(could, "f", "server {on}: the database's leg is opened again without TLS");
         let must = leg(&server, port, APP, "sslmode=require channel_binding=require").unwrap_err();
@@ -51,7 +51,7 @@ async fn each_leg_by_itself() {
     }
 }
 
-/// A request for TLS is answered before anything behind it is read; TLS may also begin at once.
+/// An SSLRequest is answered before further input is read. Direct TLS also works.
 #[tokio::test]
 async fn what_comes_before_tls() {
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
@@ -60,7 +60,7 @@ async fn what_comes_before_tls() {
     let mut stream = TcpStream::connect(("127.0.0.1", plain.port(Kind::Pg15))).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     let mut answer = [0];
-    // GSSAPI, then TLS: both are declined by a proxy without a certificate, and the session goes on.
+    // A proxy without a certificate declines GSSAPI and then TLS, and the session continues.
     for request in [[0, 0, 0, 8, 4, 210, 22, 48], [0, 0, 0, 8, 4, 210, 22, 47]] {
         stream.write_all(&request).unwrap();
         stream.read_exact(&mut answer).unwrap();
@@ -74,12 +74,12 @@ async fn what_comes_before_tls() {
         Proxy::start_with(Profile::Debug, Some(&coordinator.grpc()), &[&server], &with_tls(&server)).unwrap();
     let mut stream = TcpStream::connect(("127.0.0.1", proxy.port(Kind::Pg15))).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    // A startup packet sent in one piece with the request for TLS, in the clear, must not become part of the session.
+    // A plaintext startup packet sent together with the SSLRequest must not become part of the session.
     stream.write_all(b"\0\0\0\x08\x04\xd2\x16\x2f\0\0\0\x1b\0\x03\0\0user\0app\0database\0shop\0\0").unwrap();
     stream.read_exact(&mut answer).unwrap();
     assert_eq!(&answer, b"S");
     let mut rest = Vec::new();
-    // An alert, or nothing; in any case the end.
+    // The connection closes, with or without an alert.
     let _ = stream.read_to_end(&mut rest);
     assert!(rest.first().is_none_or(|first| *first == 21), "{rest:?}");
 }

@@ -49,7 +49,7 @@ async fn triggers() {
     .await;
 }
 
-/// What is deferred comes at the COMMIT, whatever was taken back before it.
+/// Deferred triggers fire at COMMIT, whatever was rolled back to a savepoint before.
 #[tokio::test]
 async fn deferred_triggers_behind_a_savepoint() {
     let tables = "CREATE TABLE log (id serial PRIMARY KEY, what text);
@@ -67,14 +67,14 @@ async fn deferred_triggers_behind_a_savepoint() {
     ];
     let local = [Mode::Local, Mode::PreparedLocal];
     check_modes("deferred_behind_savepoint", tables, &statements, &local).await;
-    // Which Django says before it commits.
+    // Django runs this before it commits.
     let reported = [&statements[..], &["SET CONSTRAINTS ALL IMMEDIATE"]].concat();
     check_modes("deferred_until_told", tables, &reported, &local).await;
     let text = ["INSERT INTO fires VALUES (2, 2); RESET ALL"];
     check_modes("deferred_behind_reset", tables, &text, &[Mode::Autocommit]).await;
 }
 
-/// A write that tells of no row may have written by its triggers.
+/// A write that returns no row may still have written through its triggers.
 #[tokio::test]
 async fn triggers_that_write_in_the_place_of_a_statement() {
     let tables =
@@ -85,7 +85,7 @@ async fn triggers_that_write_in_the_place_of_a_statement() {
     check("soft_delete", tables, &["DELETE FROM t WHERE id = 1"]).await;
 }
 
-/// Foreign keys are not checked by the server while triggers keep still.
+/// The server does not check foreign keys while triggers are disabled.
 #[tokio::test]
 async fn references_to_rows_restored_quietly_or_not() {
     for (kind, quietly) in Kind::postgres_versions().flat_map(|kind| [(kind, true), (kind, false)]) {
@@ -96,7 +96,7 @@ async fn references_to_rows_restored_quietly_or_not() {
         let trigger =
             "CREATE TRIGGER a BEFORE INSERT OR UPDATE ON fires FOR EACH ROW EXECUTE FUNCTION nothing()";
         let tables = &if quietly { format!("{tables}; {trigger}") } else { tables.to_owned() };
-        for (write, stranger, mend, why) in [
+        for (write, outsider, fix, why) in [
             (
                 "UPDATE fires SET k = 'b' WHERE id = 1",
                 "DELETE FROM kind WHERE k = 'a'",
@@ -115,11 +115,11 @@ async fn references_to_rows_restored_quietly_or_not() {
             let (mut raw, mut other) = (schema.raw(true).await.unwrap(), schema.raw(false).await.unwrap());
             let xid = raw.one("SELECT atone_begin()").await.unwrap();
             assert_eq!(error_of(&mut raw, write).await, Default::default(), "{kind:?}: {write}");
-            assert_eq!(error_of(&mut other, stranger).await, Default::default(), "{kind:?}: {stranger}");
+            assert_eq!(error_of(&mut other, outsider).await, Default::default(), "{kind:?}: {outsider}");
             assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "blocked", "{kind:?}: {write}");
             let shown = schema.fixture.api().transaction(&xid).unwrap().1.to_string();
             assert!(shown.contains(why), "{kind:?}: {write}: {shown}");
-            assert_eq!(error_of(&mut other, mend).await, Default::default(), "{kind:?}: {mend}");
+            assert_eq!(error_of(&mut other, fix).await, Default::default(), "{kind:?}: {fix}");
             schema.fixture.api().rollback(&xid).unwrap();
             assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back");
             assert_eq!(schema.dump().await, before, "{kind:?}: {write}");

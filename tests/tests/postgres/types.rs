@@ -63,7 +63,7 @@ async fn arrays() {
         "UPDATE su SET dept_ids = dept_ids || 5, tags[1] = 'new'",
         "UPDATE su SET m[1][1] = 9 WHERE id = 2",
         "INSERT INTO su VALUES (7, ARRAY[1,2], ARRAY['x'], ARRAY[[1]])",
-        // Of which one has an array that held a NULL.
+        // One of them has an array that held a NULL.
         "DELETE FROM su WHERE id IN (1, 2, 3)",
     ];
     check("su", SU, &statements).await;
@@ -95,10 +95,10 @@ async fn long_values() {
     check_modes("long_same", tables, &["UPDATE long SET j = '{}'"], &[Mode::Local]).await;
 }
 
-/// A value that the server sends in binary but does not take back so.
+/// A value that the server sends in binary but does not accept in binary.
 #[tokio::test]
 async fn types_without_a_binary_form() {
-    // The server sends an empty tsquery in binary, but does not take it back.
+    // An empty tsquery is such a value.
     let tables = "CREATE TABLE acl (id int PRIMARY KEY, a aclitem, v int); INSERT INTO acl VALUES (1, 'app=r/app', 1);
         CREATE TABLE ask (id int PRIMARY KEY, q tsquery, v int); INSERT INTO ask VALUES (1, '', 1), (2, 'a & !b:*', 1)";
     for kind in Kind::postgres_versions() {
@@ -120,7 +120,7 @@ async fn types_without_a_binary_form() {
     }
 }
 
-/// The client's settings change how values are written; what is recorded must not follow them.
+/// Client settings change the text form of values, but must not affect the undo record.
 #[tokio::test]
 async fn settings_do_not_change_what_is_recorded() {
     for kind in Kind::postgres_versions() {

@@ -1,5 +1,5 @@
-//! Statements that do not tell which rows they change, and rows that change behind statements: the server's counts say in
-//! which tables, and there they are found.
+//! Statements that do not return their changed rows, and indirect changes. The server's counters identify the
+//! tables, which are then scanned.
 
 use crate::case::{Mode, TABLE, check, check_modes, error_of, schema};
 use atone_tests::{postgres::message, servers::Kind};
@@ -78,7 +78,7 @@ async fn keys_that_are_assigned() {
         ],
     )
     .await;
-    // What points at a row by another key stays with it.
+    // Rows that reference it by another key stay attached.
     check(
         "pointed",
         "CREATE TABLE p (id int PRIMARY KEY, u int UNIQUE NOT NULL); INSERT INTO p VALUES (1, 1), (2, 2), (3, 3);
@@ -207,9 +207,9 @@ async fn functions_and_procedures() {
     .await;
 }
 
-/// No order of single rows restores them under foreign keys that are checked at once.
+/// No row-by-row order restores them under immediate foreign keys.
 #[tokio::test]
-async fn rows_that_point_at_each_other_in_a_circle() {
+async fn rows_with_cyclic_references() {
     check(
         "circle",
         "CREATE TABLE r (v int PRIMARY KEY, p int REFERENCES r ON DELETE SET NULL); INSERT INTO r VALUES (1, NULL), (2, 1);
@@ -242,9 +242,9 @@ async fn savepoints_around_them() {
     .await;
 }
 
-/// A table is searched and nothing in it has changed, all in all.
+/// The scanned table has no net change.
 #[tokio::test]
-async fn changes_that_come_to_nothing() {
+async fn changes_that_cancel_out() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "nothing", TABLE).await;
         let before = schema.dump().await;
@@ -270,7 +270,7 @@ async fn changes_that_come_to_nothing() {
     }
 }
 
-/// From 18 on the server tells what a row was: its key may be assigned at any isolation level.
+/// From 18 on, RETURNING gives the old row, so a key can be updated at any isolation level.
 #[tokio::test]
 async fn keys_assigned_at_any_isolation_level() {
     for kind in Kind::postgres_versions() {
@@ -307,7 +307,8 @@ async fn keys_assigned_at_any_isolation_level() {
     }
 }
 
-/// What stays refused: it could commit by itself, or cannot be told from what others did.
+/// These stay refused: they could commit by themselves, or their changes cannot be told apart from other
+/// sessions'.
 #[tokio::test]
 async fn what_stays_refused() {
     for kind in Kind::postgres_versions() {
@@ -325,11 +326,11 @@ async fn what_stays_refused() {
         let (state, message) = error_of(&mut raw, "WITH x AS (INSERT INTO nokey VALUES (1)) SELECT 1").await;
         assert_eq!(state, "0A000", "{kind:?}: {message}");
         assert!(message.contains("nokey") && message.contains("primary key"), "{kind:?}: {message}");
-        // Neither can what a read has written.
+        // The same applies to the writes of a read.
         raw.query("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
         assert_eq!(error_of(&mut raw, "SELECT sly()").await.0, "");
         assert_eq!(error_of(&mut raw, "COMMIT").await.0, "0A000", "{kind:?}");
-        // What only the counts tell of is written all the same.
+        // Writes that only the counters show are still detected.
         raw.query("BEGIN; WITH x AS (UPDATE t SET v = 1) SELECT 1").await.unwrap();
         for ours in ["SELECT atone_leave()", "SELECT atone_commit()"] {
             let (state, message) = error_of(&mut raw, ours).await;
@@ -341,7 +342,7 @@ async fn what_stays_refused() {
             .unwrap();
         }
         raw.query("ROLLBACK").await.unwrap();
-        // A statement of the protocol, executed in SQL, may be anything.
+        // EXECUTE of a protocol-level prepared statement may do anything.
         let prepare = [message::parse("ends", "COMMIT", &[]), message::message(b'S', b"")].concat();
         raw.send(&prepare).await.unwrap();
         raw.until(b'Z').await.unwrap();
@@ -354,7 +355,7 @@ async fn what_stays_refused() {
     }
 }
 
-/// The server sends rows in the client's encoding; those of the record are in UTF-8.
+/// The server sends rows in the client's encoding, but the undo record is in UTF-8.
 #[tokio::test]
 async fn another_encoding_of_the_client() {
     for kind in Kind::postgres_versions() {

@@ -1,5 +1,5 @@
-//! Names that the proxy has lost sight of: what was prepared under them in a text too large to look at, or in SQL, is not
-//! what it knew, and what it writes is captured or refused.
+//! A statement name can be reused by SQL PREPARE or by a Parse too large to inspect. The proxy must not use
+//! the old statement: the new one is captured or refused.
 
 use crate::case::{TABLE, error_in, schema};
 use atone_tests::postgres::{Raw, message};
@@ -25,7 +25,7 @@ async fn synced(raw: &mut Raw, messages: &[Vec<u8>]) -> Vec<message::Message> {
     raw.until(b'Z').await.unwrap()
 }
 
-/// What is known under the name `s` first, and what then prepares a write under it.
+/// The statement first prepared as `s`, and the commands that then prepare a write under that name.
 fn ways() -> Vec<(&'static str, Vec<Vec<u8>>, bool)> {
     let close = || message::name(b'C', b'S', "s");
     vec![
@@ -58,11 +58,11 @@ fn ways() -> Vec<(&'static str, Vec<Vec<u8>>, bool)> {
 }
 
 #[tokio::test]
-async fn no_older_text_is_taken_for_what_a_name_means_now() {
+async fn a_reused_name_never_means_the_old_statement() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "unseen_names", TABLE).await;
         let before = schema.dump().await;
-        // Reads, what only the session notices, another write, and one of Atone's own.
+        // Reads, session-only statements, another write, and an Atone function.
         for known in ["SELECT 1", "SET work_mem = '1MB'", "DELETE FROM c", "SELECT atone_xid()"] {
             for (how, messages, inside) in ways() {
                 let place = format!("{kind:?}: {known}, then {how}");
@@ -100,8 +100,8 @@ async fn no_older_text_is_taken_for_what_a_name_means_now() {
     }
 }
 
-/// A name means what it did where a second Parse under it failed, as those of PHP's persistent connections do behind a change of
-/// the application; and what it means now where the first was closed.
+/// A name keeps its meaning if a second Parse fails, as with PHP's persistent connections after a deployment.
+/// It takes the new meaning if the first statement was closed.
 #[tokio::test]
 async fn a_name_that_was_prepared_twice() {
     for kind in Kind::postgres_versions() {
@@ -152,7 +152,7 @@ async fn a_large_unnamed_statement() {
         let (state, sentence) = error_in(&synced(&mut raw, &run).await);
         assert!(["", "0A000"].contains(&state.as_str()), "{kind:?}: {state} {sentence}");
         assert_eq!(schema.dump().await == before, !state.is_empty(), "{kind:?}: {state} {sentence}");
-        // Inside all of it is looked at, however large.
+        // In a global transaction, statements of any size are inspected.
         let all = [vec![parse("", &padded(WRITE))], run.to_vec()].concat();
         assert_eq!(error_in(&synced(&mut raw, &all).await), Default::default(), "{kind:?}");
         assert_ne!(schema.dump().await, before, "{kind:?}");

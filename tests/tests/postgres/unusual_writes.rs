@@ -1,4 +1,4 @@
-//! Writers outside global transactions by whom it is easily overlooked that they meet a lock, or that there must be one.
+//! Writes outside global transactions whose lock conflicts are easy to miss.
 
 use crate::case::{error_in, error_of, schema};
 use crate::local_writes::holding;
@@ -20,14 +20,14 @@ const TABLES: &str = "CREATE TABLE users (id int PRIMARY KEY, email text, delete
     CREATE TABLE orders (id int PRIMARY KEY, u int REFERENCES users); INSERT INTO orders VALUES (1, 1);
     CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0)";
 
-/// What a global transaction has done; who must wait for it; who need not.
+/// The global transaction's write, statements that must wait, and statements that must not.
 const CASES: &[(&str, &[&str], &[&str])] = &[
     (
         "DELETE FROM users WHERE id = 2",
         &["INSERT INTO users VALUES (3, 'bob', NULL)", "UPDATE users SET email = 'bob' WHERE id = 1"],
         &["INSERT INTO users VALUES (3, 'bob', now())", "INSERT INTO users VALUES (4, 'eve', NULL)"],
     ),
-    // Values that follow from others are unique as well.
+    // Generated columns can be unique too.
     (
         "DELETE FROM members WHERE id = 1",
         &["INSERT INTO members VALUES (3, 'Ada', 7)", "UPDATE members SET email = 'Ada'"],
@@ -38,7 +38,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
         &["INSERT INTO members VALUES (3, 'Ada', 0)"],
         &["INSERT INTO members VALUES (3, 'ada', 0)"],
     ),
-    // So are those of expressions, and a partial index holds some rows only.
+    // So can expressions, and a partial index covers only some rows.
     (
         "DELETE FROM accounts WHERE id = 1",
         &[
@@ -61,7 +61,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
         &["INSERT INTO accounts VALUES (9, 'ADA')", "UPDATE accounts SET main = true WHERE id = 2"],
         &["INSERT INTO accounts VALUES (9, 'x', 7, false)", "UPDATE accounts SET seen = 2 WHERE id = 2"],
     ),
-    // What is made in the same local transaction may refer to others.
+    // A table created in the same local transaction may reference others.
     (
         "INSERT INTO users VALUES (9, 'new', NULL)",
         &[
@@ -78,7 +78,7 @@ const CASES: &[(&str, &[&str], &[&str])] = &[
 ];
 
 #[tokio::test]
-async fn they_wait_as_all_others_do() {
+async fn unusual_writes_wait_for_locks() {
     for kind in Kind::postgres_versions() {
         for (held, waits, free) in CASES {
             let schema = schema(kind, "unusual_writes", TABLES).await;
@@ -103,7 +103,7 @@ async fn they_wait_as_all_others_do() {
     }
 }
 
-/// Not everybody who may write to a table may use what its indexes are made of.
+/// An account that can write a table may lack privileges on what its indexes use.
 #[tokio::test]
 async fn an_index_may_use_what_its_writers_may_not() {
     let tables = "CREATE TABLE names (id int PRIMARY KEY, name text); INSERT INTO names VALUES (1, 'Ada'), (2, 'bob');
@@ -121,14 +121,15 @@ async fn an_index_may_use_what_its_writers_may_not() {
             assert_eq!(error_of(&mut writer, free).await, Default::default(), "{kind:?}");
             assert_eq!(holder.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");
         }
-        // Its table is locked as a whole by the session itself, so that the server cannot write the index out for us.
+        // The session has locked the whole table, so the server cannot return the index definition to the
+        // proxy.
         let all = "BEGIN; LOCK TABLE names; UPDATE names SET name = 'Eve' WHERE id = 2; COMMIT";
         assert_eq!(error_of(&mut writer, all).await, Default::default(), "{kind:?}");
         error_of(&mut schema.raw(false).await.unwrap(), "DROP SCHEMA apart CASCADE").await;
     }
 }
 
-/// PREPARE and the protocol's Parse make the same thing.
+/// PREPARE and Parse create the same kind of statement.
 #[tokio::test]
 async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
     for kind in Kind::postgres_versions() {
@@ -145,7 +146,7 @@ async fn what_was_prepared_in_sql_is_guarded_when_the_protocol_executes_it() {
     }
 }
 
-/// What a name presumably means is confirmed in the write's message. Where an error comes first it is not.
+/// A cached name is confirmed in the same message as the write, unless an error comes first.
 #[tokio::test]
 async fn an_error_confirms_nothing() {
     for kind in Kind::postgres_versions() {
@@ -160,7 +161,7 @@ async fn an_error_confirms_nothing() {
         ] {
             assert_eq!(error_of(&mut direct, sql).await, Default::default(), "{kind:?}: {sql}");
         }
-        // For so long the proxy remembers tables.
+        // The lifetime of the proxy's table cache.
         tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
         let mut holder = holding(&schema, "UPDATE former SET v = 5 WHERE id = 1").await;
         let mut writer = schema.raw(true).await.unwrap();

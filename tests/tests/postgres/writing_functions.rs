@@ -2,7 +2,7 @@
 
 use crate::case::{Mode, TABLE, check, check_modes};
 
-/// A read of one's own functions is a write if they write.
+/// A read that calls a user-defined function is a write if the function writes.
 #[tokio::test]
 async fn reads_that_call_functions() {
     let tables = format!(

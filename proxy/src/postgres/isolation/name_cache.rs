@@ -24,7 +24,7 @@ use std::{
 };
 
 const CAPACITY: usize = 20_000;
-const SAVEPOINT: &str = "\"atone presumed\"";
+const SAVEPOINT: &str = "\"atone cached names\"";
 /// The most settings that a name context tracks.
 const MAX_SETTINGS: usize = 32;
 /// After a misprediction, a session does this many real lookups.

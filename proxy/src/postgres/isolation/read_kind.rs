@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gives_rows_is_checked_and_writes_are_not() {
+    fn reads_are_checked_and_writes_are_not() {
         for text in [
             "SELECT 1",
             "-- x\n(SELECT v FROM t)",

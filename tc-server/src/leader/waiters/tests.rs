@@ -130,7 +130,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_second_request_of_the_new_holder_goes_along() {
+fn a_second_request_of_the_new_holder_is_granted_too() {
     let mut fixture = Fixture::default();
     for (x, keys) in [(1, &[0][..]), (2, &[1]), (0, &[0]), (1, &[0, 1]), (3, &[0, 1]), (0, &[0])] {
         fixture.ask(x, &keys.iter().map(|n| (*n, false)).collect::<Vec<_>>());

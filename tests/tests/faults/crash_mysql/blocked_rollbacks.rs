@@ -21,8 +21,8 @@ async fn blocked(schema: &Schema<'_>, kind: Kind) -> (String, String) {
     let mut app = schema.app(kind).await;
     let xid = sql::begin(&mut app).await.unwrap();
     app.query_drop("UPDATE t SET v = v + 1").await.unwrap();
-    let mut stranger = schema.direct(kind).await;
-    stranger.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
+    let mut outsider = schema.direct(kind).await;
+    outsider.query_drop("UPDATE t SET v = 99 WHERE id = 1").await.unwrap();
     assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
     let (_, body) = schema.fixture.api().transaction(&xid).unwrap();
     (xid, body["branches"][0]["branch"].as_str().unwrap().to_owned())
