@@ -239,7 +239,9 @@ async fn one_more(raw: &mut Raw, client: usize, round: usize) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn two_hundred_clients_on_one_row() {
+    let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "conflict_many", TABLE).await;
         let clients: Vec<_> = (0..200)

@@ -144,10 +144,13 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
                     if how == How::Prepared && sql.starts_with("COPY") {
                         continue;
                     }
-                    let mut raw = strict(&schema).await;
-                    readers.push((sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await })));
+                    readers.push((sql, how, strict(&schema).await));
                 }
             }
+            // Started only now, because no read waits longer than three seconds.
+            let start =
+                |(sql, how, mut raw)| (sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await }));
+            let readers: Vec<_> = readers.into_iter().map(start).collect();
             tokio::time::sleep(Duration::from_millis(300)).await;
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
