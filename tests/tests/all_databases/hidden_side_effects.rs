@@ -14,6 +14,14 @@ use atone_tests::wait;
 
 const LOCKED: &str = "is locked by global transaction";
 
+#[track_caller]
+fn assert_unsupported((code, message): &(String, String)) {
+    assert!(
+        ["1235", "0A000"].contains(&code.as_str()) && message.starts_with("atone: "),
+        "{code}: {message}"
+    );
+}
+
 /// `bump` updates the given row of `t`.
 const SIDE_EFFECTS: &str = "CREATE FUNCTION bump(int) RETURNS int LANGUAGE sql AS 'UPDATE t SET v = v + 1 WHERE id = $1 RETURNING 1';
     CREATE TABLE one (id int PRIMARY KEY, v int); INSERT INTO one VALUES (1, 1), (2, 1);
@@ -144,8 +152,7 @@ impl Place {
         }
         self.routines_that_lock(&mut holder).await;
         // The locked rows cannot be determined.
-        let (_, refused) = holder.query(read).await.unwrap_err();
-        assert!(refused.contains("locks rows"), "{refused}");
+        assert_unsupported(&holder.query(read).await.unwrap_err());
         assert_eq!(holder.query("SELECT atone_rollback()").await.unwrap(), [["rolled_back"]]);
         assert_eq!(app.query(read).await.unwrap(), [["10"]]);
         self.routines_give_what_is_free().await;
@@ -165,7 +172,7 @@ impl Place {
         app.query("CREATE TABLE o (id INT PRIMARY KEY, v INT)").await.unwrap();
         let copies = "INSERT INTO o VALUES (1, (SELECT v FROM t WHERE id = 1 FOR UPDATE))";
         assert!(app.query(copies).await.unwrap_err().1.contains(LOCKED));
-        assert!(holder.query(copies).await.unwrap_err().1.contains("locks rows"));
+        assert_unsupported(&holder.query(copies).await.unwrap_err());
         holder
             .query("UPDATE o SET v = 1 WHERE id = (SELECT id FROM (SELECT id FROM o LIMIT 1 FOR UPDATE) a)")
             .await
