@@ -237,7 +237,7 @@ async fn needs_server_conflicts_block_and_change_nothing() {
     assert_eq!(world.leftovers().await.matches("NORMAL").count(), 4);
     world.scratch.run("DROP TABLE c, p").await;
     let why = world.blocked(3).await;
-    assert!(why.contains("public.p is gone"), "{why}");
+    assert!(why.contains("public.p no longer exists"), "{why}");
 }
 
 #[tokio::test]
