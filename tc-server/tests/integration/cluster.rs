@@ -324,13 +324,14 @@ async fn a_late_node_gets_a_snapshot_and_then_takes_its_own() {
     let proxy = Proxy::new(&one.grpc.to_string(), &["orders"], "p1");
     let client = proxy.client.clone();
     let xid = begin(&client).await;
-    // Each entry is a large part of the one megabyte that is kept before a snapshot.
+    // The first 100 entries exceed the megabyte of log that is kept after a snapshot. Each is small enough for a
+    // debug build on a busy machine to replicate within the append timeout.
     let large = |n: u64| {
         let mut register = register(xid, branch(), &[n], std::time::Duration::ZERO);
-        register.keys[0].key.resize(400_000, 7);
+        register.keys[0].key.resize(25_000, 7);
         register
     };
-    for n in 0..10 {
+    for n in 0..100 {
         client.register(large(n)).await.unwrap();
     }
     let log_is_short = || async {
@@ -346,7 +347,7 @@ async fn a_late_node_gets_a_snapshot_and_then_takes_its_own() {
     assert_eq!((code, &page["node"]), (200, &serde_json::json!(2)), "{page}");
     let snapshot = second.path().join("snapshot");
     let came = std::fs::metadata(&snapshot).expect("it came as a snapshot").len();
-    for n in 10..25 {
+    for n in 100..250 {
         client.register(large(n)).await.unwrap();
     }
     // A follower must purge its log too.
