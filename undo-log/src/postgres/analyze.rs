@@ -269,9 +269,10 @@ impl Tokens<'_> {
             "PREPARE" if self.is(1, "TRANSACTION") => unsupported("PREPARE TRANSACTION"),
             "PREPARE" => Class::Session,
             "NOTIFY" | "TRUNCATE" => unsupported(verb),
-            other => {
-                unsupported(format!("{}, which cannot be undone", other.chars().take(32).collect::<String>()))
-            }
+            other => unsupported(format!(
+                "{}, which cannot be undone,",
+                other.chars().take(32).collect::<String>()
+            )),
         }
     }
 
