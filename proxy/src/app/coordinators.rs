@@ -44,14 +44,15 @@ impl Coordinators {
             connection.client.reverify();
             return connection.clone();
         }
-        let (client, phase_two, errands, driver) = Client::new(self.options(tenant, announced(&backends)));
+        let (client, phase_two, deadlock_requests, driver) =
+            Client::new(self.options(tenant, announced(&backends)));
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         client.set_verifier(witness(now.clone()));
         tasks::spawn("coordinator connection", until(self.stop.clone(), driver));
         let runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
         tasks::spawn("phase two", until(self.stop.clone(), runner.run(phase_two)));
-        tasks::spawn("deadlock requests", until(self.stop.clone(), serve_requests(errands, known)));
+        tasks::spawn("deadlock requests", until(self.stop.clone(), serve_requests(deadlock_requests, known)));
         let connection = Arc::new(TenantConnection { client, served, watched });
         self.open.insert(tenant.to_owned(), connection.clone());
         connection

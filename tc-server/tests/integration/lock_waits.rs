@@ -327,12 +327,12 @@ async fn a_cycle_in_two_databases_interrupts_the_youngest() {
     };
     // All proxies of the database are asked.
     for proxy in [&mut one, &mut two] {
-        assert_eq!(proxy.errands.next().await, Some(whose("orders", 20)));
+        assert_eq!(proxy.deadlock_requests.next().await, Some(whose("orders", 20)));
     }
     two.client.report_binding(Bound { resource: "orders".to_owned(), session: 20, xid: Some(younger) });
     two.client.report_row_wait(stuck("accounts", 21, younger, 11));
     for proxy in [&mut one, &mut two] {
-        assert_eq!(proxy.errands.next().await, Some(whose("accounts", 11)));
+        assert_eq!(proxy.deadlock_requests.next().await, Some(whose("accounts", 11)));
     }
     one.client.report_binding(Bound { resource: "accounts".to_owned(), session: 11, xid: Some(elder) });
     let told = Interrupt {
@@ -341,10 +341,10 @@ async fn a_cycle_in_two_databases_interrupts_the_youngest() {
         chain: vec![21, 11],
         cycle: vec![younger.to_string(), elder.to_string()],
     };
-    assert_eq!(two.errands.next().await, Some(DeadlockRequest::Interrupt(told.clone())));
+    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(told.clone())));
     // The statement was not interrupted and is reported again, so the request is repeated.
     two.client.report_row_wait(stuck("accounts", 21, younger, 11));
-    assert_eq!(two.errands.next().await, Some(DeadlockRequest::Interrupt(told)));
+    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(told)));
     running.stop().await;
 }
 

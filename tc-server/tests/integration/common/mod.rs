@@ -56,7 +56,7 @@ pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Reg
 pub struct Proxy {
     pub client: Client,
     pub tasks: Tasks,
-    pub errands: DeadlockRequests,
+    pub deadlock_requests: DeadlockRequests,
     primary: String,
     connection: JoinHandle<()>,
 }
@@ -110,8 +110,14 @@ impl Proxy {
         let proxy = format!("proxy {}", NUMBER.fetch_add(1, Ordering::Relaxed));
         let coordinators = coordinators.to_vec();
         let options = ClientOptions { coordinators, proxy, resources, tls, tenant: tenant.to_owned() };
-        let (client, tasks, errands, connection) = Client::new(options);
-        Self { client, tasks, errands, primary: primary.to_owned(), connection: tokio::spawn(connection) }
+        let (client, tasks, deadlock_requests, connection) = Client::new(options);
+        Self {
+            client,
+            tasks,
+            deadlock_requests,
+            primary: primary.to_owned(),
+            connection: tokio::spawn(connection),
+        }
     }
 
     pub async fn task(&mut self) -> Task {
