@@ -8,7 +8,11 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
+
+/// One for each pool of the service account.
+const MIN_SERVICE_CONNECTIONS: usize = 3;
 
 /// `proxy.toml`.
 #[derive(Debug, Deserialize)]
@@ -48,6 +52,9 @@ pub struct Config {
     pub databases: Vec<Database>,
     /// TLS towards clients.
     pub tls: Option<Tls>,
+    /// The file that it was read from.
+    #[serde(skip)]
+    file: Option<PathBuf>,
 }
 
 /// A database server behind the proxy.
@@ -66,6 +73,15 @@ pub struct Database {
     pub local_writes: Option<LocalWrites>,
     /// Its sessions see only the global transactions of this tenant.
     pub tenant: Option<String>,
+    /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
+    #[serde(default)]
+    pub trusted_owners: Vec<String>,
+    /// The most connections that the service account keeps in its pools.
+    #[serde(default = "default_max_service_connections")]
+    pub max_service_connections: usize,
+    /// An idle service connection is closed after this many seconds.
+    #[serde(default = "default_service_idle_timeout")]
+    pub service_idle_timeout_s: u64,
 }
 
 /// How writes outside global transactions are handled.
@@ -112,6 +128,14 @@ fn default_max_rows() -> usize {
     100_000
 }
 
+fn default_max_service_connections() -> usize {
+    36
+}
+
+fn default_service_idle_timeout() -> u64 {
+    60
+}
+
 // Not derived, because the URL holds a password.
 impl std::fmt::Debug for Database {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -146,6 +170,12 @@ pub struct Account {
     pub user: String,
     /// Password.
     pub password: String,
+    /// PostgreSQL: roles whose tables' code may run with the rights of this account.
+    pub trusted_owners: Vec<String>,
+    /// The most pooled connections; at least [`MIN_SERVICE_CONNECTIONS`].
+    pub max_connections: usize,
+    /// An idle pooled connection is closed after this long.
+    pub idle_timeout: Duration,
 }
 
 /// Formats a parse error with its line and key. The `toml` crate would print the whole line, which may hold a
@@ -167,7 +197,17 @@ impl Config {
         let text = std::fs::read_to_string(path).map_err(|e| at(format!("cannot be read: {e}")))?;
         let config: Self = toml::from_str(&text).map_err(|e| at(without_values(&text, &e)))?;
         config.check().map_err(at)?;
-        Ok(config)
+        Ok(Self { file: Some(path.to_owned()), ..config })
+    }
+
+    /// Reads its file again.
+    pub fn reread(&self) -> Result<Self, String> {
+        Self::load(self.file.as_deref().ok_or("the proxy was started without a configuration file")?)
+    }
+
+    /// Where it came from, for messages.
+    pub fn source(&self) -> String {
+        self.file.as_ref().map_or_else(|| "command line".to_owned(), |file| file.display().to_string())
     }
 
     /// The client certificate for the coordinators. The embedded coordinator needs none.
@@ -222,6 +262,7 @@ impl Config {
                     database.listen
                 ));
             }
+            database.check()?;
             database.account()?;
             database.tenant(None)?;
         }
@@ -230,6 +271,23 @@ impl Config {
 }
 
 impl Database {
+    fn check(&self) -> Result<(), String> {
+        let wrong = |what: &str| Err(format!("database '{}': {what}", self.name));
+        if !self.trusted_owners.is_empty() && self.dialect() != Dialect::Postgres {
+            return wrong("trusted_owners applies only to PostgreSQL; remove it");
+        }
+        if self.trusted_owners.iter().any(|role| role.is_empty() || role.len() > 63 || role.contains('\0')) {
+            return wrong("trusted_owners: a role name has 1 to 63 bytes");
+        }
+        if !(MIN_SERVICE_CONNECTIONS..=10_000).contains(&self.max_service_connections) {
+            return wrong(&format!("max_service_connections: use {MIN_SERVICE_CONNECTIONS} to 10000"));
+        }
+        if !(1..=86_400).contains(&self.service_idle_timeout_s) {
+            return wrong("service_idle_timeout_s: use 1 to 86400");
+        }
+        Ok(())
+    }
+
     /// The dialect, from the URL's scheme.
     pub fn dialect(&self) -> Dialect {
         if self.url.starts_with("postgres") { Dialect::Postgres } else { Dialect::MySql }
@@ -282,6 +340,9 @@ impl Database {
             port: opts.tcp_port(),
             user: opts.user().ok_or_else(wrong)?.to_owned(),
             password: opts.pass().unwrap_or_default().to_owned(),
+            trusted_owners: Vec::new(),
+            max_connections: self.max_service_connections,
+            idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
         })
     }
 
@@ -301,7 +362,25 @@ impl Database {
         let database = config.get_dbname().ok_or_else(|| wrong("it names no database"))?.to_owned();
         let password = String::from_utf8_lossy(config.get_password().unwrap_or_default()).into_owned();
         let port = config.get_ports().first().copied().unwrap_or(5432);
-        Ok(Account { dialect: Dialect::Postgres, database, host: host.clone(), port, user, password })
+        Ok(Account {
+            dialect: Dialect::Postgres,
+            database,
+            host: host.clone(),
+            port,
+            user,
+            password,
+            trusted_owners: self.trusted_owners.clone(),
+            max_connections: self.max_service_connections,
+            idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
+        })
+    }
+}
+
+#[cfg(test)]
+impl Database {
+    /// A database with this name and URL, and defaults otherwise.
+    pub fn for_test(name: &str, url: &str) -> Self {
+        toml::from_str(&format!("name = '{name}'\nlisten = '127.0.0.1:0'\nurl = '{url}'")).unwrap()
     }
 }
 
@@ -327,6 +406,9 @@ mod tests {
             (&format!("{GOOD}{}", GOOD.replace("'a'", "'b'")), "taken by another"),
             (&format!("listn=1\n{GOOD}"), "listn"),
             (&format!("{GOOD}local_writes='maybe'\n"), "local_writes"),
+            (&format!("{GOOD}trusted_owners=['app']\n"), "only to PostgreSQL"),
+            (&format!("{GOOD}max_service_connections=2\n"), "max_service_connections: use 3"),
+            (&format!("{GOOD}service_idle_timeout_s=0\n"), "service_idle_timeout_s: use 1"),
             (&format!("lock_wait_timeout_ms=5000\n{GOOD}"), "lock_wait_timeout_ms"),
             (&format!("{GOOD}tenant='a b'\n"), "database 'a': tenant: invalid tenant name 'a b'"),
             (

@@ -29,17 +29,14 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     log::init(arguments.log, "info,openraft=warn");
     socket::raise_open_file_limit();
+    let config = atone_proxy::Config::load(&arguments.config);
     if arguments.check {
-        return if atone_proxy::doctor(&arguments.config).await {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        };
+        return if atone_proxy::doctor(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let result = match atone_proxy::Config::load(&arguments.config) {
+    let result = match config {
         Ok(config) => {
-            let file = arguments.config.display().to_string();
-            Box::pin(atone_proxy::run(config, &arguments.config)).await.map_err(|e| format!("{file}: {e}"))
+            let file = config.source();
+            Box::pin(atone_proxy::run(config)).await.map_err(|e| format!("{file}: {e}"))
         }
         Err(error) => Err(error),
     };

@@ -7,7 +7,7 @@ use super::{
     address, bind,
     coordinators::{Coordinators, TenantConnection, until},
     http::Status,
-    listener::{Frontend, Listener},
+    listener::Listeners,
     monitor::{watch, watch_catalog},
 };
 use crate::{
@@ -15,10 +15,7 @@ use crate::{
     config::{Account, Database},
     isolation::{deadlock::DeadlockMonitor, read_committed::UndoMarks},
     metrics::sessions::SessionCounter,
-    mysql,
-    net::password_key::PasswordKey,
     phase_two::{Backends, RollbackSignals},
-    postgres,
     resource::Resource,
     tasks,
 };
@@ -30,20 +27,12 @@ use std::{
     time::Duration,
 };
 use tokio::{net::TcpListener, sync::watch};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
 /// State shared by all databases. Only a restart changes it.
 pub struct SharedState {
-    /// TLS for MySQL clients and for PostgreSQL clients.
-    pub acceptors: (Option<TlsAcceptor>, Option<TlsAcceptor>),
-    /// TLS towards databases.
-    pub connector: TlsConnector,
+    pub listeners: Arc<Listeners>,
     pub rollback_signals: Arc<RollbackSignals>,
-    /// Decrypts the passwords of MySQL clients without TLS.
-    pub password_key: Arc<PasswordKey>,
-    /// Counts the sessions of the whole proxy.
-    pub metrics: Arc<SessionCounter>,
     pub max_rows: usize,
     pub lock_wait: Duration,
     /// How long the sessions of a removed database may take to finish.
@@ -281,24 +270,9 @@ impl Databases {
         let waits = monitor.clone().watch(backend.clone());
         tasks::spawn("deadlock monitor", until(stop.clone(), waits));
         connection.watch(monitor, backend.clone());
-        let ((mysql_tls, postgres_tls), connector) = (shared.acceptors.clone(), shared.connector.clone());
-        let frontend = match backend.mysql() {
-            Some(backend) => {
-                let key = shared.password_key.clone();
-                Frontend::MySql(Arc::new(mysql::Frontend::new(
-                    resource,
-                    backend.clone(),
-                    key,
-                    mysql_tls,
-                    connector,
-                )))
-            }
-            None => Frontend::Postgres(postgres::Frontend::new(resource, postgres_tls, connector)),
-        };
-        let listener_task =
-            Listener { frontend, all_sessions: shared.metrics.clone(), sessions: sessions.clone() };
+        let listener_task = shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone());
         let weak_listener = Arc::downgrade(&listener);
-        tasks::spawn("listener", listener_task.serve(listener, closing.clone()));
+        tasks::spawn("listener", listener_task.serve(listener));
         ServedDatabase { ready, listener: weak_listener, connection, sessions, closing, stop }
     }
 

@@ -1,14 +1,13 @@
 //! `atone-proxy --check`: runs the start-up checks against the real environment and reports what to fix. It
 //! changes nothing, and may run beside a proxy that uses the same file.
 
-use super::embedded;
+use super::{embedded, listener::Listeners};
 use crate::{
     backend::{Finding, examine},
     config::Config,
-    net::tls,
 };
 use atone_protocol::client::{Probed, probe};
-use std::{net::SocketAddr, path::Path, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -23,11 +22,11 @@ const PAGE_LIMIT: u64 = 1 << 20;
 const MAX_CLOCK_SKEW_S: u64 = 5;
 
 /// Prints one line per check. Returns true if none failed.
-pub async fn run(file: &Path) -> bool {
-    let found = match Config::load(file) {
+pub async fn run(config: Result<Config, String>) -> bool {
+    let found = match config {
         Ok(config) => {
-            let mut found = vec![Finding::Pass(format!("{}: the configuration is valid", file.display()))];
-            found.extend(files(&config));
+            let mut found = vec![Finding::Pass(format!("{}: the configuration is valid", config.source()))];
+            found.push(Listeners::examine(&config));
             found.extend(ports(&config).await);
             for database in &config.databases {
                 match database.account() {
@@ -49,17 +48,6 @@ pub async fn run(file: &Path) -> bool {
         }
     }
     failures == 0
-}
-
-fn files(config: &Config) -> Vec<Finding> {
-    let mut found = Vec::new();
-    if let Some(own) = &config.tls {
-        found.push(match tls::Own::load(&own.certificate, &own.key) {
-            Ok(_) => Finding::Pass("[tls]: clients are offered TLS".into()),
-            Err(error) => Finding::Fail(error),
-        });
-    }
-    found
 }
 
 /// Checks that each address is free, or used by the proxy that runs with this file.

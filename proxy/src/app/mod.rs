@@ -9,47 +9,34 @@ mod listener;
 mod monitor;
 mod signals;
 
-use crate::{
-    config::Config,
-    metrics::sessions::SessionCounter,
-    net::{password_key::PasswordKey, tls},
-    phase_two::RollbackSignals,
-    tasks,
-};
+use crate::{config::Config, metrics::sessions::SessionCounter, phase_two::RollbackSignals, tasks};
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;
+use listener::Listeners;
 use signals::{Request, Signals};
 use std::{
     collections::BTreeMap,
     io::{self, Write},
     net::SocketAddr,
-    path::Path,
     sync::Arc,
     time::Duration,
 };
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-/// Runs the proxy until a signal stops it. `file` is read again on SIGHUP.
-pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
+/// Runs the proxy until a signal stops it. Its file is read again on SIGHUP.
+pub async fn run(mut config: Config) -> Result<(), String> {
     let mut signals = Signals::new()?;
-    let own = config.tls.as_ref().map(|files| tls::Own::load(&files.certificate, &files.key)).transpose()?;
-    let own = own.map(Arc::new);
-    let acceptor = |protocols: &[&[u8]]| own.clone().map(|own| tls::acceptor(own, protocols)).transpose();
-    // PostgreSQL clients may start with a direct TLS handshake, which requires ALPN.
-    let acceptors = (acceptor(&[])?, acceptor(&[b"postgresql"])?);
-    let (certificate, connector) = (config.certificate()?, tls::connector().map_err(|e| e.to_string())?);
+    let certificate = config.certificate()?;
     let (accepting, stop) = (CancellationToken::new(), CancellationToken::new());
     let (metrics, rollback_signals) =
         (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
     let (status_view, page) = watch::channel(http::Status::default());
+    let listeners = Arc::new(Listeners::new(&config, metrics.clone())?);
     let mut served = Databases::new(SharedState {
-        acceptors,
-        connector,
+        listeners: listeners.clone(),
         rollback_signals: rollback_signals.clone(),
-        password_key: Arc::new(PasswordKey::default()),
-        metrics: metrics.clone(),
         max_rows: config.max_rows,
         lock_wait: Duration::from_millis(config.lock_wait_timeout_ms),
         drain: Duration::from_secs(config.drain_timeout_s),
@@ -81,7 +68,7 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
                 Request::Shutdown => break None,
                 // A new database may be slow to connect, and must not delay shutdown.
                 Request::Reload => tokio::select! {
-                    () = reload(file, &mut config, &mut served, &mut coordinators, own.as_deref()) => {}
+                    () = reload(&mut config, &mut served, &mut coordinators, &listeners) => {}
                     () = signals.end() => break None,
                 },
             },
@@ -114,23 +101,22 @@ pub async fn run(mut config: Config, file: &Path) -> Result<(), String> {
 
 /// Applies the databases in the file. An invalid file or an unusable database changes nothing.
 async fn reload(
-    file: &Path,
     config: &mut Config,
     served: &mut Databases,
     coordinators: &mut Coordinators,
-    own: Option<&tls::Own>,
+    listeners: &Listeners,
 ) {
-    let new = match Config::load(file) {
+    let new = match config.reread() {
         Ok(new) => new,
         Err(error) => return tracing::error!("reload failed, configuration unchanged: {error}"),
     };
-    if let Err(error) = own.map_or(Ok(()), tls::Own::renew) {
+    if let Err(error) = listeners.renew_certificate() {
         return tracing::error!("reload failed, configuration unchanged: [tls]: {error}");
     }
     match served.prepare_reload(&new.databases, coordinators).await {
         Ok(change) => served.change(change, coordinators),
         Err(error) => {
-            return tracing::error!("reload failed, configuration unchanged: {}: {error}", file.display());
+            return tracing::error!("reload failed, configuration unchanged: {}: {error}", config.source());
         }
     }
     let fixed = config.fixed(&new);
@@ -138,7 +124,7 @@ async fn reload(
         tracing::warn!(keys = fixed.join(", "), "these changed keys take effect only after a restart");
     }
     config.databases = new.databases;
-    tracing::info!("reloaded the databases from {}", file.display());
+    tracing::info!("reloaded the databases from {}", config.source());
 }
 
 /// Binds a socket. The error names the configuration key.

@@ -31,14 +31,7 @@ impl World {
     async fn new(name: &str, sql: &str) -> Self {
         let scratch = Scratch::new(name).await;
         scratch.run(sql).await;
-        let database = Database {
-            name: "shop".into(),
-            listen: ([127, 0, 0, 1], 0).into(),
-            url: String::new(),
-            password_file: None,
-            local_writes: None,
-            tenant: None,
-        };
+        let database = Database::for_test("shop", "");
         let backend = Backend::open(&database, scratch.account.clone()).await.unwrap();
         Self { scratch, backend }
     }

@@ -1,8 +1,8 @@
 //! The `doctor` checks for MySQL and MariaDB.
 
-use super::{BackendError, MySql, close_quietly, connected, privileges, schema, server};
+use super::{BackendError, Connector, MySql, close_quietly, privileges, schema, server};
 use crate::{backend::doctor::Finding, config::Account};
-use mysql_async::{Conn, prelude::Queryable};
+use mysql_async::prelude::Queryable;
 
 impl MySql {
     pub(in crate::backend) async fn examine(
@@ -10,7 +10,7 @@ impl MySql {
         account: &Account,
     ) -> Result<Vec<Finding>, BackendError> {
         let wrap = |source| BackendError::database(name, source);
-        let mut conn = connected(Conn::new(super::options(account)), name).await?;
+        let mut conn = Connector::new(name, account).connect().await?;
         let version: Option<String> = conn.query_first("SELECT VERSION()").await.map_err(wrap)?;
         let flushed: Option<u8> =
             conn.query_first("SELECT @@global.innodb_flush_log_at_trx_commit").await.map_err(wrap)?;

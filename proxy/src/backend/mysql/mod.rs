@@ -1,6 +1,7 @@
 //! The service account on MySQL and MariaDB.
 
 mod catalog;
+mod connect;
 mod coordinators;
 mod derived;
 mod doctor;
@@ -24,23 +25,12 @@ use crate::config::Account;
 use atone_protocol::Lineage;
 use atone_undo_log::mysql::analyze::Names;
 use catalog::Catalog;
-use mysql_async::{Conn, OptsBuilder, Pool, prelude::Queryable};
-use server::{Pools, ServerChanged};
+use connect::{Connector, close_quietly, connected};
+use mysql_async::{Conn, Pool, prelude::Queryable};
+use server::Pools;
 use std::{sync::Arc, time::Duration};
 pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
 
-/// Session settings of a service connection. Values are restored exactly (UTC, no strict mode, zero dates and
-/// zero keys kept), and row lock waits are short.
-const SETUP: [&str; 3] = [
-    // A reset reverts the connection to the server's character set.
-    "SET NAMES utf8mb4 COLLATE utf8mb4_general_ci",
-    "SET SESSION time_zone = '+00:00', sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', \
-     innodb_lock_wait_timeout = 3, foreign_key_checks = 1, unique_checks = 1, sql_safe_updates = 0, autocommit = 1",
-    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-];
-
-/// The idle time before TCP keepalive probes start.
-const DEAD_AFTER: Duration = Duration::from_secs(10);
 /// Timeout for reading the definitions of all routines, triggers and views.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,7 +39,7 @@ pub struct MySql {
     name: String,
     /// The service account's user.
     user: String,
-    options: OptsBuilder,
+    connector: Connector,
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
@@ -62,8 +52,8 @@ pub struct MySql {
 impl MySql {
     /// Connects, and creates or checks the schema `atone`.
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
-        let options = options(account);
-        let mut conn = connected(Conn::new(options.clone()), name).await?;
+        let connector = Connector::new(name, account);
+        let mut conn = connector.connect().await?;
         privileges::check(&mut conn, name).await?;
         let lineage = schema::prepare(&mut conn, name).await?;
         let wrap = |source| BackendError::database(name, source);
@@ -71,14 +61,14 @@ impl MySql {
         let mariadb = version.is_some_and(|v| v.contains("MariaDB"));
         let identity = server::identify(&mut conn, mariadb).await.map_err(wrap)?;
         close_quietly(conn).await;
-        let pools = Pools::new(&options, mariadb, &identity);
+        let pools = Pools::new(&connector.options(), mariadb, &identity);
         let (catalog, grants) = (Catalog::new(mariadb), grants::Grants::default());
         let primary = Primary::new(identity, pools);
         let (name, user) = (name.to_owned(), account.user.clone());
         Ok(Self {
             name,
             user,
-            options,
+            connector,
             mariadb,
             catalog,
             grants,
@@ -253,37 +243,5 @@ impl MySql {
                 tracing::debug!(resource = %self.name, %error, "cannot close the service connections");
             }
         }
-    }
-}
-
-fn options(account: &Account) -> OptsBuilder {
-    OptsBuilder::default()
-        .ip_or_hostname(account.host.clone())
-        .tcp_port(account.port)
-        .user(Some(account.user.clone()))
-        .pass(Some(account.password.clone()))
-        .prefer_socket(false)
-        .tcp_nodelay(true)
-        .tcp_keepalive(Some(DEAD_AFTER))
-        .setup(SETUP.to_vec())
-}
-
-/// Sends COM_QUIT, because the server logs aborted connections.
-async fn close_quietly(conn: Conn) {
-    let _ = tokio::time::timeout(CONNECT_TIMEOUT, conn.disconnect()).await;
-}
-
-/// Connects with a timeout.
-async fn connected(
-    connecting: impl Future<Output = Result<Conn, mysql_async::Error>>,
-    name: &str,
-) -> Result<Conn, BackendError> {
-    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(Ok(conn)) => Ok(conn),
-        Ok(Err(mysql_async::Error::Other(other))) if other.is::<ServerChanged>() => {
-            Err(BackendError::ServerChanged(name.to_owned()))
-        }
-        Ok(Err(source)) => Err(BackendError::database(name, source)),
-        Err(_) => Err(BackendError::Timeout(name.to_owned())),
     }
 }

@@ -1,8 +1,7 @@
 //! The identity of a MySQL or MariaDB server, and connection pools tied to it.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, MySql, Primary, Server, close_quietly, connected, privileges,
-    schema,
+    BackendError, CONNECT_TIMEOUT, Cause, MySql, Primary, Server, close_quietly, privileges, schema,
 };
 use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
@@ -90,7 +89,7 @@ impl Server for MySql {
     }
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
-        let mut conn = connected(Conn::new(self.options.clone()), &self.name).await?;
+        let mut conn = self.connector.connect().await?;
         // A dead host never replies.
         let seen = tokio::time::timeout(CONNECT_TIMEOUT, self.see(&mut conn, before)).await;
         let primary_info = seen.unwrap_or_else(|_| Err(BackendError::Timeout(self.name.clone())));
@@ -99,7 +98,7 @@ impl Server for MySql {
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.options, self.mariadb, primary)
+        Pools::new(&self.connector.options(), self.mariadb, primary)
     }
 
     async fn disconnect(pools: Pools) {

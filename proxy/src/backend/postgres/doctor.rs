@@ -1,6 +1,6 @@
 //! The `doctor` checks for PostgreSQL.
 
-use super::{BackendError, Postgres, pool, requirements, schema};
+use super::{BackendError, Connector, Postgres, requirements, schema};
 use crate::{backend::doctor::Finding, config::Account};
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
@@ -14,7 +14,7 @@ impl Postgres {
         account: &Account,
     ) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
-        let client = pool::connect(&super::config(account), name).await?;
+        let client = Connector::new(name, account).connect().await?;
         let row = client.query_typed_one(ABOUT, &[]).await.map_err(database)?;
         let version: String = row.try_get(0).map_err(database)?;
         let (flushed, tls): (bool, bool) =

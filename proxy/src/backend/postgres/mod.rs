@@ -1,6 +1,7 @@
 //! The service account on PostgreSQL.
 
 mod catalog;
+mod connect;
 mod coordinators;
 mod describe;
 mod doctor;
@@ -35,6 +36,7 @@ use crate::config::Account;
 use atone_protocol::Lineage;
 use atone_undo_log::table::Captured;
 use catalog::Catalog;
+use connect::Connector;
 use pool::{Pools, Session};
 use std::{
     sync::{Arc, RwLock},
@@ -45,7 +47,7 @@ use tokio_postgres::{Client, types::Type};
 /// One database of a PostgreSQL server.
 pub struct Postgres {
     name: String,
-    config: tokio_postgres::Config,
+    connector: Connector,
     catalog: Catalog,
     side_effects: RwLock<side_effects::Snapshot>,
     primary: Primary<Pools>,
@@ -54,22 +56,20 @@ pub struct Postgres {
 
 /// The embedded coordinator's advisory lock: `atone` in ASCII.
 const CLAIM: i64 = 0x61_746f_6e65;
-/// The time until a dead connection is detected.
-const DEAD_AFTER: Duration = Duration::from_secs(10);
 
 impl Postgres {
     /// Connects, and creates or checks the schema `atone`.
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
-        let config = config(account);
-        let client = pool::connect(&config, name).await?;
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
         requirements::check(&client, name).await?;
         let lineage = schema::prepare(&client, name).await?;
         let identity =
             server::identify(&client).await.map_err(|error| BackendError::database(name, error))?;
-        let pools = Pools::new(name, &config, &identity);
+        let pools = Pools::new(name, &connector, &identity);
         let primary = Primary::new(identity, pools);
         let (catalog, side_effects) = (Catalog::new(), RwLock::default());
-        let opened = Self { name: name.to_owned(), config, catalog, side_effects, primary, lineage };
+        let opened = Self { name: name.to_owned(), connector, catalog, side_effects, primary, lineage };
         opened.refresh_side_effects().await?;
         Ok(opened)
     }
@@ -86,7 +86,7 @@ impl Postgres {
     /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Client>, BackendError> {
-        let client = pool::connect(&self.config, &self.name).await?;
+        let client = self.connector.connect().await?;
         let forgets = format!("SET idle_session_timeout = '{}s'", IDLE_TIMEOUT.as_secs());
         client.batch_execute(&forgets).await.map_err(|error| BackendError::database(&self.name, error))?;
         let until = tokio::time::Instant::now() + wait;
@@ -187,20 +187,4 @@ impl Postgres {
     pub(super) async fn close(&self) {
         Self::disconnect(self.primary.connections()).await;
     }
-}
-
-fn config(account: &Account) -> tokio_postgres::Config {
-    let mut config = tokio_postgres::Config::new();
-    config
-        .host(&account.host)
-        .port(account.port)
-        .user(&account.user)
-        .password(&account.password)
-        .dbname(&account.database)
-        .application_name("atone-proxy")
-        .connect_timeout(CONNECT_TIMEOUT)
-        .keepalives_idle(DEAD_AFTER)
-        .tcp_user_timeout(DEAD_AFTER)
-        .ssl_mode(tokio_postgres::config::SslMode::Disable);
-    config
 }

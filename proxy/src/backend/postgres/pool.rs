@@ -3,29 +3,21 @@
 //! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
 //! server rolls back.
 
-use super::{BackendError, CONNECT_TIMEOUT, folding::FoldCache, index_values::IndexValueCache, server};
+use super::{
+    BackendError, CONNECT_TIMEOUT, Connector, folding::FoldCache, index_values::IndexValueCache, server,
+};
 use std::{
     ops::Deref,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::{
-    Client, Config, NoTls, Row, Statement,
+    Client, Row, Statement,
     types::{ToSql, Type},
 };
 
 /// Maximum connections per database and pool.
 const POOL_LIMIT: usize = 12;
-
-/// Session settings of a service connection: unambiguous names and values, short lock waits and durable
-/// commits.
-const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
-    SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
-    SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
-    SET default_transaction_deferrable = off; SET lock_timeout = '3s'; SET statement_timeout = '60s'; \
-    SET idle_in_transaction_session_timeout = '15s'; \
-    SET row_security = off; SET jit = off; SET plan_cache_mode = force_generic_plan; \
-    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// The connections to one server.
 #[derive(Clone)]
@@ -43,7 +35,7 @@ pub struct Pool(Arc<Inner>);
 
 struct Inner {
     name: String,
-    config: Config,
+    connector: Connector,
     /// Each new connection checks its server's identity against this.
     primary: Arc<str>,
     free: Mutex<Vec<Arc<Connection>>>,
@@ -82,41 +74,20 @@ pub(super) struct Session {
 pub(super) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Pools {
-    pub fn new(name: &str, config: &Config, primary: &Arc<str>) -> Self {
+    pub fn new(name: &str, connector: &Connector, primary: &Arc<str>) -> Self {
         let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
         let pool = || {
             Pool(Arc::new(Inner {
                 fold_cache: fold_cache.clone(),
                 answers: answers.clone(),
                 name: name.to_owned(),
-                config: config.clone(),
+                connector: connector.clone(),
                 primary: primary.clone(),
                 free: Mutex::default(),
                 places: Arc::new(Semaphore::new(POOL_LIMIT)),
             }))
         };
         Self { transactions: pool(), queries: pool(), holds: pool() }
-    }
-}
-
-/// A new connection, set up. Its driver is a task that ends when the client is dropped.
-pub(super) async fn connect(config: &Config, name: &str) -> Result<Client, BackendError> {
-    let connecting = async {
-        let (client, driver) = config.connect(NoTls).await?;
-        let resource = name.to_owned();
-        crate::tasks::spawn("connection to PostgreSQL", async move {
-            if let Err(error) = driver.await {
-                tracing::debug!(resource, %error, "service connection lost");
-            }
-        });
-        client.batch_execute(SETUP).await?;
-        Ok(client)
-    };
-    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-        Ok(connected) => {
-            connected.map_err(|error: tokio_postgres::Error| BackendError::database(name, error))
-        }
-        Err(_) => Err(BackendError::Timeout(name.to_owned())),
     }
 }
 
@@ -140,7 +111,7 @@ impl Pool {
                 return Ok(session(client));
             }
         }
-        let client = connect(&self.0.config, &self.0.name).await?;
+        let client = self.0.connector.connect().await?;
         let here = server::identify(&client).await;
         if here.map_err(|error| BackendError::database(&self.0.name, error))? != self.0.primary {
             return Err(BackendError::ServerChanged(self.0.name.clone()));

@@ -1,6 +1,6 @@
 //! The identity of a PostgreSQL server.
 
-use super::{BackendError, Cause, Pools, Postgres, Primary, Server, pool, requirements, schema};
+use super::{BackendError, Cause, Pools, Postgres, Primary, Server, requirements, schema};
 use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl Server for Postgres {
     }
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
-        let client = pool::connect(&self.config, &self.name).await?;
+        let client = self.connector.connect().await?;
         let primary = match identify(&client).await {
             Ok(primary) => primary,
             Err(error) => match error.as_db_error() {
@@ -69,7 +69,7 @@ impl Server for Postgres {
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.name, &self.config, primary)
+        Pools::new(&self.name, &self.connector, primary)
     }
 
     async fn disconnect(pools: Pools) {

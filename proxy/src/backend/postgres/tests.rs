@@ -4,7 +4,7 @@
 use super::Postgres;
 use crate::{
     backend::{BackendError, Entry},
-    config::{Account, Dialect},
+    config::{Account, Database},
 };
 use std::sync::Arc;
 use tokio_postgres::{Client, Config, NoTls, config::Host};
@@ -35,14 +35,9 @@ impl Scratch {
             .unwrap();
         config.dbname(&database);
         let [Host::Tcp(host)] = config.get_hosts() else { panic!("a host name") };
-        let account = Account {
-            dialect: Dialect::Postgres,
-            database,
-            host: host.clone(),
-            port: config.get_ports().first().copied().unwrap_or(5432),
-            user,
-            password: "atone".into(),
-        };
+        let port = config.get_ports().first().copied().unwrap_or(5432);
+        let url = format!("postgres://{user}:atone@{host}:{port}/{database}");
+        let account = Database::for_test(name, &url).account().unwrap();
         Self { client: client(&config).await, account }
     }
 
