@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-/// One for each pool of the service account.
-const MIN_SERVICE_CONNECTIONS: usize = 3;
+/// The service account has three pools, and a rollback uses more than one.
+const MIN_SERVICE_CONNECTIONS: usize = 8;
 
 /// `proxy.toml`.
 #[derive(Debug, Deserialize)]
@@ -76,6 +76,9 @@ pub struct Database {
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
     #[serde(default)]
     pub trusted_owners: Vec<String>,
+    /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
+    #[serde(default)]
+    pub allow_publication: bool,
     /// The most connections that the service account keeps in its pools.
     #[serde(default = "default_max_service_connections")]
     pub max_service_connections: usize,
@@ -172,6 +175,8 @@ pub struct Account {
     pub password: String,
     /// PostgreSQL: roles whose tables' code may run with the rights of this account.
     pub trusted_owners: Vec<String>,
+    /// PostgreSQL: the schema `atone` may be created although it would be published.
+    pub allow_publication: bool,
     /// The most pooled connections; at least [`MIN_SERVICE_CONNECTIONS`].
     pub max_connections: usize,
     /// An idle pooled connection is closed after this long.
@@ -276,6 +281,9 @@ impl Database {
         if !self.trusted_owners.is_empty() && self.dialect() != Dialect::Postgres {
             return wrong("trusted_owners applies only to PostgreSQL; remove it");
         }
+        if self.allow_publication && self.dialect() != Dialect::Postgres {
+            return wrong("allow_publication applies only to PostgreSQL; remove it");
+        }
         if self.trusted_owners.iter().any(|role| role.is_empty() || role.len() > 63 || role.contains('\0')) {
             return wrong("trusted_owners: a role name has 1 to 63 bytes");
         }
@@ -341,6 +349,7 @@ impl Database {
             user: opts.user().ok_or_else(wrong)?.to_owned(),
             password: opts.pass().unwrap_or_default().to_owned(),
             trusted_owners: Vec::new(),
+            allow_publication: self.allow_publication,
             max_connections: self.max_service_connections,
             idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
         })
@@ -370,6 +379,7 @@ impl Database {
             user,
             password,
             trusted_owners: self.trusted_owners.clone(),
+            allow_publication: self.allow_publication,
             max_connections: self.max_service_connections,
             idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
         })
@@ -407,7 +417,7 @@ mod tests {
             (&format!("listn=1\n{GOOD}"), "listn"),
             (&format!("{GOOD}local_writes='maybe'\n"), "local_writes"),
             (&format!("{GOOD}trusted_owners=['app']\n"), "only to PostgreSQL"),
-            (&format!("{GOOD}max_service_connections=2\n"), "max_service_connections: use 3"),
+            (&format!("{GOOD}max_service_connections=2\n"), "max_service_connections: use 8"),
             (&format!("{GOOD}service_idle_timeout_s=0\n"), "service_idle_timeout_s: use 1"),
             (&format!("lock_wait_timeout_ms=5000\n{GOOD}"), "lock_wait_timeout_ms"),
             (&format!("{GOOD}tenant='a b'\n"), "database 'a': tenant: invalid tenant name 'a b'"),

@@ -59,7 +59,7 @@ impl Listeners {
         resource: Arc<Resource>,
         sessions: Arc<SessionCounter>,
         stop: CancellationToken,
-    ) -> Listener {
+    ) -> Arc<Listener> {
         let ((mysql_tls, postgres_tls), connector) = (self.acceptors.clone(), self.connector.clone());
         let frontend = match resource.backend.mysql().cloned() {
             Some(backend) => {
@@ -68,7 +68,7 @@ impl Listeners {
             }
             None => Frontend::Postgres(postgres::Frontend::new(resource, postgres_tls, connector)),
         };
-        Listener { frontend, all_sessions: self.all_sessions.clone(), sessions, stop }
+        Arc::new(Listener { frontend, all_sessions: self.all_sessions.clone(), sessions, stop })
     }
 }
 
@@ -90,9 +90,8 @@ pub struct Listener {
 
 impl Listener {
     /// Accepts clients until it is stopped.
-    pub async fn serve(self, socket: Arc<TcpListener>) {
+    pub async fn serve(self: Arc<Self>, socket: Arc<TcpListener>) {
         let stop = self.stop.clone();
-        let this = Arc::new(self);
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
@@ -100,7 +99,7 @@ impl Listener {
             };
             match accepted {
                 Ok((client, _)) => {
-                    let (this, stop) = (this.clone(), stop.clone());
+                    let (this, stop) = (self.clone(), stop.clone());
                     tasks::spawn("session", async move { Box::pin(this.session(client, stop)).await });
                 }
                 Err(error) => {
