@@ -4,10 +4,11 @@
 //! the repository, so that other clones reuse them.
 
 pub mod apt;
+mod debian;
 pub mod drivers;
 mod servers;
 
-pub use servers::{Installation, server};
+pub use servers::{Installation, pgbouncer, release, server};
 
 use crate::{Context, Failure, Result};
 use std::fs::{self, File};

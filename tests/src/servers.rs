@@ -19,6 +19,6 @@ pub mod round_trips;
 pub mod temp_dir;
 
 pub use atone::{Coordinator, Proxy};
-pub use database::{Database, Durability, Kind};
+pub use database::{Database, Durability, Kind, Release};
 pub use forwarder::Forwarder;
 pub use round_trips::RoundTripCounter;

@@ -1,10 +1,12 @@
 //! Finds the database servers, and installs those that are missing.
 //!
 //! MariaDB and the older PostgreSQL are the distribution's. Debian 12 has no MySQL and no PostgreSQL 18, so those come from
-//! conda-forge, unless an environment variable names an existing installation. No system service is started.
+//! conda-forge. MariaDB 11.8 and PgBouncer come from Debian 13. An environment variable can name an existing installation
+//! instead. No system service is started.
 
+use super::debian::{self, Packages};
 use super::{apt, cache, find, lock, program, remove_dir, run, step};
-use crate::servers::Kind;
+use crate::servers::{Kind, Release};
 use crate::{Context, Failure, Result};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -71,6 +73,51 @@ pub fn server(kind: Kind) -> Result<Installation> {
     };
     found.insert(kind, installation.clone());
     Ok(installation)
+}
+
+/// Finds or installs one of the further releases that the full tier tests.
+pub fn release(release: Release) -> Result<Installation> {
+    let mysql = |version: &str, variable| {
+        let packages = [format!("mysql-server={version}"), format!("mysql-client={version}")];
+        let bin = conda_forge(&format!("mysql-{version}"), variable, &[&packages[0], &packages[1]])?;
+        Installation::new("MySQL", bin.join("mysqld"), bin.join("mysql"))
+    };
+    match release {
+        Release::MySql80 => mysql("8.0", "ATONE_MYSQL_80_BIN"),
+        Release::MySql84 => mysql("8.4", "ATONE_MYSQL_84_BIN"),
+        Release::Maria118 => mariadb_11(),
+    }
+}
+
+fn mariadb_11() -> Result<Installation> {
+    if let Some(bin) = env::var_os("ATONE_MARIADB_118_BIN").map(PathBuf::from) {
+        return Installation::new("MariaDB", bin.join("mariadbd"), bin.join("mariadb"));
+    }
+    let directories = r#"--basedir="$usr" --lc-messages-dir="$usr/share/mariadb" --plugin-dir="$usr/lib/mysql/plugin""#;
+    let packages = Packages {
+        with_dependencies: &["mariadb-server-core", "mariadb-client-core"],
+        // It has the authentication plugins.
+        alone: &["mariadb-server"],
+        programs: &[
+            ("sbin/mariadbd", directories),
+            ("bin/mariadb", ""),
+            ("bin/my_print_defaults", ""),
+            ("bin/resolveip", ""),
+        ],
+    };
+    let usr = debian::unpack("mariadb-11.8", &packages)?;
+    Installation::new("MariaDB", usr.join("sbin/mariadbd"), usr.join("bin/mariadb"))
+}
+
+/// Finds or installs PgBouncer. Installing the system's package would start a service.
+pub fn pgbouncer() -> Result<PathBuf> {
+    if let Some(program) = find("pgbouncer") {
+        return Ok(program);
+    }
+    let libraries = ["libc6", "libcares2", "libevent-2.1-7t64", "libpam0g", "libssl3t64", "libsystemd0"];
+    let packages =
+        Packages { with_dependencies: &libraries, alone: &["pgbouncer"], programs: &[("sbin/pgbouncer", "")] };
+    Ok(debian::unpack("pgbouncer", &packages)?.join("sbin/pgbouncer"))
 }
 
 /// The program directory that `variable` names, or else that of a conda environment in the cache.

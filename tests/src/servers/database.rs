@@ -56,6 +56,27 @@ impl Kind {
     }
 }
 
+/// A further release of a kind, for the full tier.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Release {
+    /// MySQL 8.0.
+    MySql80,
+    /// MySQL 8.4.
+    MySql84,
+    /// MariaDB 11.8.
+    Maria118,
+}
+
+impl Release {
+    /// The kind that its servers report.
+    pub fn kind(self) -> Kind {
+        match self {
+            Self::MySql80 | Self::MySql84 => Kind::MySql,
+            Self::Maria118 => Kind::Maria,
+        }
+    }
+}
+
 /// Whether commits are flushed to disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
@@ -79,14 +100,23 @@ pub(super) struct Launch {
 impl Launch {
     /// Prepares a server with a new port and an empty directory.
     pub fn new(kind: Kind, durability: Durability, options: &[&str]) -> Result<Self> {
+        Self::of(kind, install::server(kind)?, durability, options)
+    }
+
+    fn of(kind: Kind, installation: Installation, durability: Durability, options: &[&str]) -> Result<Self> {
         Ok(Self {
             kind,
-            installation: install::server(kind)?,
+            installation,
             port: ports::free(),
             durability,
             options: options.iter().map(|option| (*option).to_owned()).collect(),
             dir: TempDir::new(&format!("{kind:?}").to_lowercase())?,
         })
+    }
+
+    /// Prepares another server of the same release, without options.
+    fn sibling(&self) -> Result<Self> {
+        Self::of(self.kind, self.installation.clone(), Durability::Lazy, &[])
     }
 
     /// The data directory.
@@ -112,7 +142,7 @@ impl Launch {
         let template = install::once(&name, |cached| {
             install::step(&format!("initialising a data directory for {}", self.installation));
             // Not in the cache itself: the user that runs PostgreSQL may be unable to write there.
-            let first = Self::new(self.kind, Durability::Lazy, &[])?;
+            let first = self.sibling()?;
             let dir = if self.kind.is_postgres() {
                 postgres::initialise(first)?
             } else {
@@ -159,6 +189,12 @@ impl Database {
     /// settings for PostgreSQL (`ssl=on`).
     pub fn start_with_options(kind: Kind, options: &[&str]) -> Result<Self> {
         Launch::new(kind, Durability::Lazy, options)?.start().map(Self::unpooled)
+    }
+
+    /// Starts a new server of another release, with lazy commits and extra flags.
+    pub fn start_release(release: Release, options: &[&str]) -> Result<Self> {
+        let launch = Launch::of(release.kind(), install::release(release)?, Durability::Lazy, options)?;
+        launch.start().map(Self::unpooled)
     }
 
     /// Gets one server of each kind from `start`, in parallel.
@@ -222,7 +258,7 @@ impl Database {
     /// missing from the copy, as they would be after a failover that loses them.
     pub fn fork(&mut self) -> Result<Self> {
         self.stop()?;
-        let copy = Launch::new(self.kind(), Durability::Lazy, &[])?.start_from(&self.server().launch.data());
+        let copy = self.server().launch.sibling()?.start_from(&self.server().launch.data());
         self.respawn()?;
         copy.map(Self::unpooled)
     }

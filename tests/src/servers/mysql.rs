@@ -74,8 +74,14 @@ pub(super) fn initialise(mut launch: Launch) -> Result<TempDir> {
         init = with_data_dir(Command::new(&launch.installation.server), &launch);
         init.args(["--initialize-insecure", MYSQL_TEMPLATE_REDO_LOG]);
     } else {
-        let script = install::program("mariadb-install-db", &["mariadb-server"])?;
+        let base = launch.installation.server.ancestors().nth(2).or_fail("the server's base directory")?;
+        let own = ["bin", "scripts"].map(|dir| base.join(dir).join("mariadb-install-db"));
+        let script = match own.into_iter().find(|script| script.is_file()) {
+            Some(script) => script,
+            None => install::program("mariadb-install-db", &["mariadb-server"])?,
+        };
         init = with_data_dir(Command::new(script), &launch);
+        init.arg(format!("--basedir={}", base.display()));
         init.args(["--auth-root-authentication-method=normal", "--skip-test-db", MARIADB_REDO_LOG]);
     }
     install::run(init.arg(format!("--tmpdir={}", launch.dir.path().display())))?;
