@@ -10,6 +10,7 @@ pub mod forwarder;
 mod logs;
 mod mysql;
 pub mod network;
+pub mod pgbouncer;
 mod pool;
 mod ports;
 pub mod postgres;

@@ -44,15 +44,24 @@ impl Coordinators {
             connection.client.reverify();
             return connection.clone();
         }
-        let (client, phase_two, deadlock_requests, driver) =
-            Client::new(self.options(tenant, announced(&backends)));
+        let (client, mut phase_two, mut deadlock_requests, mut driver) =
+            Client::with_driver(self.options(tenant, announced(&backends)));
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         client.set_verifier(witness(now.clone()));
-        tasks::spawn("coordinator connection", until(self.stop.clone(), driver));
-        let runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
-        tasks::spawn("phase two", until(self.stop.clone(), runner.run(phase_two)));
-        tasks::spawn("deadlock requests", until(self.stop.clone(), serve_requests(deadlock_requests, known)));
+        // These three keep their queues across a restart.
+        let drive =
+            async move { while tasks::needs_restart("coordinator connection", driver.run()).await {} };
+        tasks::spawn("coordinator connection", until(self.stop.clone(), drive));
+        let mut runner = Runner::new(client.clone(), now, self.rollback_signals.clone());
+        let run = async move { while tasks::needs_restart("phase two", runner.run(&mut phase_two)).await {} };
+        tasks::spawn("phase two", until(self.stop.clone(), run));
+        let serve = async move {
+            while tasks::needs_restart("deadlock requests", serve_requests(&mut deadlock_requests, &known))
+                .await
+            {}
+        };
+        tasks::spawn("deadlock requests", until(self.stop.clone(), serve));
         let connection = Arc::new(TenantConnection { client, served, watched });
         self.open.insert(tenant.to_owned(), connection.clone());
         connection
@@ -134,4 +143,16 @@ pub async fn until(stop: CancellationToken, task: impl Future<Output = ()>) {
         () = stop.cancelled() => {}
         () = task => {}
     }
+}
+
+/// Spawns a background task that runs until `stop` is cancelled, and is started again if it panics.
+pub fn keep_running<F: Future<Output = ()> + Send + 'static>(
+    name: &'static str,
+    stop: &CancellationToken,
+    mut start: impl FnMut() -> F + Send + 'static,
+) {
+    tasks::spawn(
+        name,
+        until(stop.clone(), async move { while tasks::needs_restart(name, start()).await {} }),
+    );
 }

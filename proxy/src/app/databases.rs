@@ -1,14 +1,15 @@
 //! The set of served databases, and how a reload changes it.
 //!
 //! Start-up is a change from the empty set. Everything that can fail happens in [`Databases::prepare`],
-//! before anything changes.
+//! before anything changes. A database that is down at start-up waits, and is added when it is up.
 
 use super::{
     address, bind,
-    coordinators::{Coordinators, TenantConnection, until},
+    coordinators::{Coordinators, TenantConnection, keep_running, until},
     http::Status,
     listener::Listeners,
     monitor::{watch, watch_catalog},
+    waiting::{Arrival, WaitingDatabase},
 };
 use crate::{
     backend::{Backend, Claim, keep},
@@ -26,7 +27,10 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
 use tokio_util::sync::CancellationToken;
 
 /// State shared by all databases. Only a restart changes it.
@@ -45,11 +49,14 @@ pub struct SharedState {
     pub embedded: bool,
     /// Publishes the served databases to the HTTP endpoints.
     pub status_view: watch::Sender<Status>,
+    /// Takes the waiting databases that have come up, for [`Databases::admit`].
+    pub arrivals: mpsc::Sender<Arrival>,
 }
 
 pub struct Databases {
     shared: SharedState,
     databases: BTreeMap<String, ServedDatabase>,
+    waiting: BTreeMap<String, (Arc<WaitingDatabase>, Weak<TcpListener>)>,
 }
 
 /// A database that is connected, has passed the start-up checks, and has a listening socket.
@@ -76,9 +83,18 @@ struct ServedDatabase {
 }
 
 /// The databases to remove and to add.
+#[derive(Default)]
 pub struct Reconfiguration {
     gone: Vec<String>,
     new: Vec<(PreparedDatabase, Arc<TcpListener>)>,
+    waiting: Vec<(Arc<WaitingDatabase>, Arc<TcpListener>)>,
+}
+
+/// What an unreachable database means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfDown {
+    Wait,
+    Fail,
 }
 
 impl Reconfiguration {
@@ -91,56 +107,76 @@ impl Reconfiguration {
         }
         joining
     }
+
+    /// Checks that the coordinator will not drop the running databases because of a new one.
+    async fn accepted_by(self, coordinators: &Coordinators) -> Result<Self, String> {
+        for (tenant, backends) in self.joining() {
+            if let Err(why) = coordinators.accept(&tenant, &backends).await {
+                self.abandon().await;
+                return Err(why);
+            }
+        }
+        Ok(self)
+    }
+
+    async fn abandon(self) {
+        for (ready, _) in self.new {
+            drop(ready.claim);
+            ready.backend.close().await;
+        }
+    }
 }
 
-async fn close(new: Vec<(PreparedDatabase, Arc<TcpListener>)>) {
-    for (ready, _) in new {
-        drop(ready.claim);
-        ready.backend.close().await;
-    }
+/// One server under two names would have two separate sets of global locks.
+fn same_server(one: &str, other: &str) -> String {
+    format!("databases '{one}' and '{other}' are the same server; remove one of them")
 }
 
 impl Databases {
     pub fn new(shared: SharedState) -> Self {
-        Self { shared, databases: BTreeMap::new() }
+        Self { shared, databases: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
-    /// Opens the new and changed databases. If this fails, nothing has changed.
-    pub async fn prepare(
+    /// Opens the databases at start-up. Those that are down will wait, unless all are: then the fault is more
+    /// likely in the configuration or on this machine.
+    pub async fn prepare_start(
         &self,
         wanted: &[Database],
         certificate: Option<&Tls>,
     ) -> Result<Reconfiguration, String> {
-        let mut new = Vec::new();
-        match self.open(wanted, certificate, &mut new).await {
-            Ok(()) => {
-                let stays = |name: &String| {
-                    wanted.iter().any(|d| d.name == *name) && !new.iter().any(|(r, _)| r.config.name == *name)
-                };
-                let gone = self.databases.keys().filter(|name| !stays(name)).cloned().collect();
-                Ok(Reconfiguration { gone, new })
-            }
-            Err(error) => {
-                close(new).await;
-                Err(error)
-            }
+        let change = self.prepare(wanted, certificate, IfDown::Wait).await?;
+        if change.new.is_empty() && !change.waiting.is_empty() {
+            return Err(change.waiting.iter().map(|(one, _)| one.reason()).collect::<Vec<_>>().join("; "));
         }
+        Ok(change)
     }
 
-    /// Like [`Self::prepare`], and checks that the coordinator will not drop the running databases because of
-    /// a new one.
+    /// Opens the new and changed databases for a reload. All of those must be usable.
     pub async fn prepare_reload(
         &self,
         wanted: &[Database],
         coordinators: &Coordinators,
     ) -> Result<Reconfiguration, String> {
-        let change = self.prepare(wanted, coordinators.tls.as_deref()).await?;
-        for (tenant, backends) in change.joining() {
-            if let Err(why) = coordinators.accept(&tenant, &backends).await {
-                close(change.new).await;
-                return Err(why);
-            }
+        self.prepare(wanted, coordinators.tls.as_deref(), IfDown::Fail).await?.accepted_by(coordinators).await
+    }
+
+    /// If this fails, nothing has changed.
+    async fn prepare(
+        &self,
+        wanted: &[Database],
+        certificate: Option<&Tls>,
+        if_down: IfDown,
+    ) -> Result<Reconfiguration, String> {
+        let mut change = Reconfiguration::default();
+        if let Err(error) = self.open(wanted, certificate, if_down, &mut change).await {
+            change.abandon().await;
+            return Err(error);
         }
+        let stays = |name: &String| {
+            wanted.iter().any(|d| d.name == *name) && !change.new.iter().any(|(r, _)| r.config.name == *name)
+        };
+        change.gone =
+            self.databases.keys().chain(self.waiting.keys()).filter(|name| !stays(name)).cloned().collect();
         Ok(change)
     }
 
@@ -148,59 +184,120 @@ impl Databases {
         &self,
         wanted: &[Database],
         certificate: Option<&Tls>,
-        new: &mut Vec<(PreparedDatabase, Arc<TcpListener>)>,
+        if_down: IfDown,
+        change: &mut Reconfiguration,
     ) -> Result<(), String> {
-        // One server under two names would have two separate sets of global locks.
         let mut seen = BTreeMap::new();
         for database in wanted {
             let account = database.account()?;
+            let waiting = self.waiting.get(&database.name);
+            if waiting.is_some_and(|(known, _)| known.config == *database && known.account == account) {
+                continue;
+            }
             let known = self.databases.get(&database.name).map(|one| &one.ready);
             let backend = match known.filter(|known| known.config == *database && known.account == account) {
                 Some(same) => same.backend.clone(),
                 None => {
                     let tenant = database.tenant(certificate)?;
                     let listener = self.listener(database).await?;
-                    let backend =
-                        Backend::open(database, account.clone()).await.map_err(|e| e.to_string())?;
-                    let backend = Arc::new(backend);
-                    let ours = || {
-                        self.databases.values().any(|one| one.ready.backend.lineage() == backend.lineage())
+                    let backend = match Backend::open(database, account.clone()).await {
+                        Ok(backend) => Arc::new(backend),
+                        Err(error) if if_down == IfDown::Wait && error.is_unreachable() => {
+                            let (both, stop) =
+                                ((database.clone(), account), self.shared.accepting.child_token());
+                            let waiting =
+                                WaitingDatabase::new(both, address(&listener)?, error.to_string(), stop);
+                            change.waiting.push((waiting, listener));
+                            continue;
+                        }
+                        Err(error) => return Err(error.to_string()),
                     };
-                    let claim = match self.shared.embedded && !ours() {
-                        true => backend.claim().await.map_err(|e| e.to_string())?,
-                        false => None,
-                    };
-                    let config = database.clone();
-                    let address = address(&listener)?;
-                    let ready = PreparedDatabase {
-                        config,
-                        account,
-                        tenant,
-                        backend: backend.clone(),
-                        claim,
-                        address,
-                    };
-                    new.push((ready, listener));
+                    change.new.push((self.claim(database, tenant, &backend, &listener).await?, listener));
                     backend
                 }
             };
-            if let Some(other) = seen.insert(backend.primary_info().primary, database.name.clone()) {
-                let name = &database.name;
-                return Err(format!(
-                    "databases '{other}' and '{name}' are the same server; remove one of them"
-                ));
+            if let Some(other) = seen.insert(backend.primary_info().primary, &database.name) {
+                return Err(same_server(other, &database.name));
             }
         }
         Ok(())
     }
 
+    /// Takes the embedded coordinator's lock in an opened database, if that is needed.
+    async fn claim(
+        &self,
+        config: &Database,
+        tenant: String,
+        backend: &Arc<Backend>,
+        listener: &TcpListener,
+    ) -> Result<PreparedDatabase, String> {
+        let ours = self.databases.values().any(|one| one.ready.backend.lineage() == backend.lineage());
+        let claim = match self.shared.embedded && !ours {
+            true => backend.claim().await.map_err(|e| e.to_string())?,
+            false => None,
+        };
+        let (config, account) = (config.clone(), backend.account().clone());
+        Ok(PreparedDatabase {
+            config,
+            account,
+            tenant,
+            backend: backend.clone(),
+            claim,
+            address: address(listener)?,
+        })
+    }
+
+    /// Starts serving a waiting database that has come up, after the same checks as a reload.
+    pub async fn admit(&mut self, arrival: Arrival, coordinators: &mut Coordinators) {
+        let Arrival { database, backend, refusal } = arrival;
+        match self.prepare_arrival(&database, &backend, coordinators).await {
+            Ok(change) => {
+                self.change(change, coordinators);
+                tracing::info!(resource = backend.name(), "the database is up and is served now");
+            }
+            Err(why) => {
+                backend.close().await;
+                // Nobody listens if a reload has removed the database.
+                let _ = refusal.send(why);
+            }
+        }
+    }
+
+    async fn prepare_arrival(
+        &self,
+        database: &Arc<WaitingDatabase>,
+        backend: &Arc<Backend>,
+        coordinators: &Coordinators,
+    ) -> Result<Reconfiguration, String> {
+        let config = &database.config;
+        let waits = self.waiting.get(&config.name).filter(|(known, _)| Arc::ptr_eq(known, database));
+        let listener =
+            waits.and_then(|(_, listener)| listener.upgrade()).ok_or("it is no longer configured")?;
+        let primary = backend.primary_info().primary;
+        if let Some(other) =
+            self.databases.values().find(|one| one.ready.backend.primary_info().primary == primary)
+        {
+            return Err(same_server(&other.ready.config.name, &config.name));
+        }
+        let ready =
+            self.claim(config, config.tenant(coordinators.tls.as_deref())?, backend, &listener).await?;
+        let change = Reconfiguration {
+            gone: vec![config.name.clone()],
+            new: vec![(ready, listener)],
+            waiting: Vec::new(),
+        };
+        change.accepted_by(coordinators).await
+    }
+
     /// Reuses an open socket with the same address, so that the port never closes during a reload.
     async fn listener(&self, database: &Database) -> Result<Arc<TcpListener>, String> {
-        let same = |one: &&ServedDatabase| {
-            let known = &one.ready.config;
+        let same = |known: &Database| {
             known.listen == database.listen && (known.listen.port() != 0 || known.name == database.name)
         };
-        match self.databases.values().find(same).and_then(|one| one.listener.upgrade()) {
+        let served = self.databases.values().map(|one| (&one.ready.config, &one.listener));
+        let mut open = served.chain(self.waiting.values().map(|(one, listener)| (&one.config, listener)));
+        let reused = open.find(|(known, _)| same(known)).and_then(|(_, listener)| listener.upgrade());
+        match reused {
             Some(listener) => Ok(listener),
             None => {
                 let key = format!("database '{}': listen", database.name);
@@ -216,6 +313,9 @@ impl Databases {
             let drain = self.shared.drain;
             tasks::spawn("drain removed database", async move { one.retire(drain).await });
         }
+        for (one, _) in change.gone.iter().filter_map(|name| self.waiting.remove(name)) {
+            one.stop.cancel();
+        }
         for (tenant, backends) in change.joining() {
             coordinators.join(&tenant, backends);
         }
@@ -225,10 +325,19 @@ impl Databases {
                     .insert(ready.config.name.clone(), self.begin(ready, listener, connection.clone()));
             }
         }
-        let clients = coordinators.open.values().map(|connection| connection.client.clone()).collect();
-        let backends =
-            self.databases.values().map(|one| (one.ready.backend.clone(), one.ready.address)).collect();
-        self.shared.status_view.send_replace(Status { coordinators: clients, backends });
+        for (one, listener) in change.waiting {
+            self.waiting.insert(one.config.name.clone(), (one.clone(), Arc::downgrade(&listener)));
+            one.start(listener, self.shared.arrivals.clone());
+        }
+        self.shared.status_view.send_replace(Status {
+            coordinators: coordinators.open.values().map(|connection| connection.client.clone()).collect(),
+            backends: self
+                .databases
+                .values()
+                .map(|one| (one.ready.backend.clone(), one.ready.address))
+                .collect(),
+            waiting: self.waiting.values().map(|(one, _)| one.clone()).collect(),
+        });
     }
 
     fn begin(
@@ -260,27 +369,29 @@ impl Databases {
         let mark = async move { marked.refresh_mark(false).await };
         tasks::spawn("initial undo mark", until(stop.clone(), mark));
         backend.announce_to(connection.client.clone());
-        let primary = watch(backend.clone(), connection.client.clone());
-        tasks::spawn("primary monitor", until(stop.clone(), primary));
-        tasks::spawn("catalog monitor", until(stop.clone(), watch_catalog(backend.clone())));
+        let (served, client, bound) = (backend.clone(), connection.client.clone(), monitor.clone());
+        keep_running("primary monitor", &stop, move || watch(served.clone(), client.clone(), bound.clone()));
+        let served = backend.clone();
+        keep_running("catalog monitor", &stop, move || watch_catalog(served.clone()));
         if shared.embedded {
-            let claim = keep(backend.clone(), ready.claim.take());
-            tasks::spawn("embedded coordinator claim", until(stop.clone(), claim));
+            let (served, mut claim) = (backend.clone(), ready.claim.take());
+            keep_running("embedded coordinator claim", &stop, move || keep(served.clone(), claim.take()));
         }
-        let waits = monitor.clone().watch(backend.clone());
-        tasks::spawn("deadlock monitor", until(stop.clone(), waits));
+        let (served, waits) = (backend.clone(), monitor.clone());
+        keep_running("deadlock monitor", &stop, move || waits.clone().watch(served.clone()));
         connection.watch(monitor, backend.clone());
-        let listener_task = shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone());
+        let accepting = shared.listeners.add(&ready.config, resource, sessions.clone(), closing.clone());
         let weak_listener = Arc::downgrade(&listener);
-        tasks::spawn("listener", listener_task.serve(listener));
+        keep_running("listener", &stop, move || accepting.clone().serve(listener.clone()));
         ServedDatabase { ready, listener: weak_listener, connection, sessions, closing, stop }
     }
 
     /// ` name=address` for each database, in the order of the configuration file.
     pub fn addresses(&self, order: &[Database]) -> Result<String, String> {
         let of = |database: &Database| {
-            let one = self.databases.get(&database.name).ok_or("a database is not served")?;
-            Ok(format!(" {}={}", database.name, one.ready.address))
+            let served = self.databases.get(&database.name).map(|one| one.ready.address);
+            let address = served.or_else(|| self.waiting.get(&database.name).map(|(one, _)| one.address));
+            Ok(format!(" {}={}", database.name, address.ok_or("a database is not served")?))
         };
         order.iter().map(of).collect()
     }

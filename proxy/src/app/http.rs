@@ -1,8 +1,10 @@
 //! The proxy's HTTP endpoints: health and metrics.
 
+use super::waiting::WaitingDatabase;
 use crate::{
     backend::Backend,
     metrics::{database, sessions::SessionCounter},
+    tasks,
 };
 use atone_protocol::{
     Client,
@@ -11,9 +13,10 @@ use atone_protocol::{
 };
 use axum::{
     Json, Router,
-    extract::State,
+    extract::{Request, State},
     http::{StatusCode, header::CONTENT_TYPE},
-    response::IntoResponse,
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
     routing::get,
     serve::ListenerExt,
 };
@@ -28,6 +31,8 @@ pub struct Status {
     pub coordinators: Vec<Client>,
     /// The databases and their listening addresses.
     pub backends: Vec<(Arc<Backend>, SocketAddr)>,
+    /// The databases that have not been available since the start.
+    pub waiting: Vec<Arc<WaitingDatabase>>,
 }
 
 #[derive(Clone)]
@@ -39,16 +44,30 @@ pub struct HttpState {
 }
 
 /// Serves `GET /v1/health` (readiness), `GET /v1/health/alive` (liveness) and `GET /metrics`.
-pub async fn serve(listener: TcpListener, page: HttpState) {
+pub async fn serve(listener: std::net::TcpListener, page: HttpState) {
+    let run = async || match listener.try_clone().and_then(TcpListener::from_std) {
+        Ok(listener) => route(listener, page.clone()).await,
+        Err(error) => tracing::error!(%error, "cannot start the HTTP server"),
+    };
+    while tasks::needs_restart("http", run()).await {}
+}
+
+async fn route(listener: TcpListener, page: HttpState) {
     let router = Router::new()
         .route("/v1/health", get(health))
         .route("/v1/health/alive", get(async || Json(BTreeMap::from([("status", "alive")]))))
         .route("/metrics", get(scrape))
+        .layer(middleware::from_fn(contain))
         .with_state(page);
     let listener = listener.tap_io(|socket_stream| socket::configure(socket_stream));
     if let Err(error) = axum::serve(listener, router).await {
         tracing::error!(%error, "HTTP server stopped");
     }
+}
+
+async fn contain(request: Request, next: Next) -> Response {
+    let response = tasks::contain("http request", next.run(request)).await;
+    response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
 async fn health(State(page): State<HttpState>) -> impl IntoResponse {
@@ -66,6 +85,10 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         primaries: BTreeMap<String, String>,
         /// Databases whose address leads to an unacceptable server, with the reason.
         refused: BTreeMap<String, String>,
+        /// Databases that have not been available since the start, with the reason.
+        waiting: BTreeMap<String, String>,
+        /// The number of panics since the start, by task.
+        panics: BTreeMap<&'static str, u64>,
     }
     let status_view = page.status_view.borrow().clone();
     let coordinator_connected = status_view.coordinators.iter().all(Client::connected);
@@ -77,8 +100,16 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         primaries.insert(backend.name().to_owned(), primary_info.primary.to_string());
         refused.extend(primary_info.refused.map(|why| (backend.name().to_owned(), why)));
     }
+    let mut waiting = BTreeMap::new();
+    for database in &status_view.waiting {
+        listening.insert(database.config.name.clone(), database.address);
+        waiting.insert(database.config.name.clone(), database.reason());
+    }
+    let panics = tasks::panics();
     let status = if page.shutdown.is_cancelled() {
         "ending"
+    } else if panics.values().any(tasks::Panics::is_failing) {
+        "a task has panicked"
     } else if !coordinator_connected {
         "no coordinator"
     } else if !refused.is_empty() {
@@ -96,6 +127,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         listening,
         primaries,
         refused,
+        waiting,
+        panics: panics.into_iter().map(|(task, panics)| (task, panics.count)).collect(),
     };
     (code, Json(health))
 }
@@ -119,8 +152,18 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         "Retried requests to the coordinators, by reason",
         retries,
     );
-    let all: Vec<_> =
-        status_view.backends.iter().map(|(backend, _)| (backend.name(), backend.metrics())).collect();
+    let mut panics = tasks::panics();
+    // One series always exists, so that a dashboard shows 0.
+    panics.entry("session").or_default();
+    scrape.counters(
+        "atone_proxy_panics_total",
+        "Panics, by task",
+        panics.iter().map(|(task, panics)| (labels(&[("task", task)]), panics.count)),
+    );
+    let served = status_view.backends.iter().map(|(backend, _)| (backend.name(), backend.metrics()));
+    let waiting =
+        status_view.waiting.iter().map(|database| (database.config.name.as_str(), &database.metrics));
+    let all: Vec<_> = served.chain(waiting).collect();
     database::render(&mut scrape, &all);
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode())
 }

@@ -8,6 +8,7 @@ mod http;
 mod listener;
 mod monitor;
 mod signals;
+mod waiting;
 
 use crate::{config::Config, metrics::sessions::SessionCounter, phase_two::RollbackSignals, tasks};
 use coordinators::{Coordinators, until};
@@ -22,7 +23,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
 use tokio_util::sync::CancellationToken;
 
 /// Runs the proxy until a signal stops it. Its file is read again on SIGHUP.
@@ -34,6 +38,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         (Arc::new(SessionCounter::default()), Arc::new(RollbackSignals::default()));
     let (status_view, page) = watch::channel(http::Status::default());
     let listeners = Arc::new(Listeners::new(&config, metrics.clone())?);
+    let (arrivals, mut arrived) = mpsc::channel(1);
     let mut served = Databases::new(SharedState {
         listeners: listeners.clone(),
         rollback_signals: rollback_signals.clone(),
@@ -44,10 +49,11 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         stop: stop.clone(),
         embedded: config.coordinators.is_empty(),
         status_view,
+        arrivals,
     });
     // Databases come first, so that a bad one is reported before a coordinator starts.
     let change = tokio::select! {
-        change = served.prepare(&config.databases, certificate.as_deref()) => change?,
+        change = served.prepare_start(&config.databases, certificate.as_deref()) => change?,
         () = signals.end() => return Ok(()),
     };
     let (embedded, addresses) = Embedded::start(&config).await?;
@@ -57,6 +63,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     served.change(change, &mut coordinators);
     let listener = bind(config.http, "http").await?;
     let http = address(&listener)?;
+    let listener = listener.into_std().map_err(|e| format!("http {http}: {e}"))?;
     let page = http::HttpState { status_view: page, metrics: metrics.clone(), shutdown: accepting.clone() };
     tasks::spawn("http", until(stop.clone(), http::serve(listener, page)));
     print_line(&format!("atone-proxy ready{} http={http}", served.addresses(&config.databases)?))
@@ -71,6 +78,10 @@ pub async fn run(mut config: Config) -> Result<(), String> {
                     () = reload(&mut config, &mut served, &mut coordinators, &listeners) => {}
                     () = signals.end() => break None,
                 },
+            },
+            Some(arrival) = arrived.recv() => tokio::select! {
+                () = served.admit(arrival, &mut coordinators) => {}
+                () = signals.end() => break None,
             },
             why = embedded.failure() => break Some(why),
         }

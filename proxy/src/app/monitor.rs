@@ -1,6 +1,9 @@
 //! Background probes of a database: which server is the primary, and DDL that bypassed the proxy.
 
-use crate::backend::{Backend, RETRY_PAUSE};
+use crate::{
+    backend::{Backend, RETRY_PAUSE},
+    isolation::deadlock::DeadlockMonitor,
+};
 use atone_protocol::Client;
 use std::{
     sync::Arc,
@@ -9,6 +12,8 @@ use std::{
 
 /// A failover that breaks no connection is noticed within this time.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same, while no global transaction uses the database.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Connections that break together cause one probe.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
@@ -27,12 +32,22 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
     }
 }
 
-/// Probes the primary every second and after a broken connection, and reports it to the coordinator.
-pub async fn watch(backend: Arc<Backend>, coordinator: Client) {
+/// Probes the primary every second and after a broken connection, and reports it to the coordinator. A probe
+/// opens a connection, so most are skipped while the database is idle.
+pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>) {
+    let mut last = Instant::now();
     loop {
+        backend.close_idle();
         if tokio::time::timeout(PROBE_INTERVAL, backend.probe_requested()).await.is_ok() {
             tokio::time::sleep(DEBOUNCE).await;
+        } else if last.elapsed() < IDLE_PROBE_INTERVAL
+            && !sessions.has_bound_sessions()
+            && backend.skip_probe().await
+        {
+            backend.metrics().reached(true);
+            continue;
         }
+        last = Instant::now();
         let probed = backend.probe().await;
         backend.metrics().reached(probed.is_ok());
         match probed {

@@ -1,7 +1,10 @@
 //! Read-only checks of a database that is not served yet, for `atone-proxy --check`.
 
 use super::{BackendError, MySql, Postgres};
-use crate::config::{Account, Dialect};
+use crate::{
+    config::{Account, Dialect},
+    tasks,
+};
 
 /// One line of the report.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,13 +30,25 @@ impl Finding {
         let about = |text: &str| format!("database '{name}': {text}");
         if good { Self::Pass(about(fine)) } else { Self::Note(about(note)) }
     }
+
+    /// At start-up, logs what `doctor` would point out.
+    pub(super) fn log(self, name: &str) {
+        match self {
+            Self::Pass(_) => {}
+            Self::Note(text) | Self::Fail(text) => tracing::warn!(resource = name, "{text}"),
+        }
+    }
 }
 
 /// Runs the startup checks on a database.
 pub async fn examine(name: &str, account: &Account) -> Vec<Finding> {
-    let examined = match account.dialect {
-        Dialect::MySql => MySql::examine(name, account).await,
-        Dialect::Postgres => Postgres::examine(name, account).await,
+    let examining = async {
+        match account.dialect {
+            Dialect::MySql => MySql::examine(name, account).await,
+            Dialect::Postgres => Postgres::examine(name, account).await,
+        }
     };
+    let examined = tasks::contain("database checks", Box::pin(examining)).await;
+    let examined = examined.unwrap_or_else(|| Err(BackendError::panicked(name)));
     examined.unwrap_or_else(|error| vec![Finding::Fail(error.to_string())])
 }

@@ -1,7 +1,13 @@
 //! Errors of the service account's database access.
 
 use super::{mysql, postgres};
-use mysql_async::IoError;
+use mysql_async::{DriverError, IoError};
+use std::{error::Error, io};
+
+/// Too many connections, and a shutdown in progress.
+const MYSQL_UNAVAILABLE: [u16; 2] = [1040, 1053];
+/// Too many connections, a shutdown, a crash, and a start in progress.
+const POSTGRES_UNAVAILABLE: [&str; 4] = ["53300", "57P01", "57P02", "57P03"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
@@ -102,7 +108,38 @@ impl BackendError {
         }
     }
 
+    /// The server is down, starting, shutting down or full, so a later attempt may succeed as it is.
+    pub fn is_unreachable(&self) -> bool {
+        match self {
+            Self::Timeout(_) | Self::ServerChanged(_) => true,
+            Self::Database { source: Cause::MySql(error), .. } => match error {
+                mysql_async::Error::Server(error) => MYSQL_UNAVAILABLE.contains(&error.code),
+                mysql_async::Error::Io(IoError::Io(error)) => is_network(error),
+                other => matches!(other, mysql_async::Error::Driver(DriverError::ConnectionClosed)),
+            },
+            Self::Database { source: Cause::Postgres(error), .. } => match error.code() {
+                Some(state) => POSTGRES_UNAVAILABLE.contains(&state.code()),
+                None => {
+                    error.is_closed() || error.source().and_then(|e| e.downcast_ref()).is_some_and(is_network)
+                }
+            },
+            Self::Uncomputed(..) | Self::Misconfigured { .. } => false,
+        }
+    }
+
+    pub(super) fn panicked(name: &str) -> Self {
+        Self::misconfigured(
+            name,
+            "the checks of this server panicked; this is a bug, please report it with the log",
+        )
+    }
+
     pub(super) fn misconfigured(name: &str, what: impl Into<String>) -> Self {
         Self::Misconfigured { name: name.to_owned(), what: what.into() }
     }
+}
+
+/// A rejected certificate is an I/O error too, of the kind `InvalidData`.
+fn is_network(error: &io::Error) -> bool {
+    !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput)
 }

@@ -3,6 +3,7 @@
 //! Nothing here runs on an application's connection. [`Backend`] hides the dialect. Only sessions, which have
 //! one dialect anyway, use the types behind it.
 
+mod activity;
 mod claim;
 mod coordinators;
 mod doctor;
@@ -11,6 +12,7 @@ mod error;
 mod hold;
 mod lineage;
 mod mysql;
+mod pool_limits;
 mod postgres;
 mod primary;
 mod ttl_cache;
@@ -31,8 +33,11 @@ pub use tx::{Stored, Tx};
 use crate::{
     config::{Account, Database, Dialect},
     metrics::database::DatabaseMetrics,
+    tasks,
 };
+use activity::Activity;
 use atone_protocol::{Client, Lineage};
+use pool_limits::PoolLimits;
 use primary::Server;
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -46,6 +51,9 @@ pub const UNDO_LOG: &str = "atone.undo_log";
 /// How long to wait for a connection to an unresponsive server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// If the check of an idle database takes longer, its primary is probed after all.
+const IDLE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long shutdown waits for connections that are in use.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -55,6 +63,7 @@ pub struct Backend {
     account: Account,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
+    activity: Activity,
     metrics: DatabaseMetrics,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
@@ -69,14 +78,19 @@ enum Side {
 impl Backend {
     /// Connects, and creates or checks the schema `atone`.
     pub async fn open(config: &Database, account: Account) -> Result<Self, BackendError> {
-        let side = match account.dialect {
-            Dialect::MySql => Side::MySql(MySql::open(&config.name, &account).await?.into()),
-            Dialect::Postgres => Side::Postgres(Postgres::open(&config.name, &account).await?.into()),
+        let opening = async {
+            Ok(match account.dialect {
+                Dialect::MySql => Side::MySql(MySql::open(&config.name, &account).await?.into()),
+                Dialect::Postgres => Side::Postgres(Postgres::open(&config.name, &account).await?.into()),
+            })
         };
+        let opened = tasks::contain("database checks", Box::pin(opening)).await;
+        let side = opened.unwrap_or_else(|| Err(BackendError::panicked(&config.name)))?;
         Ok(Self {
             name: config.name.clone(),
             account,
             probe_requested: Notify::new(),
+            activity: Activity::default(),
             metrics: DatabaseMetrics::default(),
             unverified: AtomicBool::new(false),
             side,
@@ -172,14 +186,54 @@ impl Backend {
         &self,
         unless: impl Fn(&PrimaryInfo) -> bool + Send + Sync,
     ) -> Result<PrimaryInfo, BackendError> {
-        match &self.side {
+        let probed = match &self.side {
             Side::MySql(mysql) => mysql.probe(unless).await,
             Side::Postgres(postgres) => postgres.probe(unless).await,
+        };
+        self.activity.set_stale(false);
+        probed
+    }
+
+    /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
+    /// pooled connection finds it in order. If so, the next session that enters one probes first.
+    pub async fn skip_probe(&self) -> bool {
+        if self.activity.is_used() {
+            return false;
         }
+        let unused = async {
+            if let Side::MySql(mysql) = &self.side {
+                mysql.check_writable().await?;
+            }
+            self.undo_rows().await.map(|undo| undo.rows == 0)
+        };
+        let unused = matches!(tokio::time::timeout(IDLE_CHECK_TIMEOUT, unused).await, Ok(Ok(true)));
+        if unused {
+            self.activity.set_stale(true);
+        } else {
+            self.activity.note_use();
+        }
+        unused
+    }
+
+    /// The name of the server that gave this answer to [`Self::identity`]. It is the answer itself, unless
+    /// PostgreSQL's statistics were reset.
+    pub async fn name_of_server(&self, answer: &str) -> Arc<str> {
+        let knows = |info: &PrimaryInfo| *info.primary == *answer || info.alias.as_deref() == Some(answer);
+        let mut info = self.primary_info();
+        if !knows(&info) {
+            // If this fails, so does the check of the primary that follows.
+            info = self.probe_unless(knows).await.unwrap_or(info);
+        }
+        if knows(&info) { info.primary } else { answer.into() }
     }
 
     /// Whether this server is the primary. Probes again if a different one is cached.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
+        self.activity.note_use();
+        if self.activity.is_stale() {
+            // As after any failed probe, the known primary then stays.
+            let _ = Box::pin(self.probe_unless(|_| !self.activity.is_stale())).await;
+        }
         let same =
             |primary_info: &PrimaryInfo| *primary_info.primary == *server && primary_info.refused.is_none();
         if same(&self.primary_info()) {
@@ -218,6 +272,15 @@ impl Backend {
         match &self.side {
             Side::MySql(mysql) => mysql.row_lock_waits().await,
             Side::Postgres(postgres) => postgres.row_lock_waits().await,
+        }
+    }
+
+    /// Closes the pooled connections that have been idle for too long.
+    pub fn close_idle(&self) {
+        match &self.side {
+            // The driver's pools do it themselves.
+            Side::MySql(_) => {}
+            Side::Postgres(postgres) => postgres.close_idle(),
         }
     }
 

@@ -15,6 +15,8 @@ use tokio::sync::Semaphore;
 pub struct PrimaryInfo {
     /// The server's identity.
     pub primary: Arc<str>,
+    /// PostgreSQL: what its sessions now get from the identity query. It differs after a statistics reset.
+    pub alias: Option<Arc<str>>,
     /// Why it cannot be the primary of this resource.
     pub refused: Option<String>,
 }
@@ -30,12 +32,8 @@ pub(super) struct Primary<P> {
 
 impl<P: Clone> Primary<P> {
     /// Starts with the server found at startup.
-    pub(super) fn new(primary: Arc<str>, pools: P) -> Self {
-        Self {
-            now: Mutex::new((PrimaryInfo { primary, refused: None }, pools)),
-            turn: Semaphore::new(1),
-            coordinator: OnceLock::new(),
-        }
+    pub(super) fn new(primary_info: PrimaryInfo, pools: P) -> Self {
+        Self { now: Mutex::new((primary_info, pools)), turn: Semaphore::new(1), coordinator: OnceLock::new() }
     }
 
     pub(super) fn announce_to(&self, coordinator: Client) {

@@ -103,6 +103,11 @@ impl DeadlockMonitor {
         Registration { all: self.clone(), connection, number }
     }
 
+    /// Whether any session is in a global transaction.
+    pub fn has_bound_sessions(&self) -> bool {
+        !self.state().bound.is_empty()
+    }
+
     /// Registers a statement, which may be interrupted while its gate is open.
     pub fn begin(&self, connection: u64, xid: Xid, gate: Arc<InterruptGate>) -> Running<'_> {
         let mut state = self.state();
@@ -258,7 +263,10 @@ impl DeadlockMonitor {
 pub type MonitoredDatabases = BTreeMap<String, (Arc<DeadlockMonitor>, Arc<Backend>)>;
 
 /// Handles the coordinator's deadlock requests until the connection ends.
-pub async fn serve_requests(mut requests: DeadlockRequests, databases: watch::Receiver<MonitoredDatabases>) {
+pub async fn serve_requests(
+    requests: &mut DeadlockRequests,
+    databases: &watch::Receiver<MonitoredDatabases>,
+) {
     let mut interruptions = JoinSet::new();
     while let Some(request) = requests.next().await {
         while interruptions.try_join_next().is_some() {}
@@ -273,8 +281,8 @@ pub async fn serve_requests(mut requests: DeadlockRequests, databases: watch::Re
                 if let Some((statements, backend)) = report_bindings
                     && interruptions.len() < MAX_INTERRUPTS
                 {
-                    interruptions
-                        .spawn(async move { statements.interrupt_if_waiting(reported, &backend).await });
+                    let interrupt = async move { statements.interrupt_if_waiting(reported, &backend).await };
+                    interruptions.spawn(crate::tasks::contain("deadlock interrupt", interrupt));
                 }
             }
         }

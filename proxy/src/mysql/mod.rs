@@ -26,8 +26,10 @@ mod settings;
 mod settings_cache;
 mod state;
 mod tracking;
+mod unavailable;
 
 pub use frontend::Frontend;
+pub use unavailable::refuse;
 
 use diagnostics::Diagnostics;
 use server::{QueryResult, ServerConnection, TextRow};

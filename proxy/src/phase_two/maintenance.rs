@@ -2,7 +2,10 @@
 //! undone records, counting undo rows, and recording the coordinator's log position.
 
 use super::{LIMIT, forget, in_flight::InFlight, on_this_primary, runner::retry_reason, sweep::sweep};
-use crate::backend::{Backend, BackendError, RETRY_PAUSE};
+use crate::{
+    backend::{Backend, BackendError, RETRY_PAUSE},
+    tasks::needs_restart,
+};
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::{
     sync::Arc,
@@ -34,12 +37,22 @@ pub(super) struct Maintenance {
 
 impl Maintenance {
     pub(super) fn begin(backend: Arc<Backend>, coordinator: &Client) -> Self {
-        let (deletions, waiting) = mpsc::channel(MAX_QUEUED);
+        let (deletions, mut waiting) = mpsc::channel(MAX_QUEUED);
         let mut tasks = JoinSet::new();
-        tasks.spawn(delete(backend.clone(), coordinator.clone(), waiting));
-        tasks.spawn(count_loop(backend.clone()));
-        tasks.spawn(sweep_loop(backend.clone(), coordinator.clone()));
-        tasks.spawn(record_position_loop(backend.clone(), coordinator.clone()));
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(async move {
+            while needs_restart("undo record deletion", delete(&served, &client, &mut waiting)).await {}
+        });
+        let served = backend.clone();
+        tasks.spawn(async move { while needs_restart("undo row count", count_loop(&served)).await {} });
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(
+            async move { while needs_restart("undo table sweep", sweep_loop(&served, &client)).await {} },
+        );
+        let (served, client) = (backend.clone(), coordinator.clone());
+        tasks.spawn(async move {
+            while needs_restart("log position record", record_position_loop(&served, &client)).await {}
+        });
         Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
     }
 
@@ -50,7 +63,7 @@ impl Maintenance {
 }
 
 /// Deletes queued undo records in batches.
-async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::Receiver<Deletion>) {
+async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Receiver<Deletion>) {
     let mut batch = Vec::with_capacity(forget::BATCH);
     while let Some(first) = waiting.recv().await {
         batch.push(first);
@@ -63,7 +76,7 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
         }
         let branches: Vec<(Xid, BranchId)> = batch.iter().map(|d| (d.1, d.2)).collect();
         let begun = Instant::now();
-        let forgotten = on_this_primary(&backend, forget::forget(&backend, &branches)).await;
+        let forgotten = on_this_primary(backend, forget::forget(backend, &branches)).await;
         let result = forgotten.unwrap_or_else(|| Err(BackendError::Timeout(backend.name().to_owned())));
         backend.metrics().task(TaskKind::Forget, begun, result.as_ref().map(drop).map_err(retry_reason));
         for (task, _, _) in batch.drain(..) {
@@ -79,14 +92,14 @@ async fn delete(backend: Arc<Backend>, coordinator: Client, mut waiting: mpsc::R
     }
 }
 
-async fn count_loop(backend: Arc<Backend>) {
+async fn count_loop(backend: &Backend) {
     loop {
         backend.metrics().undo(backend.undo_rows().await.ok());
         tokio::time::sleep(COUNT_EVERY).await;
     }
 }
 
-async fn record_position_loop(backend: Arc<Backend>, coordinator: Client) {
+async fn record_position_loop(backend: &Backend, coordinator: &Client) {
     loop {
         tokio::time::sleep(NOTE_EVERY).await;
         let Some(log) = coordinator.log_position() else { continue };
@@ -101,11 +114,11 @@ async fn record_position_loop(backend: Arc<Backend>, coordinator: Client) {
     }
 }
 
-async fn sweep_loop(backend: Arc<Backend>, coordinator: Client) {
+async fn sweep_loop(backend: &Backend, coordinator: &Client) {
     let mut cursor = String::new();
     loop {
         tokio::time::sleep(SWEEP_EVERY).await;
-        match tokio::time::timeout(LIMIT, sweep(&backend, &coordinator, &mut cursor)).await {
+        match tokio::time::timeout(LIMIT, sweep(backend, coordinator, &mut cursor)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(resource = backend.name(), %error, "undo table sweep failed; will retry");

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     backend::{Backend, BackendError},
     metrics::database::RetryReason,
+    tasks::contain,
 };
 use atone_protocol::{Client, Task, TaskId, TaskKind, TaskOutcome, Tasks};
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
@@ -53,7 +54,7 @@ impl Runner {
 
     /// Runs until the coordinator's client ends. It is safe to drop at any point, because the coordinator
     /// resends every task.
-    pub async fn run(mut self, mut tasks: Tasks) {
+    pub async fn run(&mut self, tasks: &mut Tasks) {
         let mut running = JoinSet::new();
         let inspections = Arc::new(Semaphore::new(MAX_INSPECTIONS));
         let mut maintained = BTreeMap::new();
@@ -91,7 +92,7 @@ impl Runner {
                 };
                 let coordinator = self.coordinator.clone();
                 running.spawn(async move {
-                    let (outcome, primary) = perform(&backend, &task).await;
+                    let (outcome, primary) = contained(perform(&backend, &task)).await;
                     coordinator.report(task.id, outcome, &primary);
                     drop(place);
                 });
@@ -107,7 +108,7 @@ impl Runner {
                 coordinator.report(id, outcome, &primary);
             };
             let perform = async move {
-                let done = on_this_primary(&backend, Box::pin(perform(&backend, &task))).await;
+                let done = on_this_primary(&backend, contained(perform(&backend, &task))).await;
                 done.unwrap_or_else(|| {
                     backend.metrics().task(kind, begun, Err(RetryReason::NotPrimary));
                     (TaskOutcome::Retry("the primary changed during the task".into()), "".into())
@@ -119,6 +120,16 @@ impl Runner {
                 self.coordinator.report(id, why, "");
             }
         }
+    }
+}
+
+/// Turns a panic into a retry.
+fn contained(
+    task: impl Future<Output = (TaskOutcome, Arc<str>)>,
+) -> impl Future<Output = (TaskOutcome, Arc<str>)> {
+    let task = contain("phase-two task", Box::pin(task));
+    async {
+        task.await.unwrap_or_else(|| (TaskOutcome::Retry("the task panicked in the proxy".into()), "".into()))
     }
 }
 

@@ -153,7 +153,8 @@ impl ControlSession for Session {
         if self.server.identity.is_empty() {
             let ran = self.query_alone(self.resource.backend.identity()).await.map_err(ControlError::End)?;
             let identity = ran.kept.into_iter().flatten().flatten().flatten().next();
-            self.server.identity = String::from_utf8_lossy(&identity.unwrap_or_default()).as_ref().into();
+            let answer = String::from_utf8_lossy(&identity.unwrap_or_default()).into_owned();
+            self.server.identity = Box::pin(self.resource.backend.name_of_server(&answer)).await;
         }
         Ok(control::confirm_primary(&self.resource, &self.server.identity).await?)
     }

@@ -32,8 +32,10 @@ mod settings;
 mod state;
 mod statements;
 mod sync;
+mod unavailable;
 
 pub use frontend::Frontend;
+pub use unavailable::refuse;
 
 use session::{End, Session, invalid};
 use state::{FAILED, IDLE, OPEN};

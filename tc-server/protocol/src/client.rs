@@ -98,6 +98,16 @@ impl DeadlockRequests {
     }
 }
 
+/// The connection of a client. Its unanswered calls outlive a run.
+pub struct Driver(Connection);
+
+impl Driver {
+    /// Connects and reconnects while any clone of the client lives.
+    pub async fn run(&mut self) {
+        self.0.run().await;
+    }
+}
+
 struct Shared {
     addresses: String,
     connected: AtomicBool,
@@ -146,6 +156,12 @@ impl Client {
     pub fn new(
         options: ClientOptions,
     ) -> (Self, Tasks, DeadlockRequests, impl Future<Output = ()> + Send + 'static) {
+        let (client, tasks, deadlock_requests, mut driver) = Self::with_driver(options);
+        (client, tasks, deadlock_requests, async move { driver.run().await })
+    }
+
+    /// Like [`Self::new`], for a caller that restarts the connection after a panic.
+    pub fn with_driver(options: ClientOptions) -> (Self, Tasks, DeadlockRequests, Driver) {
         let shared = Arc::new(Shared {
             addresses: options.coordinators.join(", "),
             connected: AtomicBool::new(false),
@@ -163,7 +179,7 @@ impl Client {
         let (tasks, received) = mpsc::channel(TASKS);
         let (deadlock_requests, requested) = mpsc::channel(DEADLOCK_REQUESTS);
         let connection = Connection::new(options, Arc::clone(&shared), outgoing, (tasks, deadlock_requests));
-        (Self { shared, queue }, Tasks(received), DeadlockRequests(requested), connection.run())
+        (Self { shared, queue }, Tasks(received), DeadlockRequests(requested), Driver(connection))
     }
 
     /// Begins a global transaction under an xid that the caller generated.

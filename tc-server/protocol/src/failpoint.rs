@@ -3,9 +3,10 @@
 //!
 //! `ATONE_FAILPOINT=name=abort` aborts when `name` is first reached, and `name=abort@3` the third time.
 //! `name=pause:500` sleeps 500 ms each time, and `name=pause:500@2` from the second time on. `name=fail@2`
-//! returns an error from the second time on. Separate several with `;`.
+//! returns an error from the second time on. `name=panic` and `name=panic@3` are like `abort`, but panic.
+//! Separate several with `;`.
 
-/// Aborts or pauses if the failpoint `name` says so.
+/// Aborts, panics or pauses if the failpoint `name` says so.
 #[cfg(debug_assertions)]
 pub async fn reach(name: &str) {
     use std::sync::atomic::Ordering::SeqCst;
@@ -16,10 +17,11 @@ pub async fn reach(name: &str) {
                 eprintln!("failpoint {name}: abort");
                 std::process::abort();
             }
+            active::Act::Panic if time == point.from => panic!("failpoint {name}"),
             active::Act::Pause(ms) if time >= point.from => {
                 tokio::time::sleep(std::time::Duration::from_millis(ms)).await;
             }
-            active::Act::Abort | active::Act::Pause(_) | active::Act::Fail => {}
+            active::Act::Abort | active::Act::Panic | active::Act::Pause(_) | active::Act::Fail => {}
         }
     }
 }
@@ -55,6 +57,7 @@ mod active {
 
     pub(super) enum Act {
         Abort,
+        Panic,
         Pause(u64),
         Fail,
     }
@@ -76,7 +79,7 @@ mod active {
 
     fn parse(text: &str) -> Point {
         read(text.trim()).unwrap_or_else(|| {
-            panic!("ATONE_FAILPOINT: '{text}' is not name=abort[@N], name=fail[@N] or name=pause:MS[@N]")
+            panic!("ATONE_FAILPOINT: '{text}' is not name=abort[@N], name=panic[@N], name=fail[@N] or name=pause:MS[@N]")
         })
     }
 
@@ -85,6 +88,7 @@ mod active {
         let (act, from) = act.split_once('@').unwrap_or((act, "1"));
         let act = match act.split_once(':') {
             None if act == "abort" => Act::Abort,
+            None if act == "panic" => Act::Panic,
             None if act == "fail" => Act::Fail,
             Some(("pause", ms)) => Act::Pause(ms.parse().ok()?),
             None | Some(_) => return None,

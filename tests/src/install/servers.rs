@@ -93,7 +93,8 @@ fn mariadb_11() -> Result<Installation> {
     if let Some(bin) = env::var_os("ATONE_MARIADB_118_BIN").map(PathBuf::from) {
         return Installation::new("MariaDB", bin.join("mariadbd"), bin.join("mariadb"));
     }
-    let directories = r#"--basedir="$usr" --lc-messages-dir="$usr/share/mariadb" --plugin-dir="$usr/lib/mysql/plugin""#;
+    let directories =
+        r#"--basedir="$usr" --lc-messages-dir="$usr/share/mariadb" --plugin-dir="$usr/lib/mysql/plugin""#;
     let packages = Packages {
         with_dependencies: &["mariadb-server-core", "mariadb-client-core"],
         // It has the authentication plugins.
@@ -115,8 +116,11 @@ pub fn pgbouncer() -> Result<PathBuf> {
         return Ok(program);
     }
     let libraries = ["libc6", "libcares2", "libevent-2.1-7t64", "libpam0g", "libssl3t64", "libsystemd0"];
-    let packages =
-        Packages { with_dependencies: &libraries, alone: &["pgbouncer"], programs: &[("sbin/pgbouncer", "")] };
+    let packages = Packages {
+        with_dependencies: &libraries,
+        alone: &["pgbouncer"],
+        programs: &[("sbin/pgbouncer", "")],
+    };
     Ok(debian::unpack("pgbouncer", &packages)?.join("sbin/pgbouncer"))
 }
 

@@ -1,8 +1,9 @@
 //! The `doctor` checks for MySQL and MariaDB.
 
-use super::{BackendError, Connector, MySql, close_quietly, privileges, schema, server};
+use super::{
+    BackendError, Connector, MySql, PoolLimits, ServerSettings, close_quietly, privileges, schema, server,
+};
 use crate::{backend::doctor::Finding, config::Account};
-use mysql_async::prelude::Queryable;
 
 impl MySql {
     pub(in crate::backend) async fn examine(
@@ -11,14 +12,10 @@ impl MySql {
     ) -> Result<Vec<Finding>, BackendError> {
         let wrap = |source| BackendError::database(name, source);
         let mut conn = Connector::new(name, account).connect().await?;
-        let version: Option<String> = conn.query_first("SELECT VERSION()").await.map_err(wrap)?;
-        let flushed: Option<u8> =
-            conn.query_first("SELECT @@global.innodb_flush_log_at_trx_commit").await.map_err(wrap)?;
-        // Only MariaDB and older MySQL have this variable. Newer MySQL always has a certificate.
-        let tls: Option<(String, String)> =
-            conn.query_first("SHOW GLOBAL VARIABLES LIKE 'have_ssl'").await.map_err(wrap)?;
-        let is = format!("connected as '{}', version {}", account.user, version.unwrap_or_default());
-        let found = vec![
+        let settings = ServerSettings::read(&mut conn, name).await?;
+        let identified = server::identify(&mut conn, settings.is_mariadb()).await.map(drop).map_err(wrap);
+        let is = format!("connected as '{}', version {}", account.user, settings.get("version"));
+        let mut found = vec![
             Finding::of(name, Ok(()), &is),
             Finding::of(
                 name,
@@ -26,6 +23,9 @@ impl MySql {
                 "the service account has the required privileges",
             ),
             Finding::of(name, server::writable(&mut conn, name).await, "it is writable"),
+            Finding::of(name, settings.check(name), "its settings allow the proxy's writes"),
+            Finding::of(name, identified, "its restarts and failovers can be detected"),
+            settings.examine_lock_waits(name),
             Finding::of(
                 name,
                 schema::verify(&mut conn, name).await,
@@ -33,18 +33,21 @@ impl MySql {
             ),
             Finding::unless(
                 name,
-                flushed == Some(1),
+                settings.get("innodb_flush_log_at_trx_commit") == "1",
                 "commits are durable",
                 "innodb_flush_log_at_trx_commit is not 1: a host crash can lose commits, including \
                      those of global transactions",
             ),
             Finding::unless(
                 name,
-                tls.is_none_or(|(_, have)| have == "YES"),
+                // Only MariaDB and older MySQL have this variable. Newer MySQL always has a certificate.
+                matches!(settings.get("have_ssl"), "" | "YES"),
                 "it offers TLS, which sessions use",
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
         ];
+        found.extend(privileges::examine(&mut conn, name).await?);
+        found.extend(PoolLimits::examine(name, account, settings.connection_limit));
         close_quietly(conn).await;
         Ok(found)
     }

@@ -94,9 +94,9 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
 }
 
 async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, mysql_async::Error> {
-    let keys: Vec<(String, String, String, String, String, u32)> = conn
+    let keys: Vec<(String, String, String, String, String, u32, usize)> = conn
         .query(format!(
-            "SELECT ID, {}, {}, {}, {}, TYPE FROM information_schema.INNODB_SYS_FOREIGN ORDER BY ID",
+            "SELECT ID, {}, {}, {}, {}, TYPE, N_COLS FROM information_schema.INNODB_SYS_FOREIGN ORDER BY ID",
             part("FOR_NAME", 1),
             part("FOR_NAME", -1),
             part("REF_NAME", 1),
@@ -104,21 +104,44 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
         ))
         .await?;
     let mut found = Vec::new();
-    for (id, child_schema, child_table, parent_schema, parent_table, rules) in keys {
+    for (id, child_schema, child_table, parent_schema, parent_table, rules, count) in keys {
         let (child, parent) = ((child_schema, child_table), (parent_schema, parent_table));
         if [&child, &parent].iter().all(|end| (end.0.as_str(), end.1.as_str()) != named) {
             continue;
         }
-        let columns: Vec<(String, String)> = conn
+        let mut columns: Vec<(String, String)> = conn
             .exec(
                 "SELECT FOR_COL_NAME, REF_COL_NAME FROM information_schema.INNODB_SYS_FOREIGN_COLS WHERE ID = ? ORDER BY POS",
                 (&id,),
             )
             .await?;
+        if columns.len() != count {
+            columns = columns_in_table(conn, &child, &id).await?;
+        }
         let (on_delete, on_update) = (rules & ON_DELETE != 0, rules & ON_UPDATE != 0);
         found.push(Key { child, parent, columns, on_delete, on_update });
     }
     Ok(sorted(found.into_iter(), named))
+}
+
+/// The columns of a foreign key whose id is ambiguous. Since MariaDB 12.1 the id is only the key's name, which
+/// other tables may use too. With a constant schema and table, this view opens only that table.
+async fn columns_in_table(
+    conn: &mut Conn,
+    (schema, table): &(String, String),
+    id: &str,
+) -> Result<Vec<(String, String)>, mysql_async::Error> {
+    let query = "SELECT CONSTRAINT_NAME, COLUMN_NAME, REFERENCED_COLUMN_NAME FROM information_schema.KEY_COLUMN_USAGE \
+        WHERE TABLE_SCHEMA = ? AND TABLE_NAME = ? AND REFERENCED_COLUMN_NAME IS NOT NULL ORDER BY ORDINAL_POSITION";
+    let rows: Vec<(String, String, String)> = conn.exec(query, (schema, table)).await?;
+    // Older releases put the schema before the name.
+    let unqualified = id.split_once('/').map_or(id, |(_, name)| name);
+    let wanted = if rows.iter().any(|(name, ..)| name == id) { id } else { unqualified };
+    Ok(rows
+        .into_iter()
+        .filter(|(name, ..)| name == wanted)
+        .map(|(_, column, parent)| (column, parent))
+        .collect())
 }
 
 /// A foreign key with both tables, and pairs of referencing and referenced column.

@@ -10,6 +10,7 @@ mod foreign_keys;
 mod grants;
 mod inspect;
 mod privileges;
+mod requirements;
 mod schema;
 mod server;
 mod tx;
@@ -17,7 +18,7 @@ mod undo_log;
 mod writers;
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, Entry, Reach,
+    BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo, Reach,
     claim::IDLE_TIMEOUT,
     primary::{Primary, Server},
 };
@@ -27,6 +28,7 @@ use atone_undo_log::mysql::analyze::Names;
 use catalog::Catalog;
 use connect::{Connector, close_quietly, connected};
 use mysql_async::{Conn, Pool, prelude::Queryable};
+use requirements::ServerSettings;
 use server::Pools;
 use std::{sync::Arc, time::Duration};
 pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
@@ -40,6 +42,7 @@ pub struct MySql {
     /// The service account's user.
     user: String,
     connector: Connector,
+    limits: PoolLimits,
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
@@ -54,21 +57,23 @@ impl MySql {
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
         let connector = Connector::new(name, account);
         let mut conn = connector.connect().await?;
-        privileges::check(&mut conn, name).await?;
-        let lineage = schema::prepare(&mut conn, name).await?;
-        let wrap = |source| BackendError::database(name, source);
-        let version: Option<String> = conn.query_first("SELECT VERSION()").await.map_err(wrap)?;
-        let mariadb = version.is_some_and(|v| v.contains("MariaDB"));
-        let identity = server::identify(&mut conn, mariadb).await.map_err(wrap)?;
+        let started = start(&mut conn, name).await;
         close_quietly(conn).await;
-        let pools = Pools::new(&connector.options(), mariadb, &identity);
+        let (settings, lineage, primary_info) = started?;
+        settings.examine_lock_waits(name).log(name);
+        if let Some(finding) = PoolLimits::examine(name, account, settings.connection_limit) {
+            finding.log(name);
+        }
+        let (mariadb, limits) = (settings.is_mariadb(), PoolLimits::new(account, settings.connection_limit));
+        let pools = Pools::new(&connector.options(), limits, mariadb, &primary_info.primary);
         let (catalog, grants) = (Catalog::new(mariadb), grants::Grants::default());
-        let primary = Primary::new(identity, pools);
+        let primary = Primary::new(primary_info, pools);
         let (name, user) = (name.to_owned(), account.user.clone());
         Ok(Self {
             name,
             user,
             connector,
+            limits,
             mariadb,
             catalog,
             grants,
@@ -96,10 +101,10 @@ impl MySql {
         self.connect(|pools| self.get(pools.transactions)).await
     }
 
-    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Returning the
+    /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
     /// connection releases it.
     pub(super) async fn claim(&self, wait: Duration) -> Result<Option<Conn>, BackendError> {
-        let (mut conn, _) = self.connection().await?;
+        let mut conn = self.connector.connect().await?;
         let forgets = format!("SET SESSION wait_timeout = {}", IDLE_TIMEOUT.as_secs());
         conn.query_drop(forgets).await.map_err(|error| self.wrap(error))?;
         let asked = conn.exec_first("SELECT GET_LOCK('atone.coordinator', ?)", (wait.as_secs(),)).await;
@@ -110,6 +115,11 @@ impl MySql {
     /// A connection for single autocommit statements. It is not reset after use.
     pub(super) async fn query_connection(&self) -> Result<(Conn, Arc<str>), BackendError> {
         self.connect(|pools| self.get(pools.queries)).await
+    }
+
+    /// Fails if the primary has become read-only.
+    pub(super) async fn check_writable(&self) -> Result<(), BackendError> {
+        server::writable(&mut self.query_connection().await?.0, &self.name).await
     }
 
     /// A connection that is checked to be alive. When a host disappears, its connections still look open.
@@ -244,4 +254,27 @@ impl MySql {
             }
         }
     }
+}
+
+/// Checks the server and prepares the schema. Nothing is written to a read-only server: if it has the schema,
+/// it is refused until it is promoted.
+async fn start(conn: &mut Conn, name: &str) -> Result<(ServerSettings, Lineage, PrimaryInfo), BackendError> {
+    privileges::check(conn, name).await?;
+    let settings = ServerSettings::read(conn, name).await?;
+    settings.check(name)?;
+    let (lineage, refused) = match server::writable(conn, name).await {
+        Ok(()) => (schema::prepare(conn, name).await?, None),
+        Err(BackendError::Misconfigured { what, .. }) => {
+            let Some(lineage) = schema::existing(conn, name).await? else {
+                let what = format!("{what}, so the schema atone was not created. Point url at the primary");
+                return Err(BackendError::misconfigured(name, what));
+            };
+            tracing::error!(resource = name, "{what}; global transactions are refused until it is writable");
+            (lineage, Some(what))
+        }
+        Err(error) => return Err(error),
+    };
+    let primary = server::identify(conn, settings.is_mariadb()).await;
+    let primary = primary.map_err(|source| BackendError::database(name, source))?;
+    Ok((settings, lineage, PrimaryInfo { primary, alias: None, refused }))
 }

@@ -1,7 +1,7 @@
 //! The privileges that the service account needs. If the catalog hid a trigger, routine or foreign key from
 //! it, those writes would go uncaptured, so startup fails instead.
 
-use crate::backend::BackendError;
+use crate::backend::{BackendError, Finding};
 use mysql_async::{Conn, prelude::Queryable};
 
 const NEEDED: [&str; 8] =
@@ -9,8 +9,7 @@ const NEEDED: [&str; 8] =
 
 /// Fails if a global (`*.*`) privilege is missing.
 pub(super) async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
-    let grants: Vec<String> =
-        conn.query("SHOW GRANTS").await.map_err(|source| BackendError::database(name, source))?;
+    let grants = grants(conn, name).await?;
     let missing = missing(&grants);
     if missing.is_empty() && may_grant(&grants) {
         return Ok(());
@@ -28,26 +27,73 @@ pub(super) async fn check(conn: &mut Conn, name: &str) -> Result<(), BackendErro
     Err(BackendError::misconfigured(name, what))
 }
 
-/// Needed to grant each application account INSERT on the undo table.
+/// The privileges without which the proxy starts, but some of its work fails.
+pub(super) async fn examine(conn: &mut Conn, name: &str) -> Result<Vec<Finding>, BackendError> {
+    let grants = grants(conn, name).await?;
+    let mut found = vec![Finding::unless(
+        name,
+        ["CONNECTION_ADMIN", "CONNECTION ADMIN", "SUPER"].iter().any(|privilege| holds(&grants, privilege)),
+        "the service account can interrupt other sessions",
+        "the service account lacks CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN), so it cannot interrupt a \
+         deadlock victim, or end the session of a proxy that hangs. Both then wait for the server's timeouts",
+    )];
+    found.extend(partial_revokes(&grants).map(|revoke| {
+        Finding::Note(format!(
+            "database '{name}': the service account cannot protect the tables of one schema, because of: {revoke}"
+        ))
+    }));
+    Ok(found)
+}
+
+async fn grants(conn: &mut Conn, name: &str) -> Result<Vec<String>, BackendError> {
+    conn.query("SHOW GRANTS").await.map_err(|source| BackendError::database(name, source))
+}
+
+/// Needed to grant each application account INSERT on the undo table. On MariaDB, the account's resource
+/// limits follow the option.
 fn may_grant(grants: &[String]) -> bool {
-    let there = |grant: &&String| grant.contains(" ON *.* TO ") || grant.contains(" ON `atone`.* TO ");
-    grants.iter().filter(there).any(|grant| grant.ends_with(" WITH GRANT OPTION"))
+    let there = |grant: &&String| {
+        [" ON *.* TO ", " ON `atone`.* TO ", " ON atone.* TO "].iter().any(|on| grant.contains(on))
+    };
+    grants.iter().filter(there).any(|grant| grant.contains(" WITH GRANT OPTION"))
+}
+
+/// Whether a privilege is granted on `*.*`.
+fn holds(grants: &[String], privilege: &str) -> bool {
+    let global = grants.iter().filter_map(|grant| grant.strip_prefix("GRANT ")?.split_once(" ON *.* TO "));
+    let mut held = global.flat_map(|(privileges, _)| privileges.split(',')).map(str::trim);
+    held.any(|held| held.eq_ignore_ascii_case(privilege) || held.eq_ignore_ascii_case("ALL PRIVILEGES"))
 }
 
 fn missing(grants: &[String]) -> Vec<&'static str> {
-    let global: Vec<String> = grants
-        .iter()
-        .filter_map(|g| g.strip_prefix("GRANT ")?.split_once(" ON *.* TO ").map(|(p, _)| p.to_uppercase()))
-        .collect();
-    let held = |p: &str| {
-        global.iter().flat_map(|g| g.split(',')).any(|h| h.trim() == p || h.trim() == "ALL PRIVILEGES")
-    };
-    NEEDED.into_iter().filter(|p| !held(p)).collect()
+    NEEDED.into_iter().filter(|privilege| !holds(grants, privilege)).collect()
+}
+
+/// MySQL: needed privileges that are revoked for one schema. Managed services do that to the server's own
+/// schemas, which is harmless.
+fn partial_revokes(grants: &[String]) -> impl Iterator<Item = &String> {
+    grants.iter().filter(|line| {
+        line.strip_prefix("REVOKE ").and_then(|rest| rest.split_once(" ON ")).is_some_and(|(revoked, on)| {
+            revoked.split(", ").any(|privilege| NEEDED.contains(&privilege))
+                && !["`mysql`.", "`sys`."].iter().any(|own| on.starts_with(own))
+        })
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{may_grant, missing};
+    use super::{may_grant, missing, partial_revokes};
+
+    #[test]
+    fn only_revokes_on_user_schemas_count() {
+        let grants = [
+            "REVOKE INSERT, UPDATE ON `mysql`.* FROM `a`@`%`",
+            "REVOKE DROP ON `shop`.* FROM `a`@`%`",
+            "REVOKE DROP, DELETE ON `books`.* FROM `a`@`%`",
+        ]
+        .map(str::to_owned);
+        assert_eq!(partial_revokes(&grants).collect::<Vec<_>>(), [&grants[2]]);
+    }
 
     #[test]
     fn missing_privileges_are_listed() {

@@ -78,6 +78,14 @@ pub(super) async fn verify(conn: &mut Conn, name: &str) -> Result<(), BackendErr
     }
 }
 
+/// Verifies a complete schema and returns its lineage, or None if there is none. Creates nothing.
+pub(super) async fn existing(conn: &mut Conn, name: &str) -> Result<Option<Lineage>, BackendError> {
+    let stored = read_lineage(conn).await.map_err(|source| BackendError::database(name, source))?;
+    let Some(stored) = stored else { return Ok(None) };
+    check(conn, name).await?;
+    lineage::read(name, Some(&stored)).map(Some)
+}
+
 /// Verifies the schema and lineage of a server that replaces the known one.
 pub(super) async fn check_replacement(
     conn: &mut Conn,

@@ -1,31 +1,33 @@
 //! The identity of a MySQL or MariaDB server, and connection pools tied to it.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, MySql, Primary, Server, close_quietly, privileges, schema,
+    BackendError, CONNECT_TIMEOUT, Cause, MySql, PoolLimits, Primary, Server, ServerSettings, close_quietly,
+    privileges, requirements::is_on, schema,
 };
 use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
 use mysql_async::{Conn, OptsBuilder, Pool, PoolConstraints, PoolOpts, prelude::Queryable};
 use std::{sync::Arc, time::Duration};
 
-/// Maximum service connections per database and pool.
-const POOL_LIMIT: usize = 12;
-/// An idle connection is closed after this long.
-const IDLE: Duration = Duration::from_secs(60);
+/// The longest time between two looks for idle connections.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Identifies a server and its current run. After a crash a server may have lost acknowledged commits, and a
 /// former primary may have been rebuilt from another server. Both must count as a new primary.
 ///
 /// Within one statement, uptime and clock refer to the same instant, so their difference (the start time) is
 /// constant. It is taken modulo 2^64, because a session may have set its clock to an earlier time.
-const MYSQL: &str = "SELECT CONCAT_WS(':', @@server_uuid, CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
-    (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM performance_schema.session_status \
-    WHERE VARIABLE_NAME = 'Uptime')) MOD 18446744073709551616 AS CHAR))";
-/// MariaDB has no server UUID.
-const MARIADB: &str = "SELECT CONCAT_WS(':', @@hostname, @@port, @@server_id, @@datadir, \
+///
+/// The parts are binary, because sessions run it too, in any character set.
+const MYSQL: &str = "SELECT CONCAT_WS(':', CAST(@@server_uuid AS BINARY), \
     CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
+    (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM performance_schema.session_status \
+    WHERE VARIABLE_NAME = 'Uptime')) MOD 18446744073709551616 AS BINARY))";
+/// MariaDB has no server UUID.
+const MARIADB: &str = "SELECT CONCAT_WS(':', CAST(@@hostname AS BINARY), @@port, @@server_id, \
+    CAST(@@datadir AS BINARY), CAST((18446744073709551616 + UNIX_TIMESTAMP() - \
     (SELECT CAST(VARIABLE_VALUE AS DECIMAL(20)) FROM information_schema.SESSION_STATUS \
-    WHERE VARIABLE_NAME = 'UPTIME')) MOD 18446744073709551616 AS CHAR))";
+    WHERE VARIABLE_NAME = 'UPTIME')) MOD 18446744073709551616 AS BINARY))";
 
 /// The connections of the service account to one server.
 #[derive(Clone)]
@@ -49,7 +51,7 @@ impl MySql {
             Ok(primary) => primary,
             Err(mysql_async::Error::Server(error)) => {
                 let what = format!("the server type has changed since the proxy started ({error})");
-                return Ok(PrimaryInfo { primary: "unknown".into(), refused: Some(what) });
+                return Ok(PrimaryInfo { primary: "unknown".into(), alias: None, refused: Some(what) });
             }
             Err(error) => return Err(self.wrap(error)),
         };
@@ -57,7 +59,7 @@ impl MySql {
             // In a switchover, the old primary becomes read-only before the new one accepts writes.
             return match writable(conn, &self.name).await {
                 Err(BackendError::Misconfigured { what, .. }) => {
-                    Ok(PrimaryInfo { primary, refused: Some(what) })
+                    Ok(PrimaryInfo { primary, alias: None, refused: Some(what) })
                 }
                 other => other.map(|()| before.clone()),
             };
@@ -73,7 +75,7 @@ impl MySql {
                 Some(error.to_string())
             }
         };
-        Ok(PrimaryInfo { primary, refused })
+        Ok(PrimaryInfo { primary, alias: None, refused })
     }
 }
 
@@ -98,7 +100,7 @@ impl Server for MySql {
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.connector.options(), self.mariadb, primary)
+        Pools::new(&self.connector.options(), self.limits, self.mariadb, primary)
     }
 
     async fn disconnect(pools: Pools) {
@@ -116,28 +118,29 @@ impl Server for MySql {
 /// A server that appeared after startup must be a copy of the original.
 async fn check(conn: &mut Conn, name: &str, lineage: Lineage) -> Result<(), BackendError> {
     privileges::check(conn, name).await?;
+    ServerSettings::read(conn, name).await?.check(name)?;
     schema::check_replacement(conn, name, lineage).await?;
     writable(conn, name).await
 }
 
-/// Fails on a read-only server, such as a replica.
+/// Fails on a read-only server, such as a replica. The service account may be privileged to write there, but
+/// that would break replication.
 pub(super) async fn writable(conn: &mut Conn, name: &str) -> Result<(), BackendError> {
-    let read_only: Option<bool> = conn
-        .query_first("SELECT @@global.read_only")
+    // An Aurora replica sets only the second.
+    let values: Option<(String, String)> = conn
+        .query_first("SELECT @@global.read_only, @@global.innodb_read_only")
         .await
         .map_err(|source| BackendError::database(name, source))?;
-    if read_only == Some(true) {
-        return Err(BackendError::misconfigured(
-            name,
-            "it is read-only (probably a replica that has not been promoted)",
-        ));
+    if values.is_some_and(|(server, innodb)| is_on(&server) || is_on(&innodb)) {
+        let what = "it is read-only (probably a replica that has not been promoted)";
+        return Err(BackendError::misconfigured(name, what));
     }
     Ok(())
 }
 
 impl Pools {
     /// Each new connection checks its server's identity, and fails if that is not `primary`.
-    pub(super) fn new(options: &OptsBuilder, mariadb: bool, primary: &Arc<str>) -> Self {
+    pub(super) fn new(options: &OptsBuilder, limits: PoolLimits, mariadb: bool, primary: &Arc<str>) -> Self {
         let expected = primary.clone();
         let options = options.clone().after_connect(move |conn| {
             let expected = expected.clone();
@@ -149,14 +152,20 @@ impl Pools {
                 }
             })
         });
-        let limits = PoolConstraints::new(0, POOL_LIMIT).unwrap_or_default();
-        // Without a TTL the pool would close each idle connection at once.
-        let pool_options = PoolOpts::default().with_constraints(limits).with_inactive_connection_ttl(IDLE);
+        let pool = |size: usize, reset: bool| {
+            // Without a TTL the pool would close each idle connection at once.
+            let pool_options = PoolOpts::default()
+                .with_constraints(PoolConstraints::new(0, size).unwrap_or_default())
+                .with_inactive_connection_ttl(limits.idle)
+                .with_ttl_check_interval(limits.idle.min(IDLE_CHECK_INTERVAL))
+                .with_reset_connection(reset);
+            Pool::new(options.clone().pool_opts(pool_options))
+        };
         Self {
-            transactions: Pool::new(options.clone().pool_opts(pool_options.clone())),
-            holds: Pool::new(options.clone().pool_opts(pool_options.clone())),
+            transactions: pool(limits.transactions, true),
+            holds: pool(limits.holds, true),
             // A single statement leaves no state that needs a reset.
-            queries: Pool::new(options.pool_opts(pool_options.with_reset_connection(false))),
+            queries: pool(limits.queries, false),
         }
     }
 }
@@ -167,6 +176,6 @@ pub(super) fn identity_query(mariadb: bool) -> &'static str {
 }
 
 pub(super) async fn identify(conn: &mut Conn, mariadb: bool) -> Result<Arc<str>, mysql_async::Error> {
-    let identity: Option<String> = conn.query_first(identity_query(mariadb)).await?;
-    Ok(identity.unwrap_or_default().into())
+    let identity: Option<Vec<u8>> = conn.query_first(identity_query(mariadb)).await?;
+    Ok(String::from_utf8_lossy(&identity.unwrap_or_default()).into())
 }

@@ -37,7 +37,8 @@ impl MySql {
             JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id \
             JOIN information_schema.PROCESSLIST p ON p.ID = b.trx_mysql_thread_id \
             WHERE r.trx_mysql_thread_id = ? AND (p.USER <> ? OR p.COMMAND = 'Sleep' AND p.TIME >= 10)";
-        let (mut conn, here) = self.connection().await?;
+        // The transactions that wait may hold all connections of their own pool.
+        let (mut conn, here) = self.query_connection().await?;
         // On a different server the connection id belongs to another session.
         if *here != *primary {
             return Ok(Vec::new());

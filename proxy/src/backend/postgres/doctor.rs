@@ -1,6 +1,9 @@
 //! The `doctor` checks for PostgreSQL.
 
-use super::{BackendError, Connector, Postgres, requirements, schema};
+use super::{
+    BackendError, Connector, IdentityQuery, PoolLimits, Postgres, Publications, requirements, schema,
+    surroundings,
+};
 use crate::{backend::doctor::Finding, config::Account};
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
@@ -14,13 +17,16 @@ impl Postgres {
         account: &Account,
     ) -> Result<Vec<Finding>, BackendError> {
         let database = |error| BackendError::database(name, error);
-        let client = Connector::new(name, account).connect().await?;
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
+        // Behind a pooler, the other checks would run without their session settings.
+        surroundings::check_pooler(&client, &connector, name).await?;
         let row = client.query_typed_one(ABOUT, &[]).await.map_err(database)?;
         let version: String = row.try_get(0).map_err(database)?;
         let (flushed, tls): (bool, bool) =
             (row.try_get(1).map_err(database)?, row.try_get(2).map_err(database)?);
         let is = format!("connected as '{}', version {version}", account.user);
-        Ok(vec![
+        let mut found = vec![
             Finding::of(name, Ok(()), &is),
             Finding::of(
                 name,
@@ -45,6 +51,14 @@ impl Postgres {
                 "it offers TLS, which sessions use",
                 "it offers no TLS: session traffic to it is not encrypted",
             ),
-        ])
+        ];
+        found.push(IdentityQuery::choose(&client).await.map_err(database)?.examine(name));
+        found.push(match Publications::read(&client, name).await {
+            Ok(publications) => publications.examine(name, account.allow_publication),
+            Err(error) => Finding::Fail(error.to_string()),
+        });
+        let allowed = requirements::connection_limit(&client).await.map_err(database)?;
+        found.extend(PoolLimits::examine(name, account, allowed));
+        Ok(found)
     }
 }

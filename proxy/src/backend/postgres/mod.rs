@@ -9,6 +9,7 @@ mod folding;
 mod footprint;
 mod foreign_keys;
 mod forms;
+mod identity;
 mod index_values;
 mod inspect;
 mod keys;
@@ -18,6 +19,7 @@ mod schema;
 mod search;
 mod server;
 mod side_effects;
+mod surroundings;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tx;
@@ -28,7 +30,7 @@ pub use search::{HELD_LIMIT, Places};
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Cause, Entry,
+    BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo,
     claim::IDLE_TIMEOUT,
     primary::{Primary, Server},
 };
@@ -37,17 +39,21 @@ use atone_protocol::Lineage;
 use atone_undo_log::table::Captured;
 use catalog::Catalog;
 use connect::Connector;
+use identity::IdentityQuery;
 use pool::{Pools, Session};
 use std::{
     sync::{Arc, RwLock},
     time::Duration,
 };
+use surroundings::Publications;
 use tokio_postgres::{Client, types::Type};
 
 /// One database of a PostgreSQL server.
 pub struct Postgres {
     name: String,
     connector: Connector,
+    limits: PoolLimits,
+    identity_query: IdentityQuery,
     catalog: Catalog,
     side_effects: RwLock<side_effects::Snapshot>,
     primary: Primary<Pools>,
@@ -62,14 +68,36 @@ impl Postgres {
     pub(super) async fn open(name: &str, account: &Account) -> Result<Self, BackendError> {
         let connector = Connector::new(name, account);
         let client = connector.connect().await?;
+        let database = |error| BackendError::database(name, error);
+        surroundings::check_pooler(&client, &connector, name).await?;
         requirements::check(&client, name).await?;
+        let publications = Publications::read(&client, name).await?;
+        publications.check(name, account.allow_publication)?;
+        publications.examine(name, account.allow_publication).log(name);
+        let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
+        identity_query.examine(name).log(name);
+        let allowed = requirements::connection_limit(&client).await.map_err(database)?;
+        if let Some(finding) = PoolLimits::examine(name, account, allowed) {
+            finding.log(name);
+        }
         let lineage = schema::prepare(&client, name).await?;
-        let identity =
-            server::identify(&client).await.map_err(|error| BackendError::database(name, error))?;
-        let pools = Pools::new(name, &connector, &identity);
-        let primary = Primary::new(identity, pools);
-        let (catalog, side_effects) = (Catalog::new(), RwLock::default());
-        let opened = Self { name: name.to_owned(), connector, catalog, side_effects, primary, lineage };
+        identity::create_table(&client, name).await;
+        let identity = identity_query.identify(&client).await.map_err(database)?;
+        identity.pin(&client, name).await;
+        let limits = PoolLimits::new(account, allowed);
+        let pools = Pools::new(name, &connector, limits, (identity_query, &identity.name));
+        let primary_info =
+            PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused: None };
+        let opened = Self {
+            name: name.to_owned(),
+            connector,
+            limits,
+            identity_query,
+            catalog: Catalog::new(),
+            side_effects: RwLock::default(),
+            primary: Primary::new(primary_info, pools),
+            lineage,
+        };
         opened.refresh_side_effects().await?;
         Ok(opened)
     }
@@ -80,7 +108,7 @@ impl Postgres {
 
     /// The query that identifies a connection's server.
     pub fn identity(&self) -> &'static str {
-        server::IDENTITY
+        self.identity_query.sql()
     }
 
     /// Takes the embedded coordinator's lock, or returns None if another proxy holds it. Closing the
@@ -182,6 +210,11 @@ impl Postgres {
     /// Clears the catalog cache after DDL through this proxy.
     pub fn forget_tables(&self) {
         self.catalog.forget();
+    }
+
+    pub(super) fn close_idle(&self) {
+        let pools = self.primary.connections();
+        [pools.transactions, pools.queries, pools.holds].iter().for_each(pool::Pool::close_idle);
     }
 
     pub(super) async fn close(&self) {

@@ -4,20 +4,19 @@
 //! server rolls back.
 
 use super::{
-    BackendError, CONNECT_TIMEOUT, Connector, folding::FoldCache, index_values::IndexValueCache, server,
+    BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, folding::FoldCache,
+    index_values::IndexValueCache,
 };
 use std::{
     ops::Deref,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::{
     Client, Row, Statement,
     types::{ToSql, Type},
 };
-
-/// Maximum connections per database and pool.
-const POOL_LIMIT: usize = 12;
 
 /// The connections to one server.
 #[derive(Clone)]
@@ -38,7 +37,10 @@ struct Inner {
     connector: Connector,
     /// Each new connection checks its server's identity against this.
     primary: Arc<str>,
-    free: Mutex<Vec<Arc<Connection>>>,
+    identity_query: IdentityQuery,
+    /// The idle connections, and since when. The last is reused first, so that the others can expire.
+    free: Mutex<Vec<(Arc<Connection>, Instant)>>,
+    idle_timeout: Duration,
     fold_cache: FoldCache,
     answers: IndexValueCache,
     places: Arc<Semaphore>,
@@ -74,25 +76,36 @@ pub(super) struct Session {
 pub(super) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Pools {
-    pub fn new(name: &str, connector: &Connector, primary: &Arc<str>) -> Self {
+    pub fn new(
+        name: &str,
+        connector: &Connector,
+        limits: PoolLimits,
+        (identity_query, primary): (IdentityQuery, &Arc<str>),
+    ) -> Self {
         let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
-        let pool = || {
+        let pool = |size: usize| {
             Pool(Arc::new(Inner {
                 fold_cache: fold_cache.clone(),
                 answers: answers.clone(),
                 name: name.to_owned(),
                 connector: connector.clone(),
                 primary: primary.clone(),
+                identity_query,
                 free: Mutex::default(),
-                places: Arc::new(Semaphore::new(POOL_LIMIT)),
+                idle_timeout: limits.idle,
+                places: Arc::new(Semaphore::new(size)),
             }))
         };
-        Self { transactions: pool(), queries: pool(), holds: pool() }
+        Self {
+            transactions: pool(limits.transactions),
+            queries: pool(limits.queries),
+            holds: pool(limits.holds),
+        }
     }
 }
 
 impl Pool {
-    fn free(&self) -> MutexGuard<'_, Vec<Arc<Connection>>> {
+    fn free(&self) -> MutexGuard<'_, Vec<(Arc<Connection>, Instant)>> {
         // A panic elsewhere cannot leave the list inconsistent.
         self.0.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,17 +119,21 @@ impl Pool {
         let session =
             |client| Session { client, pool: self.clone(), busy: false, open: false, _place: place };
         loop {
-            let Some(client) = self.free().pop() else { break };
+            let Some((client, _)) = self.free().pop() else { break };
             if !client.is_closed() {
                 return Ok(session(client));
             }
         }
         let client = self.0.connector.connect().await?;
-        let here = server::identify(&client).await;
-        if here.map_err(|error| BackendError::database(&self.0.name, error))? != self.0.primary {
+        let here = self.0.identity_query.identify(&client).await;
+        if here.map_err(|error| BackendError::database(&self.0.name, error))?.name != self.0.primary {
             return Err(BackendError::ServerChanged(self.0.name.clone()));
         }
         Ok(session(Arc::new(Connection { client, catalog: OnceCell::new() })))
+    }
+
+    pub fn close_idle(&self) {
+        self.free().retain(|(_, since)| since.elapsed() < self.0.idle_timeout);
     }
 
     /// Closes the idle connections and refuses new requests.
@@ -129,7 +146,7 @@ impl Pool {
 impl Drop for Session {
     fn drop(&mut self) {
         if !self.busy && !self.open && !self.client.is_closed() && !self.pool.0.places.is_closed() {
-            self.pool.free().push(self.client.clone());
+            self.pool.free().push((self.client.clone(), Instant::now()));
         }
     }
 }

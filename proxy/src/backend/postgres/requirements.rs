@@ -58,3 +58,10 @@ pub(super) async fn check(client: &Client, name: &str) -> Result<(), BackendErro
     );
     Err(BackendError::misconfigured(name, what))
 }
+
+/// The server's limit on the service account's connections, if it has one. Superusers are exempt.
+pub(super) async fn connection_limit(client: &Client) -> Result<Option<usize>, tokio_postgres::Error> {
+    let query = "SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user AND NOT rolsuper";
+    let limit = client.query_typed_opt(query, &[]).await?.map(|row| row.try_get::<_, i32>(0)).transpose()?;
+    Ok(limit.and_then(|limit| usize::try_from(limit).ok()))
+}

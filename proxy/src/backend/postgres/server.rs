@@ -1,30 +1,10 @@
-//! The identity of a PostgreSQL server.
+//! The probe of a PostgreSQL server, which decides whether it is the primary.
 
 use super::{BackendError, Cause, Pools, Postgres, Primary, Server, requirements, schema};
 use crate::backend::PrimaryInfo;
 use atone_protocol::Lineage;
 use std::sync::Arc;
 use tokio_postgres::Client;
-
-/// Identifies the database cluster, its timeline, and the current run of its shared memory. Any role can run
-/// it, under any session settings.
-///
-/// A promotion starts a new timeline. The WAL file name shows that at once, the control file only later.
-///
-/// After a crash, even of one backend while the postmaster keeps running, commits made with
-/// synchronous_commit = off may be lost. The reset time of the recovery prefetch statistics changes on each
-/// such restart. A manual reset also looks like a new primary, which is safe.
-pub(super) const IDENTITY: &str = "SELECT pg_catalog.concat_ws(':', \
-    (SELECT system_identifier FROM pg_catalog.pg_control_system()), \
-    CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE \
-    pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) END, \
-    (SELECT extract(epoch FROM stats_reset) FROM pg_catalog.pg_stat_recovery_prefetch), \
-    pg_catalog.current_database())";
-
-pub(super) async fn identify(client: &Client) -> Result<Arc<str>, tokio_postgres::Error> {
-    let row = client.query_typed_one(IDENTITY, &[]).await?;
-    Ok(row.try_get::<_, String>(0)?.into())
-}
 
 impl Server for Postgres {
     type Pools = Pools;
@@ -39,20 +19,19 @@ impl Server for Postgres {
 
     async fn probe_server(&self, before: &PrimaryInfo) -> Result<PrimaryInfo, BackendError> {
         let client = self.connector.connect().await?;
-        let primary = match identify(&client).await {
-            Ok(primary) => primary,
+        let identity = match self.identity_query.identify(&client).await {
+            Ok(identity) => identity,
             Err(error) => match error.as_db_error() {
                 Some(error) => {
                     let what = format!("the server type has changed since the proxy started ({error})");
-                    return Ok(PrimaryInfo { primary: "unknown".into(), refused: Some(what) });
+                    return Ok(PrimaryInfo { primary: "unknown".into(), alias: None, refused: Some(what) });
                 }
                 None => return Err(BackendError::database(&self.name, error)),
             },
         };
-        if primary == before.primary && before.refused.is_none() {
-            return Ok(before.clone());
-        }
-        let refused = match check(&client, &self.name, self.lineage).await {
+        let known = identity.name == before.primary && before.refused.is_none();
+        let checked = if known { Ok(()) } else { check(&client, &self.name, self.lineage).await };
+        let refused = match checked {
             Ok(()) => None,
             Err(BackendError::Misconfigured { what, .. }) => Some(what),
             Err(BackendError::Database { source: Cause::Postgres(error), .. })
@@ -65,11 +44,14 @@ impl Server for Postgres {
                 Some(error.to_string())
             }
         };
-        Ok(PrimaryInfo { primary, refused })
+        if refused.is_none() {
+            identity.pin(&client, &self.name).await;
+        }
+        Ok(PrimaryInfo { primary: identity.name, alias: Some(identity.current), refused })
     }
 
     fn pools(&self, primary: &Arc<str>) -> Pools {
-        Pools::new(&self.name, &self.connector, primary)
+        Pools::new(&self.name, &self.connector, self.limits, (self.identity_query, primary))
     }
 
     async fn disconnect(pools: Pools) {

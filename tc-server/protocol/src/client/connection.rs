@@ -116,7 +116,9 @@ impl Connection {
     }
 
     /// Connects and reconnects until no client is left.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(&mut self) {
+        // An earlier run may have panicked while it was connected.
+        self.shared.connected.store(false, Ordering::Release);
         let addresses = self.options.coordinators.clone();
         let mut backoff = Backoff::default();
         // The last error logged for each address.

@@ -1,0 +1,122 @@
+//! A database that was down when the proxy started. Its port is open and refuses clients, until the database
+//! can be served.
+
+use super::coordinators::keep_running;
+use crate::{
+    backend::Backend,
+    config::{Account, Database, Dialect},
+    metrics::database::DatabaseMetrics,
+    mysql, postgres, tasks,
+};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+use tokio::{
+    net::TcpListener,
+    sync::{Semaphore, mpsc, oneshot},
+};
+use tokio_util::sync::CancellationToken;
+
+/// The pause between attempts to reach the database.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after the database was reached but could not be served, which an operator must fix.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(5);
+/// Clients that are being refused at once. Further ones are only disconnected.
+const MAX_REFUSALS: usize = 64;
+/// How long a client may take to read its refusal.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct WaitingDatabase {
+    pub config: Database,
+    pub account: Account,
+    pub address: SocketAddr,
+    pub metrics: DatabaseMetrics,
+    /// Why the last attempt failed.
+    reason: Mutex<String>,
+    /// Stops its tasks.
+    pub stop: CancellationToken,
+}
+
+/// A waiting database that has been opened.
+pub struct Arrival {
+    pub database: Arc<WaitingDatabase>,
+    pub backend: Arc<Backend>,
+    /// Takes the reason if it cannot be served.
+    pub refusal: oneshot::Sender<String>,
+}
+
+impl WaitingDatabase {
+    pub fn new(
+        (config, account): (Database, Account),
+        address: SocketAddr,
+        reason: String,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let metrics = DatabaseMetrics::default();
+        metrics.reached(false);
+        Arc::new(Self { config, account, address, metrics, reason: Mutex::new(reason), stop })
+    }
+
+    pub fn reason(&self) -> String {
+        self.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Starts refusing clients and retrying the database.
+    pub fn start(self: &Arc<Self>, listener: Arc<TcpListener>, arrivals: mpsc::Sender<Arrival>) {
+        tracing::warn!(resource = self.config.name, "{}; it will be served when it is up", self.reason());
+        let this = self.clone();
+        keep_running("listener", &self.stop, move || this.clone().refuse_clients(listener.clone()));
+        let this = self.clone();
+        keep_running("database retry", &self.stop, move || this.clone().retry(arrivals.clone()));
+    }
+
+    async fn retry(self: Arc<Self>, arrivals: mpsc::Sender<Arrival>) {
+        let mut pause = RETRY_INTERVAL;
+        loop {
+            tokio::time::sleep(pause).await;
+            let (reason, down) = match Backend::open(&self.config, self.account.clone()).await {
+                Ok(backend) => {
+                    let (refusal, refused) = oneshot::channel();
+                    let arrival = Arrival { database: self.clone(), backend: Arc::new(backend), refusal };
+                    // If this fails, the proxy is shutting down, and `refused` is closed.
+                    let _ = arrivals.send(arrival).await;
+                    let Ok(reason) = refused.await else { return };
+                    (reason, false)
+                }
+                Err(error) => (error.to_string(), error.is_unreachable()),
+            };
+            pause = if down { RETRY_INTERVAL } else { REFUSED_INTERVAL };
+            if !down && reason != self.reason() {
+                tracing::error!(resource = self.config.name, "{reason}; it is not served yet");
+            }
+            *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        }
+    }
+
+    async fn refuse_clients(self: Arc<Self>, listener: Arc<TcpListener>) {
+        // Clients have not authenticated, so they do not get the reason.
+        const CAUSE: &str = "it has not been available since the proxy started";
+        let places = Arc::new(Semaphore::new(MAX_REFUSALS));
+        loop {
+            let Ok((client, _)) = listener.accept().await else {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let Ok(place) = places.clone().try_acquire_owned() else { continue };
+            let this = self.clone();
+            let refuse = async move {
+                if this.account.dialect == Dialect::MySql {
+                    mysql::refuse(client, &this.config.name, CAUSE).await;
+                } else {
+                    postgres::refuse(client, CAUSE).await;
+                }
+            };
+            tasks::spawn("session", async move {
+                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, Box::pin(refuse)).await;
+                drop(place);
+            });
+        }
+    }
+}

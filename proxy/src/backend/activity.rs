@@ -1,0 +1,43 @@
+//! Whether global transactions use a database. Only then does its primary need a probe every second, which
+//! costs a new connection each time.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// A database counts as used for this long. It covers the time between a session's check of the primary and
+/// its binding, and spares steady traffic the probe that follows a pause.
+const USED_FOR: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Activity(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    used: Option<Instant>,
+    /// A probe was skipped, so the known primary may be out of date.
+    stale: bool,
+}
+
+impl Activity {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn note_use(&self) {
+        self.state().used = Some(Instant::now());
+    }
+
+    pub fn is_used(&self) -> bool {
+        self.state().used.is_some_and(|at| at.elapsed() < USED_FOR)
+    }
+
+    pub fn set_stale(&self, stale: bool) {
+        self.state().stale = stale;
+    }
+
+    pub fn is_stale(&self) -> bool {
+        self.state().stale
+    }
+}
