@@ -29,4 +29,4 @@ mod txn;
 mod wire;
 
 pub use app::{doctor::run as doctor, run};
-pub use config::Config;
+pub use config::{Config, Flags};

@@ -13,8 +13,10 @@ use std::{path::PathBuf, process::ExitCode};
 #[command(version)]
 struct Arguments {
     /// The configuration file (TOML). It needs at least one [[database]] with name, listen and url.
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    #[arg(long, value_name = "FILE", required_unless_present = "database", conflicts_with = "Flags")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    flags: atone_proxy::Flags,
     /// Check the configuration, databases, coordinators and ports, then exit (1 if a check fails). Changes
     /// nothing, and may run beside a running proxy.
     #[arg(long)]
@@ -29,7 +31,8 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     log::init(arguments.log, "info,openraft=warn");
     socket::raise_open_file_limit();
-    let config = atone_proxy::Config::load(&arguments.config);
+    let config =
+        arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);
     if arguments.check {
         return if atone_proxy::doctor(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }

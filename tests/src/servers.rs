@@ -5,6 +5,7 @@
 
 pub mod atone;
 pub mod binaries;
+pub mod certificates;
 pub mod database;
 pub mod forwarder;
 mod logs;

@@ -186,7 +186,7 @@ fn planted_bugs_are_in_the_named_places_only() {
 
 #[test]
 fn only_the_configuration_and_the_backend_match_on_the_dialect() {
-    let allowed = ["proxy/src/config.rs", "proxy/src/backend"];
+    let allowed = ["proxy/src/config", "proxy/src/backend"];
     let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));
     let outside = products.filter(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
     let found = outside.flat_map(|source| {

@@ -3,7 +3,7 @@
 
 use super::{embedded, listener::Listeners};
 use crate::{
-    backend::{Finding, examine},
+    backend::{Finding, examine, examine_accounts},
     config::Config,
 };
 use atone_protocol::client::{Probed, probe};
@@ -30,7 +30,10 @@ pub async fn run(config: Result<Config, String>) -> bool {
             found.extend(ports(&config).await);
             for database in &config.databases {
                 match database.account() {
-                    Ok(account) => found.extend(examine(&database.name, &account).await),
+                    Ok(account) => {
+                        found.extend(examine(&database.name, &account).await);
+                        found.extend(examine_accounts(database, &account).await);
+                    }
                     Err(error) => found.push(Finding::Fail(error)),
                 }
             }

@@ -1,88 +1,138 @@
-//! The listener of one database: accepts connections and runs a session task for each.
+//! The listeners: each accepts the connections of one database, and runs a session task for each.
 
 use crate::{
     backend::Finding,
-    config::{Config, Database},
+    config::{Account, Config, Database},
     metrics::sessions::SessionCounter,
     mysql,
-    net::{password_key::PasswordKey, tls},
-    postgres,
+    net::{
+        client_tls::ClientTls,
+        password_key::PasswordKey,
+        route::{Origin, Route},
+    },
+    postgres::{self, Request},
     resource::Resource,
     tasks,
 };
 use atone_protocol::socket;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
 /// What the listeners of all databases share.
 pub struct Listeners {
-    own: Option<Arc<tls::Own>>,
-    /// TLS for MySQL clients and for PostgreSQL clients.
-    acceptors: (Option<TlsAcceptor>, Option<TlsAcceptor>),
-    connector: TlsConnector,
+    tls: Option<Arc<ClientTls>>,
     password_key: Arc<PasswordKey>,
+    /// Counts the sessions of the whole proxy.
     all_sessions: Arc<SessionCounter>,
+    directory: Mutex<Directory>,
+}
+
+/// Finds the database that a PostgreSQL client names, whichever listener it came through.
+struct Directory {
+    /// The oldest first.
+    listeners: Vec<Weak<Listener>>,
+    /// The configured databases that have no listener yet, by name.
+    expected: Vec<(String, Account)>,
 }
 
 impl Listeners {
-    /// `all_sessions` counts the sessions of the whole proxy.
     pub fn new(config: &Config, all_sessions: Arc<SessionCounter>) -> Result<Self, String> {
-        let own = config.tls.as_ref().map(|files| tls::Own::load(&files.certificate, &files.key));
-        let own = own.transpose()?.map(Arc::new);
-        let acceptor = |protocols: &[&[u8]]| own.clone().map(|own| tls::acceptor(own, protocols)).transpose();
-        // PostgreSQL clients may start with a direct TLS handshake, which requires ALPN.
-        let acceptors = (acceptor(&[])?, acceptor(&[b"postgresql"])?);
-        let connector = tls::connector().map_err(|e| e.to_string())?;
-        Ok(Self { own, acceptors, connector, password_key: Arc::default(), all_sessions })
+        let tls = ClientTls::new(config)?.map(Arc::new);
+        let expected =
+            config.databases.iter().filter_map(|one| Some((one.name.clone(), one.account().ok()?)));
+        let directory = Mutex::new(Directory { listeners: Vec::new(), expected: expected.collect() });
+        Ok(Self { tls, password_key: Arc::default(), all_sessions, directory })
     }
 
     /// The `doctor` check of the certificate for clients.
     pub fn examine(config: &Config) -> Finding {
-        match config.tls.as_ref().map(|own| tls::Own::load(&own.certificate, &own.key)) {
-            Some(Ok(_)) => Finding::Pass("[tls]: clients are offered TLS".into()),
-            Some(Err(error)) => Finding::Fail(error),
-            None => Finding::Note("[tls]: clients are not offered TLS".into()),
+        match (config.tls.enabled, &config.tls.certificate, &config.tls.key) {
+            (Some(false), ..) => Finding::Note("[tls]: clients are not offered TLS".into()),
+            (_, Some(certificate), Some(key)) => ClientTls::load(certificate, key)
+                .map_or_else(Finding::Fail, |_| Finding::Pass("[tls]: clients are offered TLS".into())),
+            _ => Finding::Pass("[tls]: clients are offered TLS, with a self-signed certificate".into()),
         }
     }
 
     /// Reads the certificate for clients again.
     pub fn renew_certificate(&self) -> Result<(), String> {
-        self.own.as_deref().map_or(Ok(()), tls::Own::renew)
+        self.tls.as_deref().map_or(Ok(()), ClientTls::renew)
     }
 
-    /// The listener of a database. After `stop`, its sessions end as soon as they are between local transactions.
+    fn directory(&self) -> MutexGuard<'_, Directory> {
+        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The listener of a database. After `stop`, its sessions end as soon as they are between local
+    /// transactions.
     pub fn add(
-        &self,
-        _config: &Database,
+        self: &Arc<Self>,
+        config: &Database,
         resource: Arc<Resource>,
         sessions: Arc<SessionCounter>,
         stop: CancellationToken,
     ) -> Arc<Listener> {
-        let ((mysql_tls, postgres_tls), connector) = (self.acceptors.clone(), self.connector.clone());
+        let account = resource.backend.account();
+        if let Some(warning) = &account.warning {
+            tracing::warn!(resource = config.name, "{warning}");
+        }
+        let route = Route::new(config, account, self.tls.clone());
         let frontend = match resource.backend.mysql().cloned() {
-            Some(backend) => {
-                let key = self.password_key.clone();
-                Frontend::MySql(Arc::new(mysql::Frontend::new(resource, backend, key, mysql_tls, connector)))
-            }
-            None => Frontend::Postgres(postgres::Frontend::new(resource, postgres_tls, connector)),
+            Some(backend) => Frontend::MySql(Arc::new(mysql::Frontend::new(
+                resource,
+                backend,
+                self.password_key.clone(),
+                route,
+            ))),
+            None => Frontend::Postgres(Arc::new(postgres::Frontend::new(resource, route))),
         };
-        Arc::new(Listener { frontend, all_sessions: self.all_sessions.clone(), sessions, stop })
+        let listener = Arc::new(Listener { frontend, shared: self.clone(), sessions, stop });
+        let mut directory = self.directory();
+        directory.expected.retain(|(name, _)| *name != config.name);
+        directory.listeners.retain(|known| known.strong_count() > 0);
+        directory.listeners.push(Arc::downgrade(&listener));
+        listener
+    }
+
+    /// The newest listener on the same PostgreSQL server as `entry` that is `wanted`.
+    fn sibling(
+        &self,
+        entry: &postgres::Frontend,
+        wanted: impl Fn(&postgres::Frontend) -> bool,
+    ) -> Option<(Arc<Listener>, Arc<postgres::Frontend>)> {
+        let listeners: Vec<_> = self.directory().listeners.iter().filter_map(Weak::upgrade).collect();
+        listeners.into_iter().rev().find_map(|listener| match &listener.frontend {
+            Frontend::Postgres(frontend) if wanted(frontend) && frontend.shares_server_with(entry) => {
+                Some((listener.clone(), frontend.clone()))
+            }
+            Frontend::Postgres(_) | Frontend::MySql(_) => None,
+        })
+    }
+
+    /// Whether this database of the server behind `entry` is configured but not served yet.
+    fn expects(&self, entry: &postgres::Frontend, database: &str) -> bool {
+        let ours = entry.resource.backend.account();
+        let same = |other: &Account| {
+            (&other.host, other.port, &*other.database) == (&ours.host, ours.port, database)
+        };
+        self.directory().expected.iter().any(|(_, account)| same(account))
     }
 }
 
 /// The protocol that a listener speaks.
 enum Frontend {
     MySql(Arc<mysql::Frontend>),
-    Postgres(postgres::Frontend),
+    Postgres(Arc<postgres::Frontend>),
 }
 
 /// Accepts the clients of one database.
 pub struct Listener {
     frontend: Frontend,
-    /// Counts the sessions of the whole proxy.
-    all_sessions: Arc<SessionCounter>,
+    shared: Arc<Listeners>,
     /// Counts the sessions of this database.
     sessions: Arc<SessionCounter>,
     stop: CancellationToken,
@@ -91,16 +141,17 @@ pub struct Listener {
 impl Listener {
     /// Accepts clients until it is stopped.
     pub async fn serve(self: Arc<Self>, socket: Arc<TcpListener>) {
-        let stop = self.stop.clone();
         loop {
             let accepted = tokio::select! {
-                () = stop.cancelled() => return,
+                () = self.stop.cancelled() => return,
                 accepted = socket.accept() => accepted,
             };
             match accepted {
                 Ok((client, _)) => {
-                    let (this, stop) = (self.clone(), stop.clone());
-                    tasks::spawn("session", async move { Box::pin(this.session(client, stop)).await });
+                    let this = self.clone();
+                    tasks::spawn("session", async move {
+                        this.connection(client).await;
+                    });
                 }
                 Err(error) => {
                     // Usually out of file descriptors. Open sessions continue, and new ones wait.
@@ -111,20 +162,53 @@ impl Listener {
         }
     }
 
-    async fn session(&self, client: TcpStream, stop: CancellationToken) {
+    /// `None`: there was no session.
+    async fn connection(self: Arc<Self>, client: TcpStream) -> Option<()> {
         socket::configure(&client);
-        let count = || (self.all_sessions.session(), self.sessions.session());
+        let origin = Origin::of(&client).ok()?;
         match &self.frontend {
             Frontend::MySql(frontend) => {
-                let Some(session) = frontend.accept(client).await else { return };
-                let _counted = count();
-                Box::pin(session.run(stop)).await;
+                let (session, _ticket) = Box::pin(frontend.accept(client, origin)).await?;
+                self.run(Box::pin(session.run(self.stop.clone()))).await;
+                Some(())
             }
-            Frontend::Postgres(frontend) => {
-                let Some(session) = frontend.accept(client).await else { return };
-                let _counted = count();
-                Box::pin(session.run(stop)).await;
-            }
+            Frontend::Postgres(entry) => Box::pin(self.postgres(entry, client, origin)).await,
         }
+    }
+
+    /// A client that names another configured database of this server is served as that resource. Otherwise its
+    /// writes would pass that resource's global locks.
+    async fn postgres(
+        self: &Arc<Self>,
+        entry: &Arc<postgres::Frontend>,
+        client: TcpStream,
+        origin: Origin,
+    ) -> Option<()> {
+        let (request, arrival) = entry.request(client, origin).await?;
+        let applicant = match request {
+            Request::Session(applicant) => applicant,
+            Request::Cancel(key) => {
+                let owner = self.shared.sibling(entry, |frontend| frontend.cancels.knows(&key));
+                owner.as_ref().map_or(entry, |(_, frontend)| frontend).cancels.forward(&key).await;
+                return None;
+            }
+        };
+        let serves =
+            |frontend: &postgres::Frontend| frontend.resource.backend.database() == applicant.database();
+        let sibling = if serves(entry) { None } else { self.shared.sibling(entry, serves) };
+        if sibling.is_none() && !serves(entry) && self.shared.expects(entry, applicant.database()) {
+            applicant.refuse_as_unavailable().await;
+            return None;
+        }
+        let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
+        drop(arrival);
+        let (session, _ticket) = Box::pin(frontend.accept(applicant, origin)).await?;
+        listener.run(Box::pin(session.run(listener.stop.clone()))).await;
+        Some(())
+    }
+
+    async fn run(&self, session: impl Future<Output = ()>) {
+        let _counted = (self.shared.all_sessions.session(), self.sessions.session());
+        session.await;
     }
 }

@@ -3,6 +3,7 @@
 //! Nothing here runs on an application's connection. [`Backend`] hides the dialect. Only sessions, which have
 //! one dialect anyway, use the types behind it.
 
+mod accounts;
 mod activity;
 mod claim;
 mod coordinators;
@@ -18,15 +19,16 @@ mod primary;
 mod ttl_cache;
 mod tx;
 
+pub use accounts::examine_accounts;
 pub use claim::{Claim, keep};
 pub use doctor::{Finding, examine};
 pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
 pub use hold::Hold;
-pub use mysql::MySql;
+pub use mysql::{Login, MySql};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
-pub use postgres::{Follow, HELD_LIMIT, Places, Postgres};
+pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict};
 pub use primary::PrimaryInfo;
 pub use tx::{Stored, Tx};
 

@@ -1,9 +1,11 @@
 //! The MySQL error code of each [`ClientError`], its ERR packet, and the errors that only MySQL sessions raise.
 
 use crate::{
+    net::admission::Full,
     txn::{ClientError, ErrorKind},
     wire::mysql::packet,
 };
+use std::net::IpAddr;
 
 /// The error number and SQLSTATE. These are released and must not change.
 fn codes(kind: ErrorKind) -> (u16, &'static str) {
@@ -28,10 +30,25 @@ fn codes(kind: ErrorKind) -> (u16, &'static str) {
     }
 }
 
-/// The ERR payload that replaces the greeting when the database is down. Before the greeting an error has no SQLSTATE.
+/// An ERR payload that replaces the greeting. Before the greeting an error has no SQLSTATE.
+fn before_greeting(code: u16, message: &str) -> Vec<u8> {
+    [&[0xff][..], &code.to_le_bytes(), b"atone: ", message.as_bytes()].concat()
+}
+
+/// The database is down.
 pub fn unreachable(database: &str, cause: &str) -> Vec<u8> {
-    let message = format!("atone: database '{database}' cannot be reached: {cause}");
-    [&[0xff][..], &2003_u16.to_le_bytes(), message.as_bytes()].concat()
+    before_greeting(2003, &format!("database '{database}' cannot be reached: {cause}"))
+}
+
+pub fn too_many_connections(full: Full) -> Vec<u8> {
+    before_greeting(1040, &full.to_string())
+}
+
+pub fn host_not_allowed(client: IpAddr) -> Vec<u8> {
+    before_greeting(
+        1130,
+        &format!("host '{client}' is not allowed to connect: it is not in the proxy's allow_from"),
+    )
 }
 
 impl ClientError {

@@ -1,21 +1,20 @@
 //! The MySQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    Session, capture::analysis_cache::AnalysisCache, error, handshake::Handshake,
-    settings_cache::SettingsCache,
+    Session, capture::analysis_cache::AnalysisCache, error, handshake, settings_cache::SettingsCache,
 };
 use crate::{
     backend::MySql,
-    net::{HANDSHAKE_TIMEOUT, Packets, Stream, password_key::PasswordKey},
+    net::{
+        HANDSHAKE_TIMEOUT, Packets, Stream,
+        admission::{Full, Ticket},
+        password_key::PasswordKey,
+        route::{Origin, Route},
+    },
     resource::Resource,
 };
-use atone_protocol::socket;
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
-
-/// How long the database may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared by all sessions of one MySQL or MariaDB database.
 pub struct Frontend {
@@ -25,8 +24,7 @@ pub struct Frontend {
     pub settings_cache: SettingsCache,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
-    acceptor: Option<TlsAcceptor>,
-    connector: TlsConnector,
+    pub route: Route,
 }
 
 impl Frontend {
@@ -34,47 +32,56 @@ impl Frontend {
         resource: Arc<Resource>,
         mysql: Arc<MySql>,
         password_key: Arc<PasswordKey>,
-        acceptor: Option<TlsAcceptor>,
-        connector: TlsConnector,
+        route: Route,
     ) -> Self {
         let (analyses, settings_cache) = Default::default();
-        Self { resource, mysql, analyses, settings_cache, password_key, acceptor, connector }
+        Self { resource, mysql, analyses, settings_cache, password_key, route }
     }
 
     /// Connects a client to the database and relays its authentication.
-    pub async fn accept(self: &Arc<Self>, client: TcpStream) -> Option<Session> {
+    pub async fn accept(self: &Arc<Self>, client: TcpStream, origin: Origin) -> Option<(Session, Ticket)> {
         let backend = &self.resource.backend;
-        let (name, account) = (backend.name(), backend.account());
-        let server =
-            match timeout(CONNECT_TIMEOUT, TcpStream::connect((account.host.as_str(), account.port))).await {
-                Ok(Ok(server)) => server,
-                Ok(Err(error)) => return refuse(client, name, &error.to_string()).await,
-                Err(_) => return refuse(client, name, "connection timed out").await,
-            };
-        socket::configure(&server);
-        let handshake = Handshake {
-            acceptor: self.acceptor.as_ref(),
-            connector: &self.connector,
-            key: &self.password_key,
-            host: &account.host,
+        let (resource, client) = (backend.name(), Packets::new(Stream::Plain(client)));
+        if !self.route.allows(origin) {
+            tracing::warn!(resource, client = %origin.address, "refused a client: it is not in allow_from");
+            return refuse(client, &error::host_not_allowed(origin.address)).await;
+        }
+        let mut ticket = match self.admit(origin).await {
+            Ok(ticket) => ticket,
+            Err(full) => return refuse(client, &error::too_many_connections(full)).await,
         };
-        match timeout(HANDSHAKE_TIMEOUT, handshake.authenticate(client, server)).await {
-            Ok(Ok(Some(connected))) => return Some(Session::new(self.clone(), connected)),
+        let database = match self.route.server.connect().await {
+            Ok(database) => database,
+            Err(cause) => {
+                tracing::warn!(resource, %cause, "database cannot be reached");
+                return refuse(client, &error::unreachable(resource, &cause.to_string())).await;
+            }
+        };
+        let handshake = Box::pin(handshake::authenticate(self, client, database, &ticket));
+        match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok(Some(connected))) => {
+                ticket.authenticated();
+                return Some((Session::new(self.clone(), connected), ticket));
+            }
             Ok(Ok(None)) => {}
-            Ok(Err(error)) => tracing::debug!(resource = name, %error, "client handshake failed"),
-            Err(_) => tracing::debug!(resource = name, "client handshake timed out"),
+            Ok(Err(error)) => tracing::debug!(resource, %error, "client handshake failed"),
+            Err(_) => tracing::debug!(resource, "client handshake timed out"),
         }
         // The server blocks the proxy's host after `max_connect_errors` aborted handshakes. A probe authenticates, which resets the count.
         backend.request_probe();
         None
     }
+
+    async fn admit(&self, origin: Origin) -> Result<Ticket, Full> {
+        let mut ticket = self.route.admission.arrive(origin.address)?;
+        ticket.start_handshake().await?;
+        Ok(ticket)
+    }
 }
 
-/// Tells the client that the database is down.
-async fn refuse(client: TcpStream, database: &str, cause: &str) -> Option<Session> {
-    tracing::warn!(resource = database, cause, "database cannot be reached");
-    let mut client = Packets::new(Stream::Plain(client));
-    let _ = client.send(&error::unreachable(database, cause), 0).await;
+/// Sends an error in place of the greeting.
+async fn refuse<T>(mut client: Packets, error: &[u8]) -> Option<T> {
+    let _ = client.send(error, 0).await;
     client.close().await;
     None
 }

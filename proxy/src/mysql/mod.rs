@@ -3,6 +3,7 @@
 //! Outside a global transaction, commands and replies are relayed as bytes, and writes are checked for global locks ([`isolation`]).
 //! In one ([`global`]), every statement is a read, is protected ([`capture`]) or is refused.
 
+mod access;
 mod auth;
 mod capture;
 mod control;

@@ -31,21 +31,21 @@ impl Session {
         }
         let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
         let method = Method::new(plugin, self.server.auth_method.nonce());
-        if !method.first_may_pass(legs(&self.client, &self.server.packets)) {
+        if !method.first_may_pass(legs(&self.frontend, &self.client, &self.server.packets)) {
             return self.fail(&ClientError::cleartext_password_refused()).await;
         }
         self.server.auth_method = method;
         self.server.give_back_multi_statements().await?;
-        self.server.send(&command.frames).await?;
         let exchange = AuthExchange {
+            frontend: &self.frontend,
             client: &mut self.client,
             to_client: 1,
             database: &mut self.server.packets,
             to_database: 1,
-            key: &self.frontend.password_key,
+            capabilities: self.server.capabilities,
             method: &mut self.server.auth_method,
         };
-        match exchange.run().await? {
+        match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
             AuthOutcome::Accepted(status) => self.state.status = status,
             AuthOutcome::Refused => self.state.status = self.status_when_refused().await?,
             AuthOutcome::Failed => return Err(End::Done),

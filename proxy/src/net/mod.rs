@@ -1,10 +1,13 @@
-//! Sockets: plain or TLS, with one reused buffer per direction.
+//! Sockets: TCP, TLS or Unix, with one reused buffer per direction.
 
+pub mod admission;
+pub mod client_tls;
 mod duplex;
 mod packets;
 pub mod password_key;
+pub mod route;
+pub mod server_tls;
 mod stream;
-pub mod tls;
 
 pub use duplex::{Event, duplex};
 pub use packets::{Packet, Packets};

@@ -1,19 +1,22 @@
 //! Cancel requests. They are forwarded to the server, except while the proxy runs its own statements in that
 //! session. Deadlock victims are interrupted the same way.
 
-use super::connector::Connector;
-use crate::wire::postgres::startup::cancel_request;
+use super::connector;
+use crate::{net::route::Upstream, wire::postgres::startup::cancel_request};
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
 /// Timeout of a cancel request.
 const LIMIT: Duration = Duration::from_secs(5);
+/// The most requests of clients that are forwarded at once. Each needs a server connection, and none is authenticated.
+const CONCURRENT: usize = 16;
 
 /// The running sessions, by their cancel key.
 pub struct Cancels {
     sessions: DashMap<Vec<u8>, Arc<Mutex<()>>>,
-    pub connector: Connector,
+    server: Upstream,
+    forwarding: Semaphore,
 }
 
 /// One session's registration. Dropping it removes the entry.
@@ -24,8 +27,13 @@ pub struct Cancellable {
 }
 
 impl Cancels {
-    pub fn new(connector: Connector) -> Self {
-        Self { sessions: DashMap::new(), connector }
+    pub fn new(server: Upstream) -> Self {
+        Self { sessions: DashMap::new(), server, forwarding: Semaphore::new(CONCURRENT) }
+    }
+
+    /// Whether a running session has this key.
+    pub fn knows(&self, key: &[u8]) -> bool {
+        self.sessions.contains_key(key)
     }
 
     /// Registers a session.
@@ -38,6 +46,7 @@ impl Cancels {
     /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to
     /// another proxy, and is forwarded too.
     pub async fn forward(&self, key: &[u8]) {
+        let _turn = self.forwarding.acquire().await;
         if let Err(error) = self.request(key).await {
             tracing::debug!(%error, "cancel request was not forwarded");
         }
@@ -53,7 +62,7 @@ impl Cancels {
             ),
         };
         let send = async {
-            let mut database = self.connector.connect(true).await?;
+            let mut database = connector::connect(&self.server).await?;
             database.write(&cancel_request(key)).await?;
             // The server closes the connection once it has signalled the backend.
             while database.fill().await? {}

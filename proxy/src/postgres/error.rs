@@ -1,6 +1,7 @@
 //! The SQLSTATE of each [`ClientError`], its ErrorResponse, and the errors that only PostgreSQL sessions raise.
 
 use crate::{
+    net::admission::Full,
     txn::{ClientError, ErrorKind},
     wire::postgres::build,
 };
@@ -26,6 +27,13 @@ fn sqlstate(kind: ErrorKind) -> &'static str {
         ErrorKind::Protocol => "08P01",
         ErrorKind::TableChanged | ErrorKind::Server(_) | ErrorKind::Internal => "XX000",
     }
+}
+
+/// The ErrorResponse for a full listener.
+pub fn too_many_connections(full: Full) -> Vec<u8> {
+    let mut out = Vec::new();
+    build::error(&mut out, "FATAL", "53300", &format!("atone: {full}"));
+    out
 }
 
 impl ClientError {

@@ -1,45 +1,101 @@
 //! The PostgreSQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    Session, cancel::Cancels, connector::Connector, handshake::Handshake, isolation::name_cache::NameCache,
+    Session, access,
+    cancel::Cancels,
+    error::too_many_connections,
+    handshake,
+    isolation::name_cache::NameCache,
+    startup::{self, Applicant, Request},
 };
-use crate::{net::HANDSHAKE_TIMEOUT, resource::Resource};
-use std::sync::Arc;
-use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use crate::{
+    net::{
+        HANDSHAKE_TIMEOUT,
+        admission::Ticket,
+        route::{Origin, Route},
+    },
+    resource::Resource,
+};
+use std::{io, sync::Arc};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
 /// State shared by all sessions of one PostgreSQL database.
 pub struct Frontend {
     pub resource: Arc<Resource>,
     pub cancels: Arc<Cancels>,
     pub name_cache: Arc<NameCache>,
-    acceptor: Option<TlsAcceptor>,
+    pub route: Route,
 }
 
 impl Frontend {
-    pub fn new(resource: Arc<Resource>, acceptor: Option<TlsAcceptor>, connector: TlsConnector) -> Self {
-        let account = resource.backend.account();
-        let cancels = Arc::new(Cancels::new(Connector {
-            tls: connector,
-            host: account.host.clone(),
-            port: account.port,
-        }));
-        Self { resource, cancels, name_cache: Arc::default(), acceptor }
+    pub fn new(resource: Arc<Resource>, route: Route) -> Self {
+        let cancels = Arc::new(Cancels::new(route.server.clone()));
+        Self { resource, cancels, name_cache: Arc::default(), route }
     }
 
-    /// Connects a client to the database and relays its authentication, or its cancel request.
-    pub async fn accept(&self, client: TcpStream) -> Option<Session> {
-        let backend = &self.resource.backend;
-        let handshake = Handshake {
-            acceptor: self.acceptor.as_ref(),
-            cancels: &self.cancels,
-            database: backend.database(),
+    /// Reads what a client of this listener asks for. The ticket counts it until it is handed on.
+    pub async fn request(&self, mut client: TcpStream, origin: Origin) -> Option<(Request, Ticket)> {
+        let ticket = match self.route.admission.arrive(origin.address) {
+            Ok(ticket) => ticket,
+            Err(full) => {
+                let _ = client.write_all(&too_many_connections(full)).await;
+                return None;
+            }
         };
-        match timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake.authenticate(client))).await {
-            Ok(Ok(connected)) => return connected.map(|connected| Session::new(self, connected)),
-            Ok(Err(error)) => tracing::debug!(resource = backend.name(), %error, "client handshake failed"),
-            Err(_) => tracing::debug!(resource = backend.name(), "client handshake timed out"),
+        let request = match self.in_time(startup::read(&self.route, client)).await? {
+            Request::Cancel(key) => self.route.allows(origin).then_some(Request::Cancel(key))?,
+            Request::Session(applicant) => Request::Session(self.screen(applicant, origin).await?),
+        };
+        Some((request, ticket))
+    }
+
+    /// Connects a client to this database and relays its authentication. It may come from another listener.
+    pub async fn accept(&self, applicant: Box<Applicant>, origin: Origin) -> Option<(Session, Ticket)> {
+        let applicant = self.screen(applicant, origin).await?;
+        let admitted = async {
+            let mut ticket = self.route.admission.arrive(origin.address)?;
+            ticket.start_handshake().await.map(|()| ticket)
+        };
+        let mut ticket = match admitted.await {
+            Ok(ticket) => ticket,
+            Err(full) => return applicant.refuse(&too_many_connections(full)).await,
+        };
+        let connected = self.in_time(handshake::authenticate(self, *applicant, origin, &ticket)).await?;
+        ticket.authenticated();
+        Some((Session::new(self, connected), ticket))
+    }
+
+    /// Applies `allow_from` and `require_tls`.
+    async fn screen(&self, applicant: Box<Applicant>, origin: Origin) -> Option<Box<Applicant>> {
+        let what = if !self.route.allows(origin) {
+            "the address is not in the proxy's allow_from"
+        } else if self.route.access.require_tls && !self.route.is_encrypted(origin, &applicant.client) {
+            "the proxy requires TLS (require_tls)"
+        } else {
+            return Some(applicant);
+        };
+        let response = access::refusal(self, origin, &applicant.startup, what, None);
+        applicant.refuse(&response).await
+    }
+
+    async fn in_time<T>(&self, step: impl Future<Output = io::Result<Option<T>>>) -> Option<T> {
+        let resource = self.resource.backend.name();
+        match timeout(HANDSHAKE_TIMEOUT, Box::pin(step)).await {
+            Ok(Ok(done)) => return done,
+            Ok(Err(error)) => tracing::debug!(resource, %error, "client handshake failed"),
+            Err(_) => tracing::debug!(resource, "client handshake timed out"),
         }
         None
+    }
+
+    /// Whether both are databases of one server, even if their URLs spell its address differently.
+    pub fn shares_server_with(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|frontend| {
+            let backend = &frontend.resource.backend;
+            // The identity of a primary ends with the name of the database.
+            let identity = backend.primary_info().primary.strip_suffix(backend.database()).map(str::to_owned);
+            ((&backend.account().host, backend.account().port), identity)
+        });
+        ours.0 == theirs.0 || ours.1.is_some() && ours.1 == theirs.1
     }
 }

@@ -1,27 +1,42 @@
-//! The connection handshake. Startup parameters and authentication pass through, so the database alone
-//! decides who may connect. The proxy negotiates only TLS.
+//! The connection handshake. Startup parameters and authentication pass through, so the database checks the
+//! credentials.
 
 use super::{
-    cancel::Cancels,
+    Frontend,
+    access::{self, Entry},
+    connector,
+    error::too_many_connections,
     initial_settings::{self, InitialSettings},
+    scram,
+    startup::Applicant,
 };
 use crate::{
-    net::{Packets, Stream},
+    config::SslMode,
+    net::{
+        Packets,
+        admission::{Full, Ticket},
+        route::{Origin, Route},
+    },
     txn::ClientError,
     wire::postgres::{
         Fault,
-        message::{HEADER, Reader, parameter},
-        startup::{self, First, Startup, misses_channel_binding, without_channel_binding},
+        message::{HEADER, Message, Reader, parameter},
+        startup::{Startup, without_channel_binding},
     },
 };
 use std::{collections::BTreeMap, io};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
 
 /// The size limit for a handshake message.
 pub const MESSAGE_LIMIT: usize = 1 << 20;
-/// The first byte of a TLS handshake. A startup packet starts with the high byte of its length.
-const HANDSHAKE: u8 = 0x16;
+
+// The kinds of authentication request.
+const OK: i32 = 0;
+const CLEARTEXT_PASSWORD: i32 = 3;
+const SASL: i32 = 10;
+const SASL_FINAL: i32 = 12;
+
+/// invalid_authorization_specification, as for a missing `pg_hba.conf` entry.
+const NO_ENTRY: &str = "28000";
 
 /// Both connections after a successful handshake.
 pub struct Connected {
@@ -38,172 +53,186 @@ pub struct Connected {
     pub given: InitialSettings,
 }
 
-/// The configuration for handshakes.
-pub struct Handshake<'a> {
-    /// Set if the proxy offers TLS to clients.
-    pub acceptor: Option<&'a TlsAcceptor>,
-    /// The cancel registry, which also connects to the server.
-    pub cancels: &'a Cancels,
-    /// The protected database.
-    pub database: &'a str,
+/// Why a handshake ends without a session.
+enum Stop {
+    /// The client gets this ErrorResponse.
+    Refused(Vec<u8>),
+    Broken(io::Error),
+}
+
+impl From<io::Error> for Stop {
+    fn from(error: io::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+/// Relays the handshake. `None`: there is no session, and the client has received the error.
+pub async fn authenticate(
+    frontend: &Frontend,
+    mut applicant: Applicant,
+    origin: Origin,
+    ticket: &Ticket,
+) -> io::Result<Option<Connected>> {
+    let handshake = Handshake { frontend, applicant: &mut applicant, origin, ticket };
+    match handshake.log_in().await {
+        Ok(database) => finish(frontend, applicant, database).await,
+        Err(Stop::Refused(response)) => Ok(applicant.refuse(&response).await),
+        Err(Stop::Broken(error)) => Err(error),
+    }
+}
+
+/// Relays what follows AuthenticationOk, up to the first ReadyForQuery.
+async fn finish(
+    frontend: &Frontend,
+    applicant: Applicant,
+    mut database: Packets,
+) -> io::Result<Option<Connected>> {
+    let Applicant { mut client, startup, .. } = applicant;
+    let (mut parameters, mut key) = (BTreeMap::new(), Vec::new());
+    loop {
+        let message = next(&mut database, &mut client).await?;
+        match message.tag {
+            b'E' => return client.write(&message.frame).await.map(|()| None),
+            b'S' => parameters.extend(parameter(message.body())),
+            b'K' => key = message.body().to_vec(),
+            b'Z' => {
+                let status = message.body().first().copied().unwrap_or(b'I');
+                let given = match super::settings::fit(frontend.resource.backend.database(), &startup).is_ok()
+                {
+                    true => initial_settings::ask(&mut database, &mut client).await?,
+                    false => InitialSettings::default(),
+                };
+                client.write(&message.frame).await?;
+                return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));
+            }
+            _ => {}
+        }
+        client.write(&message.frame).await?;
+    }
+}
+
+/// The server's next message, unless the client disconnects first.
+async fn next(database: &mut Packets, client: &mut Packets) -> io::Result<Message> {
+    loop {
+        tokio::select! {
+            message = database.message(MESSAGE_LIMIT) => return message,
+            more = client.fill() => {
+                if !more? {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                if client.arrived().len() > MESSAGE_LIMIT {
+                    return Err(invalid("the client sent over 1 MiB before authenticating"));
+                }
+            }
+        }
+    }
+}
+
+/// A handshake up to AuthenticationOk.
+struct Handshake<'a> {
+    frontend: &'a Frontend,
+    applicant: &'a mut Applicant,
+    origin: Origin,
+    ticket: &'a Ticket,
 }
 
 impl Handshake<'_> {
-    /// Relays the handshake. `None`: there is no session, and the client has any error.
-    pub async fn authenticate(&self, client: TcpStream) -> io::Result<Option<Connected>> {
-        let near = client.peer_addr().is_ok_and(|from| from.ip().to_canonical().is_loopback());
-        let Some((mut client, packet, startup)) = self.first(client).await? else { return Ok(None) };
-        let mut database = match self.cancels.connector.connect(true).await {
-            Ok(database) => database,
-            Err(error) => {
-                client.write(&ClientError::unreachable(&error.to_string()).fatal_response()).await?;
-                return Ok(None);
-            }
-        };
-        database.write(&packet).await?;
-        let mut parameters = BTreeMap::new();
-        let mut key = Vec::new();
-        loop {
-            let message = tokio::select! {
-                message = database.message(MESSAGE_LIMIT) => message?,
-                more = client.fill() => {
-                    if !more? { return Ok(None) }
-                    if client.arrived().len() > MESSAGE_LIMIT {
-                        return Err(invalid("the client sent over 1 MiB before authenticating"));
-                    }
-                    continue;
-                }
+    async fn log_in(mut self) -> Result<Packets, Stop> {
+        let route = &self.frontend.route;
+        let mut database =
+            connector::connect(&route.server).await.map_err(|error| self.unreachable(&error))?;
+        let mut needs_credentials =
+            match access::check(self.frontend, self.applicant, &database, self.origin).await? {
+                Entry::Free => false,
+                Entry::WithCredentials => true,
+                Entry::Refused(response) => return Err(Stop::Refused(response)),
             };
-            match message.tag {
-                b'R' => match Reader(message.body()).int() {
-                    Some(0 | 12) => client.write(&message.frame).await?,
-                    // A cleartext password. If one connection uses TLS the other must too, unless it is a
-                    // loopback client.
-                    Some(3) if client.is_tls() != database.is_tls() && (client.is_tls() || !near) => {
-                        client.write(&ClientError::cleartext_password().fatal_response()).await?;
-                        return Ok(None);
-                    }
-                    Some(10) => {
-                        let Some(offered) = without_channel_binding(message.body()) else {
-                            return Err(invalid("a malformed list of SASL mechanisms"));
-                        };
-                        client.write(&framed(b'R', &offered)).await?;
-                        let answer = client.message(MESSAGE_LIMIT).await?;
-                        if database.is_tls() && misses_channel_binding(answer.body()) {
-                            database = self.again_without_tls(&packet).await?;
-                        }
-                        database.write(&answer.frame).await?;
-                    }
-                    Some(_) => {
-                        client.write(&message.frame).await?;
-                        // Every request except SASLFinal (12) needs a response.
-                        let answer = client.message(MESSAGE_LIMIT).await?;
-                        database.write(&answer.frame).await?;
-                    }
-                    None => return Err(invalid("a short authentication request")),
-                },
-                b'E' => {
-                    client.write(&message.frame).await?;
-                    return Ok(None);
-                }
-                b'S' => {
-                    parameters.extend(parameter(message.body()));
-                    client.write(&message.frame).await?;
-                }
-                b'K' => {
-                    key = message.body().to_vec();
-                    client.write(&message.frame).await?;
-                }
-                b'Z' => {
-                    let status = message.body().first().copied().unwrap_or(b'I');
-                    let given = match super::settings::fit(self.database, &startup).is_ok() {
-                        true => initial_settings::ask(&mut database, &mut client).await?,
-                        false => InitialSettings::default(),
-                    };
-                    client.write(&message.frame).await?;
-                    return Ok(Some(Connected { client, database, startup, parameters, key, status, given }));
-                }
-                _ => client.write(&message.frame).await?,
-            }
-        }
-    }
-
-    /// Negotiates TLS and handles cancel requests. Returns the startup packet, raw and parsed.
-    async fn first(&self, client: TcpStream) -> io::Result<Option<(Packets, Vec<u8>, Startup)>> {
-        let mut first = [0];
-        client.peek(&mut first).await?;
-        let mut client = if first[0] == HANDSHAKE {
-            self.accept_tls(client).await?
-        } else {
-            Packets::new(Stream::Plain(client))
-        };
+        database.write(&self.applicant.packet).await?;
+        let mut may_retry =
+            route.server.mode == SslMode::Prefer && database.is_tls() && !self.applicant.client.is_tls();
         loop {
-            let packet = client.startup(startup::LIMIT).await?;
-            match startup::read(&packet) {
-                None => {
-                    let told = ClientError::protocol(
-                        "unsupported startup packet: expected protocol version 3, or an SSL, GSS or \
-                             cancel request",
-                    );
-                    client.write(&told.fatal_response()).await?;
-                    return Ok(None);
+            let message = next(&mut database, &mut self.applicant.client).await?;
+            let first = std::mem::take(&mut may_retry);
+            match (message.tag, Reader(message.body()).int()) {
+                // A `hostnossl` account, which this client could use directly.
+                (b'E', _) if first && Fault::read(message.body()).state == NO_ENTRY => {
+                    database = route.server.connect().await.map_err(|error| self.unreachable(&error))?;
+                    database.write(&self.applicant.packet).await?;
                 }
-                Some(First::Tls) if self.acceptor.is_some() && !client.is_tls() => {
-                    client.write(b"S").await?;
-                    let stream =
-                        client.into_stream().ok_or_else(|| invalid("bytes before the TLS handshake"))?;
-                    let Stream::Plain(stream) = stream else { return Err(invalid("TLS inside TLS")) };
-                    client = self.accept_tls(stream).await?;
+                (b'E', _) => return Err(Stop::Refused(message.frame.into())),
+                (b'R', None) => return Err(invalid("a short authentication request").into()),
+                (b'R', Some(OK)) if needs_credentials => {
+                    database.write(&framed(b'X', &[])).await?;
+                    let what = "the server asks for no password because it trusts the proxy, not the client";
+                    let startup = &self.applicant.startup;
+                    return Err(Stop::Refused(access::refusal(
+                        self.frontend,
+                        self.origin,
+                        startup,
+                        what,
+                        Some("treat_as_local"),
+                    )));
                 }
-                Some(First::Tls | First::Gss) => client.write(b"N").await?,
-                Some(First::Cancel) => {
-                    let key = packet.get(8..).unwrap_or_default().to_vec();
-                    self.cancels.forward(&key).await;
-                    return Ok(None);
+                (b'R', Some(OK)) => {
+                    self.applicant.client.write(&message.frame).await?;
+                    return Ok(database);
                 }
-                Some(First::Session(startup)) => {
-                    let binds = |text: &str| text.to_ascii_lowercase().contains("atone.xid");
-                    if startup
-                        .parameters
-                        .iter()
-                        .any(|(name, value)| binds(name) || name == "options" && binds(value))
-                    {
-                        let why = "atone.xid cannot be a startup parameter; use SELECT atone_join('…') \
-                                 after connecting";
-                        client.write(&ClientError::invalid_value(why).fatal_response()).await?;
-                        return Ok(None);
-                    }
-                    return Ok(Some((client, packet, startup)));
+                (b'R', Some(kind)) if kind != SASL_FINAL => {
+                    self.challenge(&mut database, &message, kind).await?;
+                    needs_credentials = false;
                 }
+                _ => self.applicant.client.write(&message.frame).await?,
             }
         }
     }
 
-    async fn accept_tls(&self, stream: TcpStream) -> io::Result<Packets> {
-        let acceptor =
-            self.acceptor.ok_or_else(|| invalid("the client requested TLS, which is not configured"))?;
-        Ok(Packets::new(Stream::Client(Box::new(acceptor.accept(stream).await?))))
+    /// Gets the server an answer to its authentication request.
+    async fn challenge(&mut self, database: &mut Packets, request: &Message, kind: i32) -> Result<(), Stop> {
+        let (route, client) = (&self.frontend.route, &self.applicant.client);
+        let mut frame = request.frame.to_vec();
+        if kind == CLEARTEXT_PASSWORD && exposes_password(route, self.origin, client, database) {
+            return Err(Stop::Refused(ClientError::cleartext_password().fatal_response()));
+        }
+        // Channel binding works end to end if the proxy shows the server's own certificate.
+        let own = route.client_tls.as_ref().filter(|_| client.is_tls()).map(|tls| tls.certificate());
+        if kind == SASL && (own.is_none() || own.as_ref() != database.peer_certificate()) {
+            let offered = without_channel_binding(request.body())
+                .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
+            if client.is_tls() && offered != request.body() {
+                let answer = self.ask(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
+                let password = Reader(answer.body()).text().filter(|_| answer.tag == b'p');
+                let error =
+                    scram::log_in(database, password.ok_or_else(|| invalid("not a password message"))?)
+                        .await?;
+                return error.map_or(Ok(()), |error| Err(Stop::Refused(error.frame.into())));
+            }
+            frame = framed(b'R', &offered);
+        }
+        let answer = self.ask(&frame).await?;
+        Ok(database.write(&answer.frame).await?)
     }
 
-    /// Reconnects without TLS. The client signs that it supports channel binding, which the proxy did not
-    /// offer. A server on TLS treats that as a downgrade attack, but one without TLS accepts it. SCRAM does
-    /// not expose the password.
-    async fn again_without_tls(&self, packet: &[u8]) -> io::Result<Packets> {
-        let mut database = self.cancels.connector.connect(false).await?;
-        database.write(packet).await?;
-        let message = database.message(MESSAGE_LIMIT).await?;
-        if message.tag == b'R' && Reader(message.body()).int() == Some(10) {
-            return Ok(database);
+    async fn ask(&mut self, request: &[u8]) -> Result<Message, Stop> {
+        self.applicant.client.write(request).await?;
+        tokio::select! {
+            biased;
+            answer = self.applicant.client.message(MESSAGE_LIMIT) => Ok(answer?),
+            () = self.ticket.displaced() => Err(Stop::Refused(too_many_connections(Full::Unauthenticated))),
         }
-        let why = if message.tag == b'E' {
-            Fault::read(message.body()).message
-        } else {
-            "it requests another authentication method".into()
-        };
-        Err(io::Error::other(format!(
-            "the client announces SCRAM channel binding (connect with channel_binding=disable), and \
-                 the database rejects a connection without TLS: {why}"
-        )))
+    }
+
+    fn unreachable(&self, cause: &io::Error) -> Stop {
+        tracing::warn!(resource = self.frontend.resource.backend.name(), %cause, "database cannot be reached");
+        Stop::Refused(ClientError::unreachable(&cause.to_string()).fatal_response())
+    }
+}
+
+/// Whether a cleartext password would be encrypted on one connection and readable on the other.
+fn exposes_password(route: &Route, origin: Origin, client: &Packets, database: &Packets) -> bool {
+    match (client.is_tls(), database.is_tls()) {
+        (true, false) => !database.is_socket() && !route.may_expose_password(),
+        (false, true) => !origin.address.is_loopback() && !route.is_encrypted(origin, client),
+        _ => false,
     }
 }
 
@@ -215,6 +244,6 @@ pub fn framed(tag: u8, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn invalid(what: &'static str) -> io::Error {
+pub fn invalid(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }

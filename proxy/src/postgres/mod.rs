@@ -4,6 +4,7 @@
 //! in a global transaction. Those are handled one by one ([`intercept`]). In a global transaction every statement is a read, as the
 //! server's row counters prove, is protected ([`capture`]) or is refused.
 
+mod access;
 mod cancel;
 mod capture;
 mod connector;
@@ -26,15 +27,18 @@ mod relay;
 mod reply;
 mod reply_action;
 mod scan;
+mod scram;
 mod server;
 mod session;
 mod settings;
+mod startup;
 mod state;
 mod statements;
 mod sync;
 mod unavailable;
 
 pub use frontend::Frontend;
+pub use startup::Request;
 pub use unavailable::refuse;
 
 use session::{End, Session, invalid};

@@ -228,9 +228,42 @@ common!(Proxy);
 /// The ports of a proxy.
 #[derive(Clone, Debug)]
 struct Listeners {
-    databases: BTreeMap<Kind, u16>,
+    databases: BTreeMap<String, u16>,
     http: u16,
     coordinator_http: u16,
+}
+
+impl Listeners {
+    fn new(databases: &[Section]) -> Self {
+        let databases = databases.iter().map(|section| (section.name.clone(), ports::free())).collect();
+        Self { databases, http: ports::free(), coordinator_http: ports::free() }
+    }
+}
+
+/// A `[[database]]` section, without its `listen`.
+pub struct Section {
+    name: String,
+    url: String,
+    keys: String,
+}
+
+impl Section {
+    /// `keys` holds further lines.
+    pub fn new(name: &str, url: &str, keys: &str) -> Self {
+        Self { name: name.to_owned(), url: url.to_owned(), keys: keys.to_owned() }
+    }
+}
+
+/// Runs `atone-proxy --check` on these sections. The report is an error if a check fails.
+pub fn doctor(databases: &[Section]) -> std::result::Result<String, String> {
+    let dir = TempDir::new("doctor").expect("a directory");
+    let file = dir.join("config.toml");
+    std::fs::write(&file, toml(&dir, None, databases, &Listeners::new(databases))).expect("a writable file");
+    let program = binaries(Profile::Debug).expect("the proxy builds").proxy;
+    let output =
+        Command::new(program).arg("--check").arg("--config").arg(file).output().expect("the proxy runs");
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(report) } else { Err(report) }
 }
 
 impl Proxy {
@@ -258,11 +291,23 @@ impl Proxy {
         databases: &[(Kind, u16)],
         more: &str,
     ) -> Result<Self> {
-        let listeners = Listeners {
-            databases: databases.iter().map(|(kind, _)| (*kind, ports::free())).collect(),
-            http: ports::free(),
-            coordinator_http: ports::free(),
-        };
+        let section =
+            |&(kind, port): &(Kind, u16)| Section::new(kind.resource(), &Database::url_at(kind, port), "");
+        Self::launch(profile, coordinator, &databases.iter().map(section).collect::<Vec<_>>(), more)
+    }
+
+    /// Starts a debug proxy with these `[[database]]` sections.
+    pub fn serving(coordinator: Option<&Coordinator>, databases: &[Section]) -> Result<Self> {
+        Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, "")
+    }
+
+    fn launch(
+        profile: Profile,
+        coordinator: Option<&str>,
+        databases: &[Section],
+        more: &str,
+    ) -> Result<Self> {
+        let listeners = Listeners::new(databases);
         let program = binaries(profile)?.proxy;
         let service = Service::start("atone-proxy", profile, program, &|dir| {
             toml(dir, coordinator, databases, &listeners) + "\n" + more
@@ -272,7 +317,12 @@ impl Proxy {
 
     /// Its listening port for this kind of database.
     pub fn port(&self, kind: Kind) -> u16 {
-        self.1.databases[&kind]
+        self.port_of(kind.resource())
+    }
+
+    /// Its listening port for the database of this name.
+    pub fn port_of(&self, name: &str) -> u16 {
+        self.1.databases[name]
     }
 
     /// Its configuration file.
@@ -291,25 +341,20 @@ impl Proxy {
     }
 }
 
-fn toml(
-    dir: &TempDir,
-    coordinator: Option<&str>,
-    databases: &[(Kind, u16)],
-    listeners: &Listeners,
-) -> String {
+fn toml(dir: &TempDir, coordinator: Option<&str>, databases: &[Section], listeners: &Listeners) -> String {
     let mut text = format!("data_dir = \"{}\"\n", dir.join("data").display());
     text += &format!("http = \"127.0.0.1:{}\"\n", listeners.http);
     text += &match coordinator {
         Some(addresses) => format!("coordinators = [\"{}\"]\n", addresses.replace(',', "\", \"")),
         None => format!("coordinator_http = \"127.0.0.1:{}\"\n", listeners.coordinator_http),
     };
-    for (kind, port) in databases {
-        let (name, url) = (kind.resource(), Database::url_at(*kind, *port));
-        let port = listeners.databases[kind];
+    for Section { name, url, keys } in databases {
+        let port = listeners.databases[name];
         let _ = write!(
             text,
             "\n[[database]]\nname = \"{name}\"\nlisten = \"127.0.0.1:{port}\"\nurl = \"{url}\"\n"
         );
+        text.extend(keys.lines().map(|line| format!("{line}\n")));
     }
     text
 }

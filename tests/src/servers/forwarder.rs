@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -27,15 +27,20 @@ impl Forwarder {
     /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
         // Forward bytes, because packets are not visible under TLS.
-        Self::start(target, None)
+        Self::start(target, None, 1)
+    }
+
+    /// Forwards to `target` from the address `127.0.0.last`, which servers treat as another host.
+    pub fn from_address(last: u8, target: u16) -> Result<Self> {
+        Self::start(target, None, last)
     }
 
     /// Forwards to `target`, and rewrites client packets.
     pub fn editing(target: u16, edit: Edit) -> Result<Self> {
-        Self::start(target, Some(edit))
+        Self::start(target, Some(edit), 1)
     }
 
-    fn start(target: u16, edit: Option<Edit>) -> Result<Self> {
+    fn start(target: u16, edit: Option<Edit>, source: u8) -> Result<Self> {
         let port = super::ports::free();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.or_fail("starting a forwarder")?;
@@ -50,7 +55,7 @@ impl Forwarder {
                 let (target, mut cut, edit) = (now.load(Relaxed), cuts.subscribe(), edit.clone());
                 let (there, back) = (holds.subscribe(), holds.subscribe());
                 tokio::spawn(async move {
-                    let Ok(server) = TcpStream::connect(("127.0.0.1", target)).await else { return };
+                    let Ok(server) = connect(source, target).await else { return };
                     let _ = (client.set_nodelay(true), server.set_nodelay(true));
                     let (from_client, to_client) = client.into_split();
                     let (from_server, to_server) = server.into_split();
@@ -95,6 +100,14 @@ impl Drop for Forwarder {
             runtime.shutdown_background();
         }
     }
+}
+
+async fn connect(source: u8, port: u16) -> std::io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    if source != 1 {
+        socket.bind(([127, 0, 0, source], 0).into())?;
+    }
+    socket.connect(([127, 0, 0, 1], port).into()).await
 }
 
 async fn frames(

@@ -1,5 +1,7 @@
 //! Running Atone: start, reload, shutdown, identity checks, tenants, metrics and logs, client drivers, and the demo.
 
+mod command_line;
+mod connection_limits;
 mod coordinator;
 mod coordinator_identity;
 mod demo;

@@ -3,6 +3,7 @@
 //! The tests share one fixture, and each has its own schema in it. A test that waits for all global locks of a database,
 //! or fences a whole database, would block the others: it belongs in `all_databases`, where tests lease their servers.
 
+mod access;
 mod assigned_keys;
 mod atomic;
 mod blocked_rollbacks;

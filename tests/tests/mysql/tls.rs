@@ -2,6 +2,7 @@
 //! through the proxy, including with full authentication.
 
 use atone_tests::install::run;
+use atone_tests::servers::Release;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind, Proxy};
@@ -57,6 +58,33 @@ async fn a_plain_client_before_a_database_with_tls() {
     assert!(wrong.contains("ERROR 1045 (28000): Access denied for user 'app'"), "{wrong}");
     let empty = cipher(orders, port, (APP.0, ""), &PLAIN).unwrap_err();
     assert!(empty.contains("ERROR 1045 (28000): Access denied for user 'app'"), "{empty}");
+}
+
+/// Without TLS, the stock client refuses full authentication with error 2061.
+#[tokio::test]
+async fn a_stock_client_is_offered_tls_by_default() {
+    let fixture = Fixture::shared();
+    let port = fixture.proxy.port(Kind::MySql);
+    for more in [&[][..], &TLS] {
+        forget_accounts(&fixture.orders).await;
+        assert_ne!(cipher(&fixture.orders, port, APP, more).unwrap(), "", "{more:?}");
+    }
+}
+
+/// From 11.4 on, the client verifies a self-signed certificate through the password, unless the host is its own.
+#[tokio::test]
+#[ignore = "full tier"]
+async fn a_stock_mariadb_11_client_accepts_the_generated_certificate() {
+    let server = Database::start_release(Release::Maria118, &[]).unwrap();
+    let mut proxy = Proxy::start(Profile::Debug, None, &[&server]).unwrap();
+    let config = std::fs::read_to_string(proxy.config()).unwrap();
+    std::fs::write(proxy.config(), config.replace("listen = \"127.0.0.1", "listen = \"127.0.0.2")).unwrap();
+    proxy.restart().unwrap();
+    let mut client = server.client();
+    client.args(["--no-defaults", "--host=127.0.0.2", "--user=app", &format!("--password={}", APP.1)]);
+    client.args([&format!("--port={}", proxy.port(Kind::Maria)), "--execute", "status"]);
+    let status = run(&mut client).unwrap();
+    assert!(status.contains("cert is OK"), "{status}");
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //!
 //! The tests share one fixture, and each has its own schema in it.
 
+mod access;
 mod bank;
 mod blocked_rollbacks;
 mod capture_edge_cases;

@@ -43,11 +43,14 @@ async fn each_leg_by_itself() {
             let wrong = leg(&server, port, (APP.0, "wrong"), &more).unwrap_err();
             assert!(wrong.contains("password authentication failed"), "server {on}, {more}: {wrong}");
         }
-        // A client announces that it supports SCRAM channel binding. A server on TLS must not see that flag.
         let could = leg(&server, port, APP, "sslmode=require channel_binding=prefer").unwrap();
-        assert_eq!(could, "f", "server {on}: the database's leg is opened again without TLS");
-        let must = leg(&server, port, APP, "sslmode=require channel_binding=require").unwrap_err();
-        assert!(must.contains("channel binding"), "server {on}: {must}");
+        assert_eq!(could, expected, "server {on}");
+        // The proxy shows the server's own certificate, so the binding holds from end to end.
+        let must = leg(&server, port, APP, "sslmode=require channel_binding=require");
+        assert_eq!(
+            must.map_err(|error| error.contains("channel binding")),
+            if on { Ok("t".into()) } else { Err(true) }
+        );
     }
 }
 
@@ -56,11 +59,13 @@ async fn each_leg_by_itself() {
 async fn what_comes_before_tls() {
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
     let server = Database::start_with_options(Kind::Pg15, &["ssl=on"]).unwrap();
-    let plain = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&server]).unwrap();
+    let plain =
+        Proxy::start_with(Profile::Debug, Some(&coordinator.grpc()), &[&server], "[tls]\nenabled = false")
+            .unwrap();
     let mut stream = TcpStream::connect(("127.0.0.1", plain.port(Kind::Pg15))).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     let mut answer = [0];
-    // A proxy without a certificate declines GSSAPI and then TLS, and the session continues.
+    // A proxy with TLS turned off declines GSSAPI and then TLS, and the session continues.
     for request in [[0, 0, 0, 8, 4, 210, 22, 48], [0, 0, 0, 8, 4, 210, 22, 47]] {
         stream.write_all(&request).unwrap();
         stream.read_exact(&mut answer).unwrap();

@@ -1,9 +1,19 @@
 //! How the service account connects to MySQL and MariaDB.
 
 use super::{BackendError, CONNECT_TIMEOUT, server::ServerChanged};
-use crate::config::Account;
-use mysql_async::{Conn, OptsBuilder};
-use std::time::Duration;
+use crate::{
+    config::{Account, ServerTls, SslMode},
+    net::server_tls,
+};
+use mysql_async::{ClientIdentity, Conn, DriverError, Error, IoError, OptsBuilder, SslOpts};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 /// Session settings of a service connection. Values are restored exactly (UTC, no strict mode, zero dates and
 /// zero keys kept), and row lock waits are short.
@@ -18,33 +28,88 @@ const SETUP: [&str; 3] = [
 /// The idle time before TCP keepalive probes start.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 
+/// For `verify-ca`, mysql_async ignores the errors whose text contains this word. rustls no longer prints it by itself,
+/// but it prints the expected name, and checks the name after the chain.
+const ANY_NAME: &str = "NotValidForName";
+
 /// Opens service connections to one address.
 #[derive(Clone)]
 pub(super) struct Connector {
     name: String,
-    options: OptsBuilder,
+    mode: SslMode,
+    plain: OptsBuilder,
+    encrypted: OptsBuilder,
+    /// The driver has no `prefer`, so the result of trying is kept here.
+    uses_tls: Arc<AtomicBool>,
 }
 
 impl Connector {
     pub fn new(name: &str, account: &Account) -> Self {
-        Self { name: name.to_owned(), options: options(account) }
+        let (plain, mode) = (options(account), account.tls.mode);
+        let encrypted = plain.clone().ssl_opts(ssl_options(&account.tls));
+        let uses_tls = Arc::new(AtomicBool::new(mode != SslMode::Disable));
+        Self { name: name.to_owned(), mode, plain, encrypted, uses_tls }
     }
 
     /// A new connection outside any pool.
     pub async fn connect(&self) -> Result<Conn, BackendError> {
-        connected(Conn::new(self.options()), &self.name).await
+        if self.mode != SslMode::Prefer {
+            return connected(Conn::new(self.options()), &self.name).await;
+        }
+        let prefer = async {
+            // The server logs each abandoned handshake, so one without TLS is asked again only after a failure.
+            if !self.uses_tls.load(Relaxed) {
+                match Conn::new(self.plain.clone()).await {
+                    Ok(conn) => return Ok(conn),
+                    Err(_) => self.uses_tls.store(true, Relaxed),
+                }
+            }
+            match Conn::new(self.encrypted.clone()).await {
+                Err(error) if is_about_tls(&error) => {
+                    let conn = Conn::new(self.plain.clone()).await?;
+                    self.uses_tls.store(false, Relaxed);
+                    Ok(conn)
+                }
+                result => result,
+            }
+        };
+        connected(prefer, &self.name).await
     }
 
     /// The options for a pool. They fit the server that [`Self::connect`] reached last.
     pub fn options(&self) -> OptsBuilder {
-        self.options.clone()
+        if self.uses_tls.load(Relaxed) { self.encrypted.clone() } else { self.plain.clone() }
     }
+}
+
+fn is_about_tls(error: &Error) -> bool {
+    match error {
+        Error::Driver(DriverError::NoClientSslFlagFromServer) | Error::Io(IoError::Tls(_)) => true,
+        Error::Io(IoError::Io(error)) => error.kind() == io::ErrorKind::InvalidData,
+        _ => false,
+    }
+}
+
+fn ssl_options(tls: &ServerTls) -> SslOpts {
+    let identity =
+        tls.identity.clone().map(|own| ClientIdentity::new(own.chain_pem.into(), own.key_pem.into()));
+    let options = SslOpts::default().with_client_identity(identity);
+    if tls.mode < SslMode::VerifyCa {
+        return options.with_danger_accept_invalid_certs(true);
+    }
+    let any_name = tls.mode == SslMode::VerifyCa;
+    options
+        .with_disable_built_in_roots(true)
+        .with_root_certs(tls.roots.iter().map(|root| root.to_vec().into()).collect())
+        .with_danger_skip_domain_validation(any_name)
+        .with_danger_tls_hostname_override(any_name.then_some(ANY_NAME))
 }
 
 fn options(account: &Account) -> OptsBuilder {
     OptsBuilder::default()
         .ip_or_hostname(account.host.clone())
         .tcp_port(account.port)
+        .socket(account.socket.as_ref().map(|path| path.display().to_string()))
         .user(Some(account.user.clone()))
         .pass(Some(account.password.clone()))
         .prefer_socket(false)
@@ -60,13 +125,19 @@ pub(super) async fn close_quietly(conn: Conn) {
 
 /// Connects with a timeout.
 pub(super) async fn connected(
-    connecting: impl Future<Output = Result<Conn, mysql_async::Error>>,
+    connecting: impl Future<Output = Result<Conn, Error>>,
     name: &str,
 ) -> Result<Conn, BackendError> {
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(conn)) => Ok(conn),
-        Ok(Err(mysql_async::Error::Other(other))) if other.is::<ServerChanged>() => {
+        Ok(Err(Error::Other(other))) if other.is::<ServerChanged>() => {
             Err(BackendError::ServerChanged(name.to_owned()))
+        }
+        Ok(Err(Error::Driver(DriverError::NoClientSslFlagFromServer))) => {
+            Err(BackendError::database(name, Error::from(io::Error::other(server_tls::NOT_OFFERED))))
+        }
+        Ok(Err(Error::Io(IoError::Io(error)))) => {
+            Err(BackendError::database(name, Error::from(server_tls::explain(error))))
         }
         Ok(Err(source)) => Err(BackendError::database(name, source)),
         Err(_) => Err(BackendError::Timeout(name.to_owned())),

@@ -1,5 +1,6 @@
 //! The service account on MySQL and MariaDB.
 
+mod accounts;
 mod catalog;
 mod connect;
 mod coordinators;
@@ -23,6 +24,7 @@ use super::{
     primary::{Primary, Server},
 };
 use crate::config::Account;
+pub use accounts::Login;
 use atone_protocol::Lineage;
 use atone_undo_log::mysql::analyze::Names;
 use catalog::Catalog;

@@ -1,9 +1,27 @@
 //! How the service account connects to PostgreSQL.
 
 use super::{BackendError, CONNECT_TIMEOUT};
-use crate::config::Account;
-use std::time::Duration;
-use tokio_postgres::{Client, Config, NoTls};
+use crate::{
+    config::{Account, SslMode},
+    net::server_tls,
+};
+use futures_util::future::BoxFuture;
+use std::{
+    convert::Infallible,
+    error::Error as _,
+    io,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_postgres::{
+    Client, Config, Connection, Error, Socket,
+    config::{self, ChannelBinding},
+    error::SqlState,
+    tls::{self, MakeTlsConnect, TlsConnect},
+};
+use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
 /// Session settings of a service connection: unambiguous names and values, short lock waits and durable
 /// commits.
@@ -23,18 +41,37 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 pub struct Connector {
     name: String,
     config: Config,
+    tls: Tls,
 }
 
 impl Connector {
     pub fn new(name: &str, account: &Account) -> Self {
-        Self { name: name.to_owned(), config: config(account) }
+        let tls = Tls {
+            connector: server_tls::connector(&account.tls),
+            name: server_tls::server_name(&account.host),
+        };
+        Self { name: name.to_owned(), config: config(account), tls }
+    }
+
+    /// As in libpq, `prefer` also tries plain text if the TLS handshake fails or `pg_hba.conf` wants none.
+    async fn open(&self) -> Result<(Client, Connection<Socket, Encrypted>), Error> {
+        let first = match self.config.connect(self.tls.clone()).await {
+            Err(error)
+                if self.config.get_ssl_mode() == config::SslMode::Prefer && may_be_about_tls(&error) =>
+            {
+                error
+            }
+            result => return result,
+        };
+        let mut plain = self.config.clone();
+        plain.ssl_mode(config::SslMode::Disable).connect(self.tls.clone()).await.map_err(|_| first)
     }
 
     /// A new connection, set up. Its driver is a task that ends when the client is dropped.
     pub async fn connect(&self) -> Result<Client, BackendError> {
-        let (config, name) = (&self.config, self.name.as_str());
+        let name = self.name.as_str();
         let connecting = async {
-            let (client, driver) = config.connect(NoTls).await?;
+            let (client, driver) = Box::pin(self.open()).await?;
             let resource = name.to_owned();
             crate::tasks::spawn("connection to PostgreSQL", async move {
                 if let Err(error) = driver.await {
@@ -45,19 +82,30 @@ impl Connector {
             Ok(client)
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
-            Ok(connected) => {
-                connected.map_err(|error: tokio_postgres::Error| BackendError::database(name, error))
-            }
+            Ok(connected) => connected.map_err(|error: Error| BackendError::database(name, error)),
             Err(_) => Err(BackendError::Timeout(name.to_owned())),
         }
     }
 }
 
-fn config(account: &Account) -> tokio_postgres::Config {
-    let mut config = tokio_postgres::Config::new();
+fn may_be_about_tls(error: &Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+        || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::InvalidData)
+}
+
+fn config(account: &Account) -> Config {
+    let mut config = Config::new();
+    // The driver takes the socket's directory, and finds the file by the port.
+    let socket = account
+        .socket
+        .as_ref()
+        .and_then(|path| Some((path.parent()?, path.extension()?.to_str()?.parse().ok()?)));
+    match socket {
+        Some((directory, port)) => config.host_path(directory).port(port),
+        None => config.host(&account.host).port(account.port),
+    };
     config
-        .host(&account.host)
-        .port(account.port)
         .user(&account.user)
         .password(&account.password)
         .dbname(&account.database)
@@ -65,6 +113,77 @@ fn config(account: &Account) -> tokio_postgres::Config {
         .connect_timeout(CONNECT_TIMEOUT)
         .keepalives_idle(DEAD_AFTER)
         .tcp_user_timeout(DEAD_AFTER)
-        .ssl_mode(tokio_postgres::config::SslMode::Disable);
+        .ssl_mode(match account.tls.mode {
+            SslMode::Disable => config::SslMode::Disable,
+            SslMode::Prefer => config::SslMode::Prefer,
+            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => config::SslMode::Require,
+        });
+    if account.tls.requires_channel_binding {
+        config.channel_binding(ChannelBinding::Require);
+    }
     config
+}
+
+/// Gives the driver the TLS settings that sessions use.
+#[derive(Clone)]
+struct Tls {
+    connector: TlsConnector,
+    name: ServerName<'static>,
+}
+
+impl MakeTlsConnect<Socket> for Tls {
+    type Stream = Encrypted;
+    type TlsConnect = Self;
+    type Error = Infallible;
+
+    fn make_tls_connect(&mut self, _: &str) -> Result<Self, Infallible> {
+        Ok(self.clone())
+    }
+}
+
+impl TlsConnect<Socket> for Tls {
+    type Stream = Encrypted;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Encrypted>>;
+
+    fn connect(self, socket: Socket) -> Self::Future {
+        Box::pin(async move {
+            let stream = self.connector.connect(self.name, socket).await.map_err(server_tls::explain)?;
+            Ok(Encrypted(Box::new(stream)))
+        })
+    }
+}
+
+struct Encrypted(Box<TlsStream<Socket>>);
+
+impl tls::TlsStream for Encrypted {
+    fn channel_binding(&self) -> tls::ChannelBinding {
+        let certificate = self.0.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let hash = certificate.and_then(server_tls::end_point);
+        hash.map_or_else(tls::ChannelBinding::none, tls::ChannelBinding::tls_server_end_point)
+    }
+}
+
+impl AsyncRead for Encrypted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Encrypted {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
 }

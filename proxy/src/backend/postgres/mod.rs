@@ -9,6 +9,7 @@ mod folding;
 mod footprint;
 mod foreign_keys;
 mod forms;
+mod hba;
 mod identity;
 mod index_values;
 mod inspect;
@@ -26,6 +27,7 @@ mod tx;
 mod undo_log;
 
 pub use footprint::Follow;
+pub use hba::{Attempt, Hba, Verdict};
 pub use search::{HELD_LIMIT, Places};
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 

@@ -6,6 +6,9 @@
 //!
 //! Source: MySQL's source documentation, "Caching_sha2_password information".
 
+use super::packet::{Reader, put_lenenc};
+use sha2::{Digest, Sha256};
+
 /// Which of the two legs are encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Legs {
@@ -14,7 +17,10 @@ pub enum Legs {
     /// Only the database's leg.
     PlaintextClient,
     /// Only the client's leg.
-    PlaintextDatabase,
+    PlaintextDatabase {
+        /// Plugins that send the password in clear text are allowed.
+        cleartext: bool,
+    },
 }
 
 /// The state of an authentication exchange.
@@ -57,6 +63,8 @@ pub enum FromDatabase {
 const SHA256: &[u8] = b"sha256_password";
 const ASK_KEY_SHA256: u8 = 1;
 const ASK_KEY_CACHING: u8 = 2;
+/// The server knows the password, and sends OK next.
+pub const FAST_SUCCESS: [u8; 2] = [1, 3];
 const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 
 impl Method {
@@ -75,7 +83,9 @@ impl Method {
         match legs {
             Legs::Alike => true,
             Legs::PlaintextClient => self.name != SHA256,
-            Legs::PlaintextDatabase => self.name != SHA256 && !in_clear(&self.name),
+            Legs::PlaintextDatabase { cleartext } => {
+                self.name != SHA256 && (cleartext || !in_clear(&self.name))
+            }
         }
     }
 
@@ -91,11 +101,11 @@ impl Method {
             Legs::Alike => FromClient::Pass,
             Legs::PlaintextClient if packet == [ask] => FromClient::GiveKey,
             Legs::PlaintextClient => FromClient::Decrypt,
-            Legs::PlaintextDatabase if self.held.is_none() => {
+            Legs::PlaintextDatabase { .. } if self.held.is_none() => {
                 self.held = Some(packet.to_vec());
                 FromClient::AskKey(ask)
             }
-            Legs::PlaintextDatabase => FromClient::Refuse,
+            Legs::PlaintextDatabase { .. } => FromClient::Refuse,
         }
     }
 
@@ -109,13 +119,33 @@ impl Method {
             let name = parts.next().unwrap_or_default();
             let nonce = parts.next().unwrap_or_default();
             *self = Self::new(name, nonce.strip_suffix(&[0]).unwrap_or(nonce));
-            if legs == Legs::PlaintextDatabase && in_clear(name) {
+            if legs == (Legs::PlaintextDatabase { cleartext: false }) && in_clear(name) {
                 return FromDatabase::Refuse;
             }
         }
         self.whole |= packet == WHOLE_PASSWORD;
         FromDatabase::Pass
     }
+
+    /// MariaDB's proof that a self-signed certificate belongs to a server that knows the account. Clients from 11.4
+    /// on demand it by default. None unless `stored` is the hash of a `mysql_native_password`.
+    pub fn certificate_proof(&self, stored: &[u8], certificate: &[u8]) -> Option<Vec<u8>> {
+        let digits = stored.strip_prefix(b"*").filter(|_| self.name == b"mysql_native_password")?;
+        let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+        let hash: Vec<u8> = digits.chunks(2).map(byte).collect::<Option<_>>()?;
+        let digest = Sha256::digest([&hash[..], &self.nonce, &Sha256::digest(certificate)].concat());
+        Some(format!("\x01{digest:X}").into_bytes())
+    }
+}
+
+/// An OK packet with another info text. `status_at` is the offset of its status flags.
+pub fn with_info(ok: &[u8], status_at: usize, info: &[u8]) -> Vec<u8> {
+    let (fixed, rest) = ok.split_at(status_at + 4);
+    let mut rest = Reader(rest);
+    let state_changes = if rest.lenenc_bytes().is_some() { rest.0 } else { &[] };
+    let mut payload = fixed.to_vec();
+    put_lenenc(&mut payload, info.len() as u64);
+    [&payload, info, state_changes].concat()
 }
 
 /// Plugins that always send the password in clear text.

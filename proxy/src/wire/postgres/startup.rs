@@ -26,15 +26,31 @@ pub struct Startup {
 }
 
 impl Startup {
-    /// A parameter's value.
+    /// A parameter's value. As on the server, the last one counts.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.parameters.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
+        self.parameters.iter().rfind(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// The database; the user's name when none is given.
-    pub fn database(&self) -> &str {
-        self.get("database").or_else(|| self.get("user")).unwrap_or_default()
+    /// The user, as the server reads it.
+    pub fn user(&self) -> &str {
+        truncated(self.get("user").unwrap_or_default())
     }
+
+    /// The database, as the server reads it: the user's name when none is given.
+    pub fn database(&self) -> &str {
+        self.get("database").filter(|name| !name.is_empty()).map_or(self.user(), truncated)
+    }
+
+    /// Whether it asks for physical replication. The server accepts any prefix of a Boolean word.
+    pub fn is_physical_replication(&self) -> bool {
+        let value = self.get("replication").unwrap_or("0").to_ascii_lowercase();
+        ["true", "yes", "on", "1"].iter().any(|word| word.starts_with(&value))
+    }
+}
+
+/// The server cuts a name off after 63 bytes.
+fn truncated(name: &str) -> &str {
+    (0..=name.len().min(63)).rev().find_map(|length| name.get(..length)).unwrap_or_default()
 }
 
 /// An encoded SSLRequest.
@@ -94,12 +110,4 @@ pub fn without_channel_binding(body: &[u8]) -> Option<Vec<u8>> {
             return Some(kept);
         }
     }
-}
-
-/// Whether the client's first SASL message says that it supports channel binding but was not offered it. A
-/// server on TLS treats that as a downgrade attack.
-pub fn misses_channel_binding(body: &[u8]) -> bool {
-    let mut reader = Reader(body);
-    let scram = reader.text().is_some_and(|m| m.starts_with(b"SCRAM-"));
-    scram && reader.value().flatten().is_some_and(|first| first.starts_with(b"y,"))
 }

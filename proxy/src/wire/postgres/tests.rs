@@ -4,7 +4,7 @@ use super::{
     build,
     message::{Bind, Fault, HEADER, Parse, header, row},
     pending::Pending,
-    startup::{First, misses_channel_binding, read, without_channel_binding},
+    startup::{First, read, without_channel_binding},
 };
 use proptest::prelude::*;
 
@@ -37,8 +37,6 @@ fn startup_packets() {
     assert_eq!(read(b"\0\0\0\x08\0\x02\0\0"), None);
     let offered = b"\0\0\0\x0aSCRAM-SHA-256-PLUS\0SCRAM-SHA-256\0\0";
     assert_eq!(without_channel_binding(offered).unwrap(), b"\0\0\0\x0aSCRAM-SHA-256\0\0");
-    assert!(misses_channel_binding(b"SCRAM-SHA-256\0\0\0\0\x05y,,n="));
-    assert!(!misses_channel_binding(b"SCRAM-SHA-256\0\0\0\0\x05n,,n="));
 }
 
 /// Replays messages in the order in which the proxy sees them. `>` marks the client's and `<` the server's.
@@ -101,7 +99,7 @@ proptest! {
     #[test]
     fn reading_is_total(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = (header(&bytes), Parse::read(&bytes), Bind::read(&bytes), Fault::read(&bytes), row(&bytes));
-        let _ = (read(&bytes), without_channel_binding(&bytes), misses_channel_binding(&bytes));
+        let _ = (read(&bytes), without_channel_binding(&bytes));
     }
 
     #[test]

@@ -1,0 +1,284 @@
+//! A `[[database]]` section, and the server and service account that it names.
+
+use super::{
+    Networks, ServerTls, address,
+    url::{Environment, Key, Url},
+};
+use atone_protocol::tls::{Peer, Tls as Certificate};
+use serde::Deserialize;
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+/// The service account has three pools, and a rollback uses more than one.
+const MIN_SERVICE_CONNECTIONS: usize = 8;
+
+/// A database server behind the proxy.
+#[derive(Deserialize, Clone, PartialEq)]
+#[serde(deny_unknown_fields)]
+pub struct Database {
+    /// The resource name. It is recorded in the database and cannot change.
+    pub name: String,
+    /// Where applications connect.
+    #[serde(deserialize_with = "address::listen")]
+    pub listen: SocketAddr,
+    /// The server and the service account.
+    pub url: String,
+    /// A file that holds the account's password.
+    pub password_file: Option<PathBuf>,
+    /// An environment variable that holds it.
+    pub password_env: Option<String>,
+    /// Whether writes outside global transactions are checked. The default is `guard`.
+    pub local_writes: Option<LocalWrites>,
+    /// Its sessions see only the global transactions of this tenant.
+    pub tenant: Option<String>,
+    /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
+    #[serde(default)]
+    pub trusted_owners: Vec<String>,
+    /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
+    #[serde(default)]
+    pub allow_publication: bool,
+    /// The most connections that the service account keeps in its pools.
+    #[serde(default = "default_max_service_connections")]
+    pub max_service_connections: usize,
+    /// An idle service connection is closed after this many seconds.
+    #[serde(default = "default_service_idle_timeout")]
+    pub service_idle_timeout_s: u64,
+    /// The most client connections. The default is no limit.
+    pub max_connections: Option<usize>,
+    /// The most clients that authenticate at once. Others wait without a server connection.
+    #[serde(default = "default_max_handshakes")]
+    pub max_handshakes: usize,
+    /// The same for one client address.
+    #[serde(default = "default_max_handshakes_per_address")]
+    pub max_handshakes_per_address: usize,
+    // See `Access` for these.
+    allow_from: Option<Networks>,
+    #[serde(default)]
+    pub(super) require_tls: bool,
+    #[serde(default)]
+    treat_as_local: Networks,
+    #[serde(default)]
+    treat_as_encrypted: Networks,
+}
+
+/// How writes outside global transactions are handled.
+#[derive(Debug, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum LocalWrites {
+    /// They wait for globally locked rows, and fail after the lock wait.
+    Guard,
+    /// They are relayed without a check.
+    Pass,
+}
+
+/// The rules for a database's clients.
+#[derive(Debug, Clone, Default)]
+pub struct Access {
+    /// The clients that may connect. The default is all.
+    pub allow_from: Option<Networks>,
+    /// Clients must use TLS.
+    pub require_tls: bool,
+    /// Clients that get whatever the server grants to the proxy's address, socket user and certificate.
+    pub treat_as_local: Networks,
+    /// Clients whose plaintext connections satisfy the server's TLS rules.
+    pub treat_as_encrypted: Networks,
+}
+
+fn default_max_handshakes() -> usize {
+    48
+}
+
+fn default_max_handshakes_per_address() -> usize {
+    16
+}
+
+fn default_max_service_connections() -> usize {
+    36
+}
+
+fn default_service_idle_timeout() -> u64 {
+    60
+}
+
+// Not derived, because the URL holds a password.
+impl std::fmt::Debug for Database {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Database")
+            .field("name", &self.name)
+            .field("listen", &self.listen)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A database's wire protocol and SQL dialect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// MySQL and MariaDB.
+    MySql,
+    /// PostgreSQL.
+    Postgres,
+}
+
+/// A database's address and service account.
+#[derive(Clone, PartialEq)]
+pub struct Account {
+    /// The dialect, from the URL's scheme.
+    pub dialect: Dialect,
+    /// PostgreSQL: the protected database.
+    pub database: String,
+    /// Host name or address, or the path of the socket.
+    pub host: String,
+    /// Port.
+    pub port: u16,
+    /// The Unix socket to use instead of TCP.
+    pub socket: Option<PathBuf>,
+    pub tls: ServerTls,
+    /// User.
+    pub user: String,
+    /// Password.
+    pub password: String,
+    /// PostgreSQL: roles whose tables' code may run with the rights of this account.
+    pub trusted_owners: Vec<String>,
+    /// PostgreSQL: the schema `atone` may be created although it would be published.
+    pub allow_publication: bool,
+    /// The most pooled connections; at least [`MIN_SERVICE_CONNECTIONS`].
+    pub max_connections: usize,
+    /// An idle pooled connection is closed after this long.
+    pub idle_timeout: Duration,
+    /// What the operator should know about the URL.
+    pub warning: Option<String>,
+}
+
+impl Database {
+    pub(super) fn check(&self) -> Result<(), String> {
+        let wrong = |what: &str| Err(format!("database '{}': {what}", self.name));
+        if !self.trusted_owners.is_empty() && self.account()?.dialect != Dialect::Postgres {
+            return wrong("trusted_owners applies only to PostgreSQL; remove it");
+        }
+        if self.allow_publication && self.account()?.dialect != Dialect::Postgres {
+            return wrong("allow_publication applies only to PostgreSQL; remove it");
+        }
+        if self.trusted_owners.iter().any(|role| role.is_empty() || role.len() > 63 || role.contains('\0')) {
+            return wrong("trusted_owners: a role name has 1 to 63 bytes");
+        }
+        if !(MIN_SERVICE_CONNECTIONS..=10_000).contains(&self.max_service_connections) {
+            return wrong(&format!("max_service_connections: use {MIN_SERVICE_CONNECTIONS} to 10000"));
+        }
+        if !(1..=86_400).contains(&self.service_idle_timeout_s) {
+            return wrong("service_idle_timeout_s: use 1 to 86400");
+        }
+        let limits = [
+            ("max_connections", self.max_connections.unwrap_or(1)),
+            ("max_handshakes", self.max_handshakes),
+            ("max_handshakes_per_address", self.max_handshakes_per_address),
+        ];
+        if let Some((key, _)) = limits.iter().find(|(_, limit)| *limit == 0) {
+            return wrong(&format!("{key}: must be at least 1"));
+        }
+        if self.allow_from.as_ref().is_some_and(Networks::is_empty) {
+            return wrong("allow_from is empty and would refuse every client; remove it to allow all");
+        }
+        Ok(())
+    }
+
+    /// Whether writes outside global transactions are checked for global locks.
+    pub fn checks_writes(&self) -> bool {
+        self.local_writes != Some(LocalWrites::Pass)
+    }
+
+    /// The tenant, checked against the proxy's certificate.
+    pub fn tenant(&self, certificate: Option<&Certificate>) -> Result<String, String> {
+        let peer = certificate.map_or(Peer::Anonymous, Certificate::peer);
+        let named = self.tenant.as_deref().unwrap_or_default();
+        peer.effective_tenant(named).map_err(|why| format!("database '{}': tenant: {why}", self.name))
+    }
+
+    /// Who may connect, and with which rights.
+    pub fn access(&self) -> Access {
+        Access {
+            allow_from: self.allow_from.clone(),
+            require_tls: self.require_tls,
+            treat_as_local: self.treat_as_local.clone(),
+            treat_as_encrypted: self.treat_as_encrypted.clone(),
+        }
+    }
+
+    /// The server and the account in the URL. It reads the files and environment variables that they name.
+    pub fn account(&self) -> Result<Account, String> {
+        self.account_in(&environment).map_err(|what| format!("database '{}': {what}", self.name))
+    }
+
+    pub(super) fn account_in(&self, environment: Environment<'_>) -> Result<Account, String> {
+        let in_url = |what: String| format!("url: {what}");
+        let url = Url::parse(&self.url, environment).map_err(in_url)?;
+        let port = url.port().map_err(in_url)?;
+        let socket = socket(&url, port);
+        let host = match &socket {
+            Some(path) => path.display().to_string(),
+            None => url.get(Key::Host).ok_or("url: it names no host")?.to_owned(),
+        };
+        let user = url.get(Key::User).ok_or("url: it names no user; put user:password@ before the host")?;
+        let database = match url.dialect {
+            Dialect::MySql => "",
+            Dialect::Postgres => url.get(Key::Database).ok_or("url: it names no database; add /database")?,
+        };
+        Ok(Account {
+            dialect: url.dialect,
+            database: database.to_owned(),
+            tls: ServerTls::read(&url, socket.is_some()).map_err(in_url)?,
+            host,
+            port,
+            socket,
+            user: user.to_owned(),
+            password: self.password(url.get(Key::Password), environment)?,
+            trusted_owners: self.trusted_owners.clone(),
+            allow_publication: self.allow_publication,
+            max_connections: self.max_service_connections,
+            idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
+            warning: (!url.without_effect.is_empty()).then(|| {
+                let names = url.without_effect.join(", ");
+                format!("url: these parameters have no effect, because the proxy sets up its own connections: {names}")
+            }),
+        })
+    }
+
+    fn password(&self, in_url: Option<&str>, environment: Environment<'_>) -> Result<String, String> {
+        match (in_url, &self.password_file, &self.password_env) {
+            (password, None, None) => Ok(password.unwrap_or_default().to_owned()),
+            (None, Some(file), None) => {
+                let text = std::fs::read_to_string(file)
+                    .map_err(|e| format!("password_file {}: {e}", file.display()))?;
+                Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned())
+            }
+            // The name is not quoted, because people put the password there.
+            (None, None, Some(name)) => environment(name.trim_matches(['$', '{', '}']))
+                .ok_or_else(|| "password_env: the environment variable that it names is not set".into()),
+            _ => {
+                Err("more than one of url, password_file and password_env gives a password; keep one".into())
+            }
+        }
+    }
+}
+
+/// The Unix socket, if the URL names one. For PostgreSQL, a directory stands for the socket in it.
+fn socket(url: &Url, port: u16) -> Option<PathBuf> {
+    let path =
+        PathBuf::from(url.get(Key::Socket).or(url.get(Key::Host).filter(|host| host.starts_with('/')))?);
+    let is_file = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".s.PGSQL."));
+    Some(match url.dialect {
+        Dialect::Postgres if !is_file => path.join(format!(".s.PGSQL.{port}")),
+        Dialect::MySql | Dialect::Postgres => path,
+    })
+}
+
+/// A variable of this process's environment.
+pub(super) fn environment(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+#[cfg(test)]
+impl Database {
+    /// A database with this name and URL, and defaults otherwise.
+    pub fn for_test(name: &str, url: &str) -> Self {
+        toml::from_str(&format!("name = '{name}'\nlisten = '127.0.0.1:0'\nurl = '{url}'")).unwrap()
+    }
+}

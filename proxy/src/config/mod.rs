@@ -1,0 +1,202 @@
+//! The configuration file. Every error names the file and the key, and says how to fix it.
+
+mod address;
+mod database;
+mod flags;
+mod server_tls;
+#[cfg(test)]
+mod tests;
+mod url;
+
+pub use address::Networks;
+pub use database::{Access, Account, Database, Dialect};
+pub use flags::Flags;
+pub use server_tls::{ServerTls, SslMode};
+
+use atone_protocol::tls::{Files, Tls as Certificate};
+use serde::Deserialize;
+use std::{
+    collections::BTreeSet,
+    fmt::Debug,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// `proxy.toml`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// The coordinators' gRPC addresses. If empty, an embedded coordinator runs.
+    #[serde(default)]
+    pub coordinators: Vec<String>,
+    /// The directory for the embedded coordinator and the generated certificate.
+    #[serde(default = "default_data_dir")]
+    pub data_dir: PathBuf,
+    /// The address for health and metrics.
+    #[serde(default = "default_http", deserialize_with = "address::listen")]
+    pub http: SocketAddr,
+    /// The address of the embedded coordinator's HTTP API.
+    #[serde(default = "default_coordinator_http", deserialize_with = "address::listen")]
+    pub coordinator_http: SocketAddr,
+    /// With `coordinators`: this proxy's client certificate. Otherwise: the certificate of the embedded
+    /// coordinator's HTTP API.
+    pub coordinator_tls: Option<Files>,
+    /// The tokens for the embedded coordinator's HTTP API.
+    pub coordinator_tokens_file: Option<PathBuf>,
+    /// Allows remote access to that API without TLS and tokens.
+    #[serde(default)]
+    pub coordinator_insecure: bool,
+    /// How long a COMMIT waits for global locks, in milliseconds; at most 3000.
+    #[serde(default = "default_lock_wait")]
+    pub lock_wait_timeout_ms: u64,
+    /// The most rows that one branch may change.
+    #[serde(default = "default_max_rows")]
+    pub max_rows: usize,
+    /// How long sessions may take to finish their local transactions at shutdown, in seconds.
+    #[serde(default = "default_drain")]
+    pub drain_timeout_s: u64,
+    /// The databases.
+    #[serde(default, rename = "database")]
+    pub databases: Vec<Database>,
+    /// TLS towards clients.
+    #[serde(default)]
+    pub tls: Tls,
+    /// The file that it was read from.
+    #[serde(skip)]
+    file: Option<PathBuf>,
+}
+
+/// The certificate that the proxy shows to clients. Without files, it generates one.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tls {
+    /// With `false`, clients are not offered TLS.
+    pub enabled: Option<bool>,
+    /// The certificate chain, in PEM.
+    pub certificate: Option<PathBuf>,
+    /// The private key, in PEM.
+    pub key: Option<PathBuf>,
+}
+
+fn default_data_dir() -> PathBuf {
+    "./atone-data".into()
+}
+
+fn default_http() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 7092))
+}
+
+fn default_coordinator_http() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 7091))
+}
+
+fn default_lock_wait() -> u64 {
+    500
+}
+
+fn default_drain() -> u64 {
+    30
+}
+
+fn default_max_rows() -> usize {
+    100_000
+}
+
+/// Formats a parse error with its line and key. The `toml` crate would print the whole line, which may hold a
+/// password.
+fn without_values(text: &str, error: &toml::de::Error) -> String {
+    let Some(span) = error.span() else { return error.message().to_owned() };
+    let before = text[..span.start].rsplit('\n').next().unwrap_or_default();
+    let line = text[..span.start].matches('\n').count() + 1;
+    let key = before.split_once('=').map(|(key, _)| key.trim());
+    let plain = |key: &&str| key.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
+    let key = key.filter(plain).map_or_else(String::new, |key| format!(", {key}"));
+    format!("line {line}{key}: {}", error.message())
+}
+
+impl Config {
+    /// Reads and checks the file.
+    pub fn load(path: &Path) -> Result<Self, String> {
+        let at = |e: String| format!("{}: {e}", path.display());
+        let text = std::fs::read_to_string(path).map_err(|e| at(format!("cannot be read: {e}")))?;
+        let config: Self = toml::from_str(&text).map_err(|e| at(without_values(&text, &e)))?;
+        config.check().map_err(at)?;
+        Ok(Self { file: Some(path.to_owned()), ..config })
+    }
+
+    /// Reads its file again.
+    pub fn reread(&self) -> Result<Self, String> {
+        Self::load(self.file.as_deref().ok_or("the proxy was started without a configuration file")?)
+    }
+
+    /// Where it came from, for messages.
+    pub fn source(&self) -> String {
+        self.file.as_ref().map_or_else(|| "command line".to_owned(), |file| file.display().to_string())
+    }
+
+    /// The client certificate for the coordinators. The embedded coordinator needs none.
+    pub fn certificate(&self) -> Result<Option<Arc<Certificate>>, String> {
+        let files = self.coordinator_tls.as_ref().filter(|_| !self.coordinators.is_empty());
+        files.map(Certificate::of_proxy).transpose().map_err(|error| format!("[coordinator_tls] {error}"))
+    }
+
+    /// The keys that differ in `new` and take effect only after a restart.
+    pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
+        // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
+        let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
+        let keys: [(&str, &dyn Debug, &dyn Debug); 11] = [
+            ("coordinators", &self.coordinators, &new.coordinators),
+            ("data_dir", &self.data_dir, &new.data_dir),
+            ("http", &self.http, &new.http),
+            ("coordinator_http", &self.coordinator_http, &new.coordinator_http),
+            ("[coordinator_tls]", &self.coordinator_tls, &new.coordinator_tls),
+            ("coordinator_tokens_file", &self.coordinator_tokens_file, &new.coordinator_tokens_file),
+            ("coordinator_insecure", &self.coordinator_insecure, &new.coordinator_insecure),
+            ("lock_wait_timeout_ms", &self.lock_wait_timeout_ms, &new.lock_wait_timeout_ms),
+            ("max_rows", &self.max_rows, &new.max_rows),
+            ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
+            ("[tls]", &self.tls, &new.tls),
+        ];
+        keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key).collect()
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.databases.is_empty() {
+            return Err("no [[database]]: add one with name, listen and url".into());
+        }
+        if self.lock_wait_timeout_ms > 3000 {
+            return Err("lock_wait_timeout_ms: at most 3000, below the databases' own row lock wait".into());
+        }
+        if self.max_rows == 0 {
+            return Err("max_rows: must be at least 1".into());
+        }
+        if self.tls.certificate.is_some() != self.tls.key.is_some() {
+            return Err("[tls]: give both certificate and key, or neither".into());
+        }
+        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        for database in &self.databases {
+            let name = &database.name;
+            let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
+            if name.is_empty() || name.len() > 64 || !name.bytes().all(plain) {
+                return Err(format!("database.name '{name}': use 1 to 64 letters, digits, - and _"));
+            }
+            if !names.insert(name) {
+                return Err(format!("database.name '{name}' is given twice: each server has one name"));
+            }
+            if database.listen.port() != 0 && !addresses.insert(database.listen) {
+                return Err(format!(
+                    "database '{name}': listen {} is taken by another database",
+                    database.listen
+                ));
+            }
+            if database.require_tls && self.tls.enabled == Some(false) {
+                return Err(format!("database '{name}': require_tls needs [tls], which has enabled = false"));
+            }
+            database.check()?;
+            database.account()?;
+            database.tenant(None)?;
+        }
+        Ok(())
+    }
+}

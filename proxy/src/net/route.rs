@@ -1,0 +1,152 @@
+//! The network side of one database: who may connect, and how sessions reach the server.
+
+use super::{
+    Packets, Stream,
+    admission::{Admission, Limits},
+    client_tls::ClientTls,
+    server_tls,
+};
+use crate::config::{Access, Account, Database, SslMode};
+use atone_protocol::socket;
+use std::{io, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+
+/// How long the database may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the handshakes of one database need, in either protocol.
+pub struct Route {
+    pub access: Access,
+    pub admission: Arc<Admission>,
+    /// Set if the proxy offers TLS to clients.
+    pub client_tls: Option<Arc<ClientTls>>,
+    pub server: Upstream,
+}
+
+/// Where a client connects from.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin {
+    pub address: IpAddr,
+    /// It runs on the proxy's host, so the server's host rules treat it like the proxy.
+    pub same_host: bool,
+}
+
+impl Origin {
+    pub fn of(client: &TcpStream) -> io::Result<Self> {
+        let address = client.peer_addr()?.ip().to_canonical();
+        // Other loopback addresses do not count: the servers' rules for localhost do not cover them either.
+        let same_host =
+            address == IpAddr::from([127, 0, 0, 1]) || address == client.local_addr()?.ip().to_canonical();
+        Ok(Self { address, same_host })
+    }
+}
+
+/// The ways in which the server sees a session as better than its client is. Each needs a check by the proxy.
+#[derive(Debug, Clone, Copy)]
+pub struct Masking {
+    pub origin: Origin,
+    /// The server sees the proxy's address, and the client is elsewhere.
+    pub address: bool,
+    /// The server sees TLS or a Unix socket, and the client sends plain text.
+    pub encryption: bool,
+    /// The server sees the proxy's operating system user.
+    pub socket_user: bool,
+    /// The server sees the proxy's client certificate.
+    pub certificate: bool,
+}
+
+impl Masking {
+    pub fn any(self) -> bool {
+        self.address || self.encryption || self.socket_user || self.certificate
+    }
+}
+
+impl Route {
+    pub fn new(config: &Database, account: &Account, client_tls: Option<Arc<ClientTls>>) -> Self {
+        let limits = Limits {
+            connections: config.max_connections.unwrap_or(usize::MAX),
+            handshakes: config.max_handshakes,
+            handshakes_per_address: config.max_handshakes_per_address,
+        };
+        let server = Upstream {
+            host: account.host.clone(),
+            port: account.port,
+            socket: account.socket.clone(),
+            mode: account.tls.mode,
+            has_certificate: account.tls.identity.is_some(),
+            connector: server_tls::connector(&account.tls),
+        };
+        Self { access: config.access(), admission: Admission::new(limits), client_tls, server }
+    }
+
+    pub fn allows(&self, origin: Origin) -> bool {
+        self.access.allow_from.as_ref().is_none_or(|allowed| allowed.contains(origin.address))
+    }
+
+    /// Whether the client uses TLS, or the configuration says to assume so.
+    pub fn is_encrypted(&self, origin: Origin, client: &Packets) -> bool {
+        client.is_tls() || self.access.treat_as_encrypted.contains(origin.address)
+    }
+
+    /// Compares a session's two connections, leaving out what the configuration permits.
+    pub fn masking(&self, origin: Origin, client: &Packets, database: &Packets) -> Masking {
+        let checked = !self.access.treat_as_local.contains(origin.address);
+        Masking {
+            origin,
+            address: checked && !origin.same_host,
+            // A client on this host could use the socket itself.
+            encryption: !self.is_encrypted(origin, client)
+                && (database.is_tls() || database.is_socket() && !origin.same_host),
+            socket_user: checked && database.is_socket(),
+            certificate: checked && database.is_tls() && self.server.has_certificate,
+        }
+    }
+
+    /// Whether a password that arrived under TLS may go to a server without TLS in clear text. With a generated
+    /// certificate nobody has asked for TLS, and the client would send it the same way directly.
+    pub fn may_expose_password(&self) -> bool {
+        self.client_tls.as_ref().is_none_or(|tls| tls.is_generated())
+    }
+}
+
+/// Opens the server connections of sessions.
+#[derive(Clone)]
+pub struct Upstream {
+    host: String,
+    port: u16,
+    socket: Option<PathBuf>,
+    pub mode: SslMode,
+    has_certificate: bool,
+    connector: TlsConnector,
+}
+
+impl Upstream {
+    /// A connection without TLS.
+    pub async fn connect(&self) -> io::Result<Packets> {
+        let connecting = async {
+            if let Some(path) = &self.socket {
+                return UnixStream::connect(path).await.map(Stream::Socket);
+            }
+            let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
+            socket::configure(&stream);
+            Ok(Stream::Plain(stream))
+        };
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+        Ok(Packets::new(tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(timed_out)??))
+    }
+
+    /// Whether to use TLS with a server that does or does not offer it.
+    pub fn uses_tls(&self, offered: bool) -> io::Result<bool> {
+        if !offered && self.mode >= SslMode::Require {
+            return Err(io::Error::other(server_tls::NOT_OFFERED));
+        }
+        Ok(offered && self.mode != SslMode::Disable)
+    }
+
+    /// Runs the TLS handshake, once the server expects it.
+    pub async fn start_tls(&self, database: Packets) -> io::Result<Packets> {
+        let stream = self.connector.connect(server_tls::server_name(&self.host), database.into_tcp()?).await;
+        Ok(Packets::new(Stream::Database(Box::new(stream.map_err(server_tls::explain)?))))
+    }
+}
