@@ -63,6 +63,11 @@ impl Listeners {
         self.tls.as_deref().map_or(Ok(()), ClientTls::renew)
     }
 
+    /// Stops expecting the databases that a reload has removed.
+    pub fn reloaded(&self, databases: &[Database]) {
+        self.directory().expected.retain(|(name, _)| databases.iter().any(|database| database.name == *name));
+    }
+
     fn directory(&self) -> MutexGuard<'_, Directory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -134,6 +134,7 @@ async fn reload(
     if !fixed.is_empty() {
         tracing::warn!(keys = fixed.join(", "), "these changed keys take effect only after a restart");
     }
+    listeners.reloaded(&new.databases);
     config.databases = new.databases;
     tracing::info!("reloaded the databases from {}", config.source());
 }

@@ -18,7 +18,7 @@ struct Concerned {
     by_identity: Vec<String>,
 }
 
-/// Finds nothing if the server cannot be reached, which the other checks report.
+/// A server that cannot be reached is reported by the other checks.
 pub async fn examine_accounts(config: &Database, account: &Account) -> Vec<Finding> {
     let name = &config.name;
     let note = |text: &str| Finding::Note(format!("database '{name}': {text}"));
@@ -32,7 +32,10 @@ pub async fn examine_accounts(config: &Database, account: &Account) -> Vec<Findi
             .map(|read| read.map(|hba| hba.map(|hba| of_postgres(&hba)))),
     };
     match concerned {
-        None => {}
+        // The drivers' errors do not name the path.
+        None => found.extend(
+            account.socket.iter().map(|path| note(&format!("url names the socket {}", path.display()))),
+        ),
         Some(Err(error)) => found.push(Finding::Fail(format!(
             "{error}; the service account must read the accounts' host and TLS rules"
         ))),

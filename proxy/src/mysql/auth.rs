@@ -85,7 +85,8 @@ impl AuthExchange<'_> {
             Ending::Failure(error) => return self.fail(&error).await,
         };
         let mut logins = known.unwrap_or_default();
-        let ambiguous = logins.iter().any(|login| login.password_hash != logins[0].password_hash);
+        let ambiguous =
+            logins.is_empty() || logins.iter().any(|login| login.password_hash != logins[0].password_hash);
         if checks_later || proves && ambiguous {
             match check.after(&current_user(self.database, self.capabilities).await?).await {
                 Ok(login) => logins = vec![login],

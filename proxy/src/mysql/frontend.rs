@@ -48,7 +48,10 @@ impl Frontend {
         }
         let mut ticket = match self.admit(origin).await {
             Ok(ticket) => ticket,
-            Err(full) => return refuse(client, &error::too_many_connections(full)).await,
+            Err(full) => {
+                tracing::warn!(resource, client = %origin.address, "refused a client: {full}");
+                return refuse(client, &error::too_many_connections(full)).await;
+            }
         };
         let database = match self.route.server.connect().await {
             Ok(database) => database,

@@ -8,7 +8,13 @@ use super::{
 };
 use crate::config::{Access, Account, Database, SslMode};
 use atone_protocol::socket;
-use std::{io, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
@@ -28,16 +34,15 @@ pub struct Route {
 #[derive(Debug, Clone, Copy)]
 pub struct Origin {
     pub address: IpAddr,
-    /// It runs on the proxy's host, so the server's host rules treat it like the proxy.
+    /// It comes from localhost, so the server's host rules treat it like the proxy.
     pub same_host: bool,
 }
 
 impl Origin {
     pub fn of(client: &TcpStream) -> io::Result<Self> {
         let address = client.peer_addr()?.ip().to_canonical();
-        // Other loopback addresses do not count: the servers' rules for localhost do not cover them either.
-        let same_host =
-            address == IpAddr::from([127, 0, 0, 1]) || address == client.local_addr()?.ip().to_canonical();
+        // The host's other addresses do not count: the servers' rules for localhost do not cover them either.
+        let same_host = address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST;
         Ok(Self { address, same_host })
     }
 }

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     net::{
         HANDSHAKE_TIMEOUT,
-        admission::Ticket,
+        admission::{Full, Ticket},
         route::{Origin, Route},
     },
     resource::Resource,
@@ -38,7 +38,7 @@ impl Frontend {
         let ticket = match self.route.admission.arrive(origin.address) {
             Ok(ticket) => ticket,
             Err(full) => {
-                let _ = client.write_all(&too_many_connections(full)).await;
+                let _ = client.write_all(&self.overloaded(origin, full)).await;
                 return None;
             }
         };
@@ -58,11 +58,17 @@ impl Frontend {
         };
         let mut ticket = match admitted.await {
             Ok(ticket) => ticket,
-            Err(full) => return applicant.refuse(&too_many_connections(full)).await,
+            Err(full) => return applicant.refuse(&self.overloaded(origin, full)).await,
         };
         let connected = self.in_time(handshake::authenticate(self, *applicant, origin, &ticket)).await?;
         ticket.authenticated();
         Some((Session::new(self, connected), ticket))
+    }
+
+    /// Logs the refusal, and returns its ErrorResponse.
+    fn overloaded(&self, origin: Origin, full: Full) -> Vec<u8> {
+        tracing::warn!(resource = self.resource.backend.name(), client = %origin.address, "refused a client: {full}");
+        too_many_connections(full)
     }
 
     /// Applies `allow_from` and `require_tls`.

@@ -27,20 +27,25 @@ impl Forwarder {
     /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
         // Forward bytes, because packets are not visible under TLS.
-        Self::start(target, None, 1)
+        Self::between(1, 1, target)
     }
 
     /// Forwards to `target` from the address `127.0.0.last`, which servers treat as another host.
     pub fn from_address(last: u8, target: u16) -> Result<Self> {
-        Self::start(target, None, last)
+        Self::between(last, 1, target)
+    }
+
+    /// Forwards from the address `127.0.0.from` to the port `target` of `127.0.0.to`.
+    pub fn between(from: u8, to: u8, target: u16) -> Result<Self> {
+        Self::start(target, None, (from, to))
     }
 
     /// Forwards to `target`, and rewrites client packets.
     pub fn editing(target: u16, edit: Edit) -> Result<Self> {
-        Self::start(target, Some(edit), 1)
+        Self::start(target, Some(edit), (1, 1))
     }
 
-    fn start(target: u16, edit: Option<Edit>, source: u8) -> Result<Self> {
+    fn start(target: u16, edit: Option<Edit>, hosts: (u8, u8)) -> Result<Self> {
         let port = super::ports::free();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.or_fail("starting a forwarder")?;
@@ -55,7 +60,7 @@ impl Forwarder {
                 let (target, mut cut, edit) = (now.load(Relaxed), cuts.subscribe(), edit.clone());
                 let (there, back) = (holds.subscribe(), holds.subscribe());
                 tokio::spawn(async move {
-                    let Ok(server) = connect(source, target).await else { return };
+                    let Ok(server) = connect(hosts, target).await else { return };
                     let _ = (client.set_nodelay(true), server.set_nodelay(true));
                     let (from_client, to_client) = client.into_split();
                     let (from_server, to_server) = server.into_split();
@@ -102,12 +107,12 @@ impl Drop for Forwarder {
     }
 }
 
-async fn connect(source: u8, port: u16) -> std::io::Result<TcpStream> {
+async fn connect((from, to): (u8, u8), port: u16) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
-    if source != 1 {
-        socket.bind(([127, 0, 0, source], 0).into())?;
+    if from != 1 {
+        socket.bind(([127, 0, 0, from], 0).into())?;
     }
-    socket.connect(([127, 0, 0, 1], port).into()).await
+    socket.connect(([127, 0, 0, to], port).into()).await
 }
 
 async fn frames(

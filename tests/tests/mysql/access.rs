@@ -98,7 +98,7 @@ async fn everything(kind: Kind) {
 }
 
 async fn rules_of_accounts_hold(world: &World) {
-    let (_proxy, port) = world.proxy("127.0.0.1", "", "");
+    let (mut proxy, port) = world.proxy("127.0.0.1", "", "");
     let [far, direct] = [port, world.server.port()].map(|port| Forwarder::from_address(2, port).unwrap());
     let users = ["near", "'near'", "subnet", "secure", "twin", "spare", "nobody"].map(|user| (user, "p"));
     for user in users.into_iter().chain([("open", ""), APP]) {
@@ -116,6 +116,7 @@ async fn rules_of_accounts_hold(world: &World) {
         let change = ChangeUserOpts::new().with_user(Some(user.into())).with_pass(Some("p".into()));
         assert_eq!(sql::errno(&conn.change_user(change).await), if admitted { 0 } else { 1045 }, "{user}");
     }
+    rules_hold_for_a_client_at_the_listeners_own_address(&mut proxy).await;
     let report = doctor(&[world.section("127.0.0.1", "", "")]).unwrap();
     let listed = |what, account| report.lines().any(|line| line.contains(what) && line.contains(account));
     assert!(
@@ -123,6 +124,15 @@ async fn rules_of_accounts_hold(world: &World) {
         "{report}"
     );
     assert!(!report.contains("'app'@"), "{report}");
+}
+
+/// As when a client on the proxy's host connects to that host's public address.
+async fn rules_hold_for_a_client_at_the_listeners_own_address(proxy: &mut Proxy) {
+    let config = std::fs::read_to_string(proxy.config()).unwrap();
+    std::fs::write(proxy.config(), config.replace("listen = \"127.0.0.1", "listen = \"127.0.0.2")).unwrap();
+    proxy.restart().unwrap();
+    let own = Forwarder::between(2, 2, proxy.port_of("shop")).unwrap();
+    assert_eq!(log_in(own.port(), ("open", ""), true).await, Err(1045));
 }
 
 async fn the_configuration_restricts_and_exempts(world: &World) {

@@ -2,11 +2,12 @@
 
 use atone_tests::install::run;
 use atone_tests::postgres::sql;
-use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::binaries::{Profile, binaries};
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::Duration;
 
 /// Whether the server connection uses TLS, or psql's error.
@@ -87,6 +88,23 @@ async fn what_comes_before_tls() {
     // The connection closes, with or without an alert.
     let _ = stream.read_to_end(&mut rest);
     assert!(rest.first().is_none_or(|first| *first == 21), "{rest:?}");
+}
+
+/// PostgreSQL's manual makes a self-signed certificate, which is then its own CA.
+#[test]
+fn a_self_signed_certificate_is_trusted_from_a_file_or_the_systems_roots() {
+    let server = Database::start_with_options(Kind::Pg15, &["ssl=on"]).unwrap();
+    let certificate = server.dir().join("data/server.crt");
+    for root in [certificate.to_str().unwrap(), "system"] {
+        let mut doctor = Command::new(binaries(Profile::Debug).unwrap().proxy);
+        doctor.current_dir(server.dir()).env("SSL_CERT_FILE", &certificate).env("PASSWORD", SERVICE.1);
+        let url = format!(
+            "{}?sslmode=verify-full&sslrootcert={root}",
+            server.url().replace(SERVICE.1, "${PASSWORD}")
+        );
+        run(doctor.args(["--check", "--listen=0", "--http=0", "--coordinator-http=0", "--database", &url]))
+            .unwrap();
+    }
 }
 
 #[tokio::test]

@@ -40,10 +40,13 @@ impl MySql {
     /// The accounts that the server may choose for this user name. They are not cached, so that a changed rule holds
     /// at once.
     pub async fn logins(&self, user: &str) -> Result<Vec<Login>, BackendError> {
-        if let Ok((mut conn, _)) = self.query_connection().await {
-            return read(&mut conn, self.mariadb, Some(user)).await.map_err(|error| self.wrap(error));
+        if let Ok((mut conn, _)) = self.query_connection().await
+            && let Ok(found) = read(&mut conn, self.mariadb, Some(user)).await
+        {
+            return Ok(found);
         }
-        // The pools are closed to a server that is not the primary, but clients may still read from it.
+        // The pools may lead to a former primary, and are closed to a read-only server. Clients can still log in.
+        let _turn = self.connector.unpooled_lookups.acquire().await;
         let mut conn = self.connector.connect().await?;
         let found = read(&mut conn, self.mariadb, Some(user)).await;
         close_quietly(conn).await;

@@ -14,6 +14,7 @@ use std::{
     },
     time::Duration,
 };
+use tokio::sync::Semaphore;
 
 /// Session settings of a service connection. Values are restored exactly (UTC, no strict mode, zero dates and
 /// zero keys kept), and row lock waits are short.
@@ -41,6 +42,8 @@ pub(super) struct Connector {
     encrypted: OptsBuilder,
     /// The driver has no `prefer`, so the result of trying is kept here.
     uses_tls: Arc<AtomicBool>,
+    /// One login at a time may read its rules on a connection outside the pools.
+    pub(super) unpooled_lookups: Arc<Semaphore>,
 }
 
 impl Connector {
@@ -48,7 +51,14 @@ impl Connector {
         let (plain, mode) = (options(account), account.tls.mode);
         let encrypted = plain.clone().ssl_opts(ssl_options(&account.tls));
         let uses_tls = Arc::new(AtomicBool::new(mode != SslMode::Disable));
-        Self { name: name.to_owned(), mode, plain, encrypted, uses_tls }
+        Self {
+            name: name.to_owned(),
+            mode,
+            plain,
+            encrypted,
+            uses_tls,
+            unpooled_lookups: Arc::new(Semaphore::new(1)),
+        }
     }
 
     /// A new connection outside any pool.

@@ -11,10 +11,14 @@ use std::{
     error::Error as _,
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::Semaphore,
+};
 use tokio_postgres::{
     Client, Config, Connection, Error, Socket,
     config::{self, ChannelBinding},
@@ -42,6 +46,8 @@ pub struct Connector {
     name: String,
     config: Config,
     tls: Tls,
+    /// One login at a time may read its rules on a connection outside the pools.
+    pub(super) unpooled_lookups: Arc<Semaphore>,
 }
 
 impl Connector {
@@ -50,7 +56,12 @@ impl Connector {
             connector: server_tls::connector(&account.tls),
             name: server_tls::server_name(&account.host),
         };
-        Self { name: name.to_owned(), config: config(account), tls }
+        Self {
+            name: name.to_owned(),
+            config: config(account),
+            tls,
+            unpooled_lookups: Arc::new(Semaphore::new(1)),
+        }
     }
 
     /// As in libpq, `prefer` also tries plain text if the TLS handshake fails or `pg_hba.conf` wants none.

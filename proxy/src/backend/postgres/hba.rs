@@ -126,9 +126,12 @@ impl Postgres {
     pub async fn hba(&self, user: &str) -> Result<Option<Hba>, BackendError> {
         if let Ok((mut session, _)) = self.query_connection().await {
             let found = read(&session.ask(), user).await;
-            return session.finish(found);
+            if let Ok(found) = session.finish(found) {
+                return Ok(found);
+            }
         }
-        // The pools are closed to a server that is not the primary, but clients may still read from it.
+        // The pools may lead to a former primary, and are closed to a standby. Clients can still log in.
+        let _turn = self.connector.unpooled_lookups.acquire().await;
         read(&self.connector.connect().await?, user)
             .await
             .map_err(|error| BackendError::database(&self.name, error))
