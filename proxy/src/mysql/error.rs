@@ -80,13 +80,6 @@ impl ClientError {
         Self::new(ErrorKind::Authentication, message)
     }
 
-    /// PHP compresses even if the server does not offer it.
-    pub fn compressed() -> Self {
-        let message = "protocol compression is not supported. Connect without it (PHP: no MYSQLI_CLIENT_COMPRESS, no \
-             PDO::MYSQL_ATTR_COMPRESS)";
-        Self::new(ErrorKind::Unsupported, message)
-    }
-
     pub fn wrong_public_key() -> Self {
         let message = "the client encrypted the password with a public key that is not the proxy's. Let the client request \
              the key (get-server-public-key, allowPublicKeyRetrieval), or use TLS";

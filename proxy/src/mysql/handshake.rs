@@ -15,7 +15,7 @@ use crate::{
     wire::mysql::{
         auth::Method,
         capability::NOT_RELAYED,
-        greeting::{Answer, Greeting, set_tls},
+        greeting::{Answer, Greeting, set_tls, strip_unrelayed},
         packet::frames,
     },
 };
@@ -82,12 +82,10 @@ pub async fn authenticate(
     if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
         return refuse(client, ClientError::reserved_schema()).await;
     }
-    if answer.capabilities & NOT_RELAYED != 0 {
-        return refuse(client, ClientError::compressed()).await;
-    }
     // Some clients set flags that were not offered. The server uses the intersection.
-    answer.capabilities &= greeting.capabilities();
+    answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
     let mut own = reply.payload.to_vec();
+    let compression = strip_unrelayed(&mut own, greeting.capabilities());
     let mut database = match negotiate_tls(frontend, database, &greeting, &mut own).await {
         Ok(database) => database,
         Err(cause) => {
@@ -114,6 +112,9 @@ pub async fn authenticate(
     };
     match exchange.run(&request, &own[FIXED_PART..]).await? {
         AuthOutcome::Accepted(status) => {
+            if let Some(algorithm) = compression {
+                client.compress(algorithm)?;
+            }
             let number = greeting.connection.into();
             Ok(Some(Connected { client, database, answer, method, status, number }))
         }

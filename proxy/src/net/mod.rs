@@ -8,6 +8,7 @@ pub mod password_key;
 pub mod route;
 pub mod server_tls;
 mod stream;
+mod transport;
 
 pub use duplex::{Event, duplex};
 pub use packets::{Packet, Packets};

@@ -1,8 +1,11 @@
 //! A buffered stream, read by frames. Consuming buffered bytes never copies them.
 
-use super::Stream;
+use super::{Stream, transport::Transport};
 use crate::wire::{
-    mysql::packet::{HEADER, MAX_PAYLOAD, frames, header},
+    mysql::{
+        compression::Algorithm,
+        packet::{HEADER, MAX_PAYLOAD, frames, header},
+    },
     postgres::{self, message::Message},
 };
 use bytes::{Buf, Bytes, BytesMut};
@@ -19,7 +22,7 @@ const KEEP_SIZE: usize = 256 << 10;
 
 /// One side of a session.
 pub struct Packets {
-    pub(super) stream: Stream,
+    pub(super) stream: Transport,
     pub(super) buffer: BytesMut,
     /// The stream has unflushed bytes.
     pub(super) unflushed: bool,
@@ -59,7 +62,7 @@ pub struct Packet {
 impl Packets {
     pub fn new(stream: Stream) -> Self {
         Self {
-            stream,
+            stream: Transport::new(stream),
             buffer: BytesMut::with_capacity(READ_SIZE),
             unflushed: false,
             wanted: 0,
@@ -74,11 +77,16 @@ impl Packets {
 
     /// The stream, for a TLS handshake. None if unread bytes are buffered.
     pub fn into_stream(self) -> Option<Stream> {
-        self.buffer.is_empty().then_some(self.stream)
+        self.buffer.is_empty().then_some(self.stream.socket)
     }
 
     pub fn is_tls(&self) -> bool {
-        self.stream.is_tls()
+        self.stream.socket.is_tls()
+    }
+
+    /// MySQL: all further bytes travel in compressed packets, including those that have arrived already.
+    pub fn compress(&mut self, algorithm: Algorithm) -> io::Result<()> {
+        self.stream.compress(algorithm, self.buffer.split())
     }
 
     /// Reads more. False at the end of the stream. Cancel safe.

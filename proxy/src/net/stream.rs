@@ -31,12 +31,12 @@ impl Stream {
 /// What a handshake needs to know about a connection.
 impl Packets {
     pub fn is_socket(&self) -> bool {
-        matches!(self.stream, Stream::Socket(_))
+        matches!(self.stream.socket, Stream::Socket(_))
     }
 
     /// Where a client's connection comes from.
     pub fn origin(&self) -> io::Result<Origin> {
-        match &self.stream {
+        match &self.stream.socket {
             Stream::Plain(stream) => Origin::of(stream),
             Stream::Client(stream) => Origin::of(stream.get_ref().0),
             Stream::Socket(_) | Stream::Database(_) => Err(io::Error::other("not a client's connection")),
@@ -45,7 +45,7 @@ impl Packets {
 
     /// The certificate of a database.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        let Stream::Database(stream) = &self.stream else { return None };
+        let Stream::Database(stream) = &self.stream.socket else { return None };
         stream.get_ref().1.peer_certificates()?.first()
     }
 

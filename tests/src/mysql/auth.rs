@@ -13,8 +13,8 @@ const SESSION_TRACK: u64 = 1 << 23;
 const DEPRECATE_EOF: u64 = 1 << 24;
 const ATTRIBUTES: u64 = 1 << 27;
 
-/// Not compared: the proxy negotiates compression and TLS separately with each side.
-const PER_SIDE: u64 = 1 << 5 | 1 << 11 | 1 << 26;
+/// Not compared: the proxy negotiates TLS separately with each side, and does not offer optional metadata.
+const PER_SIDE: u64 = 1 << 11 | 1 << 25;
 
 /// utf8mb4, in a collation that both servers have.
 const UTF8MB4: u8 = 45;

@@ -10,6 +10,7 @@ mod blocked_rollbacks;
 mod capture_edge_cases;
 mod case;
 mod common_statements;
+mod compression;
 mod conflict;
 mod deadlock;
 mod differential;

@@ -6,8 +6,6 @@ use atone_tests::servers::{Kind, database::APP};
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 use mysql_async::{ChangeUserOpts, Row};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10);
@@ -174,27 +172,5 @@ async fn several_statements_turned_off_stay_off_behind_a_reset() {
                 |log: &[String]| log[log.iter().position(|line| line.contains(several)).unwrap()..].to_vec();
             assert_eq!(answer(&proxied), answer(&direct), "{place}: the left is through the proxy");
         }
-    }
-}
-
-/// PHP uses compression even if the server did not offer it.
-#[tokio::test]
-async fn a_client_that_forces_compression_is_refused() {
-    let schema = schema("compressed", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
-        let mut stream = TcpStream::connect(("127.0.0.1", schema.fixture.proxy.port(kind))).await.unwrap();
-        let mut greeting = [0; 1024];
-        assert!(stream.read(&mut greeting).await.unwrap() > 4);
-        // CLIENT_PROTOCOL_41, CLIENT_SECURE_CONNECTION and CLIENT_COMPRESS.
-        let flags = 0x200_u32 | 0x8000 | 0x20;
-        let answer = [&flags.to_le_bytes()[..], &[0; 28], b"app\0\0"].concat();
-        let header = [u8::try_from(answer.len()).unwrap(), 0, 0, 1];
-        stream.write_all(&[&header[..], &answer].concat()).await.unwrap();
-        let mut reported = Vec::new();
-        stream.read_to_end(&mut reported).await.unwrap();
-        assert!(
-            String::from_utf8_lossy(&reported).contains("compression is not supported"),
-            "{kind:?}: {reported:?}"
-        );
     }
 }

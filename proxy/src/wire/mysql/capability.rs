@@ -14,13 +14,17 @@ pub const SSL: u32 = 1 << 11;
 pub const MULTI_STATEMENTS: u32 = 1 << 16;
 /// OK in place of EOF at the end of rows.
 pub const DEPRECATE_EOF: u32 = 1 << 24;
+/// The client may turn off the column definitions of results.
+pub const OPTIONAL_METADATA: u32 = 1 << 25;
 /// zstd compression.
 pub const ZSTD: u32 = 1 << 26;
 /// Attributes before the text of a query.
 pub const QUERY_ATTRIBUTES: u32 = 1 << 27;
 
-/// Not offered to clients: compression is not relayed.
-pub const NOT_RELAYED: u32 = COMPRESS | ZSTD;
+/// Not offered to clients. The proxy reads results on their connections, and relies on the definitions.
+pub const NOT_OFFERED: u32 = OPTIONAL_METADATA;
+/// Never requested from the server. Compression ends at the proxy.
+pub const NOT_RELAYED: u32 = NOT_OFFERED | COMPRESS | ZSTD;
 /// MariaDB's own flags that are relayed: bulk operations (bit 34) and extended metadata (35). Progress reports,
 /// COM_MULTI and cached metadata would change how replies end.
 pub const MARIADB_RELAYED: u32 = (1 << 2) | (1 << 3);

@@ -1,8 +1,11 @@
-//! The connection phase: the server's greeting and the client's handshake response. Only the compression and
-//! TLS flags are changed. Nonces and authentication data are relayed.
+//! The connection phase: the server's greeting and the client's handshake response. Only some capability
+//! flags are changed. Nonces and authentication data are relayed.
 
 use super::{
-    capability::{CONNECT_WITH_DB, MARIADB_RELAYED, NOT_RELAYED, PROTOCOL_41, SSL},
+    capability::{
+        COMPRESS, CONNECT_WITH_DB, MARIADB_RELAYED, NOT_OFFERED, NOT_RELAYED, PROTOCOL_41, SSL, ZSTD,
+    },
+    compression::Algorithm,
     packet::Reader,
 };
 
@@ -61,7 +64,7 @@ impl Greeting {
     /// The greeting for the client. It omits capabilities that are not relayed, and offers TLS if the proxy
     /// has a certificate.
     pub fn for_client(&self, tls: bool) -> Vec<u8> {
-        let mut flags = self.capabilities() & !NOT_RELAYED & !SSL;
+        let mut flags = self.capabilities() & !NOT_OFFERED & !SSL;
         if tls {
             flags |= SSL;
         }
@@ -146,6 +149,19 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
     reader.until_zero()?;
     reader.take(2)?;
     reader.until_zero()
+}
+
+/// Removes from a handshake response what is not relayed, and returns the compression that it asked for.
+/// `offered` holds the server's flags.
+pub fn strip_unrelayed(answer: &mut Vec<u8>, offered: u32) -> Option<Algorithm> {
+    let flags = answer.first_chunk_mut::<4>()?;
+    let asked = u32::from_le_bytes(*flags);
+    *flags = (asked & !NOT_RELAYED).to_le_bytes();
+    // The level is the last field.
+    let zstd =
+        (asked & offered & ZSTD != 0).then(|| answer.pop()).flatten().map(|level| Algorithm::Zstd { level });
+    // The server prefers zlib too. PHP uses it even if it was not offered.
+    if asked & COMPRESS != 0 { Some(Algorithm::Zlib) } else { zstd }
 }
 
 /// Sets or clears the TLS flag in a handshake response.

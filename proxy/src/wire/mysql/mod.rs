@@ -6,6 +6,7 @@ pub mod auth;
 pub mod capability;
 pub mod changes;
 pub mod command;
+pub mod compression;
 pub mod greeting;
 pub mod packet;
 pub mod params;
