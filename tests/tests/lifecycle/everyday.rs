@@ -73,3 +73,10 @@ pub fn mysql_client(mut client: Command, port: u16, (user, password): (&str, &st
     client.args([format!("--port={port}"), format!("--user={user}"), format!("--password={password}")]);
     assert_commits(client.arg("--execute").arg(SCRIPT.join(";")));
 }
+
+/// The same with `psql`.
+pub fn psql(mut client: Command, port: u16, (user, password): (&str, &str)) {
+    client.args(["--no-psqlrc", "--quiet", "--no-align", "--tuples-only", "--set=ON_ERROR_STOP=1"]);
+    client.arg(format!("postgres://{user}:{password}@127.0.0.1:{port}/shop"));
+    assert_commits(client.args(SCRIPT.map(|statement| format!("--command={statement}"))));
+}

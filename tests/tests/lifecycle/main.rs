@@ -12,6 +12,7 @@ mod embedded;
 mod everyday;
 mod harness;
 mod late_database;
+mod managed;
 mod mysql_servers;
 mod observability;
 mod operations;

@@ -89,6 +89,7 @@ async fn nothing_is_written_to_a_read_only_server() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn settings_that_break_transactions_are_named() {
     let options =
         ["--log-bin", "--binlog-format=STATEMENT", "--performance-schema=OFF", "--partial-revokes=ON"];

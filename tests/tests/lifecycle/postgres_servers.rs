@@ -85,6 +85,7 @@ async fn a_statistics_reset_is_no_failover_but_a_crash_is() {
 
 /// Aurora refuses the WAL functions unless `wal_level` is `logical`.
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_server_may_refuse_the_wal_functions() {
     for (revoked, level, words) in [
         ("FUNCTION pg_current_wal_lsn", "ok", "failovers can be detected"),

@@ -98,17 +98,20 @@ async fn pools_are_bounded_and_shrink(family: Family) {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn pools_are_bounded_and_shrink_on_mariadb() {
     pools_are_bounded_and_shrink(MARIADB).await;
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn pools_are_bounded_and_shrink_on_postgres() {
     pools_are_bounded_and_shrink(POSTGRES).await;
 }
 
 /// An idle proxy skips its probes, so it must probe before it lets a session in.
 #[tokio::test]
+#[ignore = "full tier"]
 async fn a_failover_while_idle_is_noticed_by_the_next_transaction() {
     let (kind, mut old) = (Kind::Pg15, Database::lease(Kind::Pg15).unwrap());
     create_shop(&old).await;
