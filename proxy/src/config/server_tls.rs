@@ -63,7 +63,7 @@ impl ServerTls {
             None | Some("system") => system_roots()?,
             Some(file) => file_roots(file)?,
         };
-        let identity = match (url.get(Key::Certificate), url.get(Key::PrivateKey)) {
+        let identity = match (url.get(Key::Certificate), url.get(Key::PrivateKeyFile)) {
             (None, Some(_)) => return Err("a client key is given without its certificate".into()),
             (Some(certificate), key) if mode != SslMode::Disable => {
                 Some(Identity::read(certificate, key.unwrap_or(certificate), url.dialect)?)

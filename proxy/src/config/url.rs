@@ -24,7 +24,7 @@ pub enum Key {
     SslMode,
     Authority,
     Certificate,
-    PrivateKey,
+    PrivateKeyFile,
     ChannelBinding,
     /// `ssl=true`, `useSSL=true` and the like.
     Encrypt,
@@ -43,7 +43,7 @@ const KEYS: [(Key, &[&str]); 14] = [
     (Key::SslMode, &["sslmode"]),
     (Key::Authority, &["sslca", "sslrootcert"]),
     (Key::Certificate, &["sslcert"]),
-    (Key::PrivateKey, &["sslkey"]),
+    (Key::PrivateKeyFile, &["sslkey"]),
     (Key::ChannelBinding, &["channelbinding"]),
     (Key::Encrypt, &["ssl", "tls", "usessl", "requiressl"]),
     (Key::VerifyCa, &["verifyca", "sslverifycert", "verifyservercertificate"]),
