@@ -36,7 +36,7 @@ pub struct Database {
     /// PostgreSQL: create the schema `atone` although a publication FOR ALL TABLES would publish it.
     #[serde(default)]
     pub allow_publication: bool,
-    /// The most connections that the service account keeps in its pools.
+    /// The most connections that the proxy opens as the service account.
     #[serde(default = "default_max_service_connections")]
     pub max_service_connections: usize,
     /// An idle service connection is closed after this many seconds.
@@ -140,7 +140,7 @@ pub struct Account {
     pub trusted_owners: Vec<String>,
     /// PostgreSQL: the schema `atone` may be created although it would be published.
     pub allow_publication: bool,
-    /// The most pooled connections; at least [`MIN_SERVICE_CONNECTIONS`].
+    /// The most connections of this account; at least [`MIN_SERVICE_CONNECTIONS`].
     pub max_connections: usize,
     /// An idle pooled connection is closed after this long.
     pub idle_timeout: Duration,
