@@ -41,7 +41,7 @@ const AROUND: [(&[&str], &[&str]); 6] = [
 
 async fn inside(schema: &PgSchema<'_>, sql: &str) -> Raw {
     let mut raw = schema.raw(true).await.unwrap();
-    raw.one("SELECT atone_begin('worker')").await.unwrap();
+    raw.one("SELECT atone_begin('worker', 600000)").await.unwrap();
     assert_eq!(error_of(&mut raw, sql).await, Default::default(), "{sql}");
     raw
 }
