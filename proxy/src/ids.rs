@@ -1,6 +1,6 @@
 //! Generates ids from the clock and random numbers.
 
-use atone_protocol::{BranchId, Lineage, Xid};
+use atone_protocol::{BranchId, Lineage, UndoKey, Xid};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// A new global transaction id.
@@ -21,4 +21,9 @@ pub fn lineage() -> Lineage {
 /// A new branch id.
 pub fn branch() -> BranchId {
     BranchId::new(rand::random())
+}
+
+/// A new key for an undo record. The generator is cryptographically secure.
+pub fn undo_key() -> UndoKey {
+    UndoKey(rand::random())
 }

@@ -26,8 +26,20 @@ struct Arguments {
     log: log::Format,
 }
 
-#[tokio::main]
-async fn main() -> ExitCode {
+/// In an unoptimised build, a session's nested futures need nearly all of the default 2 MiB.
+const THREAD_STACK: usize = 8 << 20;
+
+fn main() -> ExitCode {
+    match tokio::runtime::Builder::new_multi_thread().thread_stack_size(THREAD_STACK).enable_all().build() {
+        Ok(runtime) => runtime.block_on(run()),
+        Err(error) => {
+            eprintln!("atone-proxy: cannot start the runtime: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run() -> ExitCode {
     let arguments = Arguments::parse();
     log::init(arguments.log, "info,openraft=warn");
     socket::raise_open_file_limit();

@@ -53,7 +53,17 @@ async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + 
     let (resource, lineage) = ("orders".into(), Lineage::new(7));
     let (keys, shared) = (vec![key], Vec::new());
     client
-        .register(Register { xid, branch, resource, lineage, keys, shared, wait: Duration::ZERO, session: 0 })
+        .register(Register {
+            xid,
+            branch,
+            resource,
+            lineage,
+            undo_key: None,
+            keys,
+            shared,
+            wait: Duration::ZERO,
+            session: 0,
+        })
         .await?;
     client.report_committed(xid, branch, "orders", "p1");
     client.commit(xid).await?;

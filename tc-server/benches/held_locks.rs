@@ -59,7 +59,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let keys = (first..first + KEYS_PER_BRANCH).map(|n| key(scattered(n))).collect();
         let (resource, lineage) = ("orders".into(), Lineage::new(7));
         let (shared, wait, session) = (Vec::new(), Duration::ZERO, 0);
-        client.register(Register { xid, branch, resource, lineage, keys, shared, wait, session }).await?;
+        client
+            .register(Register {
+                xid,
+                branch,
+                resource,
+                lineage,
+                undo_key: None,
+                keys,
+                shared,
+                wait,
+                session,
+            })
+            .await?;
         if (number + 1) % 10 == 0 {
             println!("{:>11} locks held", (number + 1) * KEYS_PER_BRANCH);
         }

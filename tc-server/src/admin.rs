@@ -79,7 +79,7 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, error)
     }
 
-    fn unknown(xid: Xid) -> Self {
+    fn unknown(xid: impl std::fmt::Display) -> Self {
         Self::new(
             StatusCode::NOT_FOUND,
             format!("no global transaction {xid}: it never began, or is no longer retained"),

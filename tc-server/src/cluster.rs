@@ -202,6 +202,9 @@ impl Cluster {
             while_leading(&spawner, "conclude", &leader, async move { driven.propose_reports().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
+            let driven = Arc::clone(&leader);
+            // If a node is not ready, the first proxy that needs the new format tries again.
+            while_leading(&spawner, "upgrade", &leader, async move { drop(driven.upgrade().await) });
             tracing::info!(node = node.identity().node, term, "became leader");
             self.current_leader.send_replace(Some(leader));
             tokio::select! {

@@ -15,9 +15,11 @@ mod proxies;
 mod reads;
 mod requests;
 mod resolve;
+mod rollback;
 #[cfg(feature = "planted-bugs")]
 mod stale;
 mod tenants;
+mod upgrade;
 mod wait;
 mod waiters;
 

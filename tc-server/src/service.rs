@@ -10,7 +10,7 @@ use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
-use atone_protocol::{LEADER, LOG, OLDEST, Refusal, VERSION, convert};
+use atone_protocol::{LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERSION, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -113,6 +113,12 @@ impl Coordinator for Service {
             tracing::error!(proxy, "proxy refused: {why}");
             return Err(Status::failed_precondition(why));
         }
+        if version >= SIGNED_UNDO
+            && let Err(why) = leader.upgrade().await
+        {
+            tracing::warn!(proxy, "proxy refused: {why}");
+            return Err(Status::unavailable(why));
+        }
         if let Some(resource) = resources.iter().find(|resource| resource.lineage.is_none()) {
             return Err(Status::invalid_argument(format!("resource '{}' has no lineage", resource.name)));
         }
@@ -121,7 +127,7 @@ impl Coordinator for Service {
         let (outbox, pushed) = mpsc::channel(OUTBOX);
         let names: Vec<_> = resources.iter().map(|resource| resource.name.as_str()).collect();
         let names = names.join(", ");
-        let id = match leader.connect((proxy.clone(), Arc::clone(&tenant)), resources, outbox) {
+        let id = match leader.connect((proxy.clone(), Arc::clone(&tenant), version), resources, outbox) {
             Ok(id) => id,
             Err(why) => {
                 tracing::error!(proxy, "proxy refused: {why}");

@@ -20,18 +20,21 @@ mod view;
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
-pub use stored::{StateV1, StateV2, StateV3};
+pub use stored::{Additions, StateV1, StateV2, StateV3};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
 pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
 
-use atone_protocol::Xid;
+use atone_protocol::{BranchId, UndoKey, Xid, XidPrefix};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Unix time in milliseconds.
 pub type Millis = u64;
+
+/// The newest format of log and snapshot.
+pub const FORMAT: u8 = 5;
 
 /// The maximum timeout of a transaction.
 pub const MAX_TIMEOUT_MS: u64 = 600_000;
@@ -54,6 +57,9 @@ pub const MAX_EVENTS: usize = 1_000;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(from = "stored::StateV4")]
 pub struct State {
+    /// The format of the last [`Entry::Upgrade`], or 0. Snapshots store it in [`Additions`].
+    #[serde(skip_serializing)]
+    format: u8,
     clock: Millis,
     /// Behind `Arc`, so that copying for a snapshot is cheap. A transaction is copied on write.
     transactions: BTreeMap<Xid, Arc<Transaction>>,
@@ -81,6 +87,17 @@ impl State {
         self.clock
     }
 
+    /// Whether every node can read [`FORMAT`].
+    pub fn is_upgraded(&self) -> bool {
+        self.format >= FORMAT
+    }
+
+    /// The retained transactions whose xid starts with this prefix.
+    pub fn starting_with(&self, prefix: XidPrefix) -> impl Iterator<Item = Xid> {
+        let outcomes = self.outcomes.range(prefix.range()).map(|(xid, _)| *xid);
+        self.transactions.range(prefix.range()).map(|(xid, _)| *xid).chain(outcomes)
+    }
+
     /// A transaction, if it is retained in full.
     pub fn transaction(&self, xid: Xid) -> Option<&Transaction> {
         self.transactions.get(&xid).map(Arc::as_ref)
@@ -89,6 +106,11 @@ impl State {
     /// All transactions, ordered by begin time.
     pub fn transactions(&self) -> impl DoubleEndedIterator<Item = (Xid, &Transaction)> {
         self.transactions.iter().map(|(xid, tx)| (*xid, tx.as_ref()))
+    }
+
+    /// The key of an unfinished branch's undo record.
+    pub fn undo_key(&self, (xid, branch): (Xid, BranchId)) -> Option<UndoKey> {
+        self.transaction(xid)?.branches.get(&branch)?.undo_key
     }
 
     /// The lock table.
@@ -104,6 +126,7 @@ impl State {
     /// A copy for a snapshot, without the derived lock table.
     pub fn image(&self) -> Self {
         Self {
+            format: self.format,
             clock: self.clock,
             transactions: self.transactions.clone(),
             locks: Locks::default(),
@@ -119,6 +142,6 @@ impl State {
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        crc32fast::hash(&postcard::to_stdvec(self).unwrap_or_default())
+        crc32fast::hash(&postcard::to_stdvec(&(self, self.additions())).unwrap_or_default())
     }
 }

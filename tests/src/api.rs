@@ -30,6 +30,11 @@ impl Api {
         Self { base: format!("http://{address}"), agent: config.into() }
     }
 
+    /// Its URL.
+    pub fn url(&self) -> &str {
+        &self.base
+    }
+
     /// GET, with the body as text.
     pub fn get_text(&self, path: &str) -> Result<(u16, String)> {
         let mut response = self.agent.get(format!("{}{path}", self.base)).call().or_fail(path)?;

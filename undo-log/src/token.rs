@@ -1,6 +1,37 @@
 //! Tokens, as the lexers of both dialects produce them.
 
+mod list;
+
+pub(crate) use list::collect;
+pub use list::{LISTED, MAX_DEPTH, MAX_TOKENS};
+
 use std::ops::Range;
+
+/// Why a text has no token list.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LexError {
+    /// A string, quoted name, number or comment is not valid.
+    #[error("a statement with an unterminated or malformed {what} at byte {at}")]
+    Malformed {
+        /// The construct.
+        what: &'static str,
+        /// Where it begins.
+        at: usize,
+    },
+    /// It exceeds [`MAX_TOKENS`].
+    #[error("a statement with over {MAX_TOKENS} tokens")]
+    TooLong,
+    /// It exceeds [`MAX_DEPTH`].
+    #[error("a statement with over {MAX_DEPTH} levels of parentheses")]
+    TooDeep,
+}
+
+impl LexError {
+    /// Whether the text exceeds a limit of the analysis. Unlike a malformed one, the server may well run it.
+    pub fn is_limit(&self) -> bool {
+        matches!(self, Self::TooLong | Self::TooDeep)
+    }
+}
 
 /// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

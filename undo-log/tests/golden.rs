@@ -150,17 +150,17 @@ fn asked_keys(sql: &str, write: &Write, table: &Table, params: &[String]) -> Res
             continue;
         };
         check_update_key(sql, mode, write, at).map_err(|what| what.to_string())?;
-        asked.push((column, &write.values[at]));
+        asked.push((column, write.values[at].clone()));
     }
-    for row in &write.rows.rows {
+    for row in write.rows.iter(sql.as_bytes(), mode) {
         for column in table.key.parts.iter().map(|p| p.column) {
             let Some(value) = row.get(column).filter(|v| v.kind == ValueKind::Expression) else { continue };
-            check_insert_key(sql, mode, value, &table.columns[column].name)
+            check_insert_key(sql, mode, write, value, &table.columns[column].name)
                 .map_err(|what| what.to_string())?;
-            asked.push((column, value));
+            asked.push((column, value.clone()));
         }
     }
-    let query = |(column, value): (usize, &Value)| {
+    let query = |(column, value): (usize, Value)| {
         let kind = &table.columns[column].kind;
         capture::computed(kind, sql, value.span.clone(), write, params).unwrap_or_else(|| "as given".into())
     };
@@ -188,8 +188,7 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
             };
             let keys: Vec<Vec<String>> = write
                 .rows
-                .rows
-                .iter()
+                .iter(sql.as_bytes(), SqlMode::default())
                 .map(|r| table.key.parts.iter().filter_map(|p| r.get(p.column).map(literal)).collect())
                 .collect();
             for query in capture::image_of_inserts(&table, &keys) {

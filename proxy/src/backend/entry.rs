@@ -35,6 +35,8 @@ pub struct Entry {
     pub layout: Option<Layout>,
     /// PostgreSQL: the expressions and predicates of its unique indexes, as last read.
     pub index_values: IndexValues,
+    /// PostgreSQL: its owner's code may run as the service account.
+    pub trusted: bool,
 }
 
 impl Entry {

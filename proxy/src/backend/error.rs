@@ -31,6 +31,9 @@ pub enum BackendError {
              needs EXECUTE on their functions, and those need their own search_path),"
     )]
     Uncomputed(String, String),
+    /// PostgreSQL: the code of a table's owner cannot be run safely, or has misbehaved. Holds the table and the reason.
+    #[error("the proxy cannot access the table {0}: {1}")]
+    OwnerCode(String, String),
     /// The database does not meet a requirement.
     #[error("database '{name}': {what}")]
     Misconfigured {
@@ -98,6 +101,18 @@ impl BackendError {
         error.code().is_some_and(|state| !passes(state.code()))
     }
 
+    /// Marks a missing privilege of a table's owner as permanent. The service account's may be granted any moment.
+    pub(super) fn denied_to(self, owner: &str) -> Self {
+        match &self {
+            Self::Database { source: source @ Cause::Postgres(error), .. }
+                if error.code() == Some(&tokio_postgres::error::SqlState::INSUFFICIENT_PRIVILEGE) =>
+            {
+                Self::OwnerCode(format!("of {owner}"), source.to_string())
+            }
+            _ => self,
+        }
+    }
+
     /// PostgreSQL: a lock wait timed out.
     pub fn is_lock_wait(&self) -> bool {
         match self {
@@ -123,7 +138,7 @@ impl BackendError {
                     error.is_closed() || error.source().and_then(|e| e.downcast_ref()).is_some_and(is_network)
                 }
             },
-            Self::Uncomputed(..) | Self::Misconfigured { .. } => false,
+            Self::Uncomputed(..) | Self::OwnerCode(..) | Self::Misconfigured { .. } => false,
         }
     }
 

@@ -113,7 +113,7 @@ impl Tx {
         match &mut self.side {
             // MySQL has no deferrable constraints.
             Open::MySql(_) => Ok(()),
-            Open::Postgres(tx) => tx.set_constraints("DEFERRED").await,
+            Open::Postgres(tx) => tx.set_constraints(true).await,
         }
     }
 
@@ -121,16 +121,16 @@ impl Tx {
     pub async fn check_constraints(&mut self) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(_) => Ok(()),
-            Open::Postgres(tx) => tx.set_constraints("IMMEDIATE").await,
+            Open::Postgres(tx) => tx.set_constraints(false).await,
         }
     }
 
     /// Runs one step of an undo. After an error for which [`BackendError::is_order_dependent`] holds, the
     /// transaction is as it was before the step.
-    pub async fn take(&mut self, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
         match &mut self.side {
             Open::MySql(tx) => tx.take(step).await,
-            Open::Postgres(tx) => tx.take(step, quiet).await,
+            Open::Postgres(tx) => tx.take(entry, step, quiet).await,
         }
     }
 
@@ -191,7 +191,7 @@ impl Backend {
         self.begin_as(false).await
     }
 
-    /// Begins a read-only transaction on one snapshot.
+    /// Begins a transaction that locks no rows, and must be rolled back.
     pub async fn begin_reading(&self) -> Result<Tx, BackendError> {
         self.begin_as(true).await
     }

@@ -135,8 +135,17 @@ impl FenceSite {
             Reach::Everything => vec![LockKey::fence(FENCE, false)],
         };
         let (resource, lineage) = (backend.name().to_owned(), Some(backend.lineage()));
-        let register =
-            Register { xid, branch, resource, lineage, keys: Vec::new(), shared, wait, session: 0 };
+        let register = Register {
+            xid,
+            branch,
+            resource,
+            lineage,
+            undo_key: None,
+            keys: Vec::new(),
+            shared,
+            wait,
+            session: 0,
+        };
         let taken = coordinator.register(register).await;
         if taken.is_err() {
             self.release((xid, branch)).await;

@@ -1,7 +1,7 @@
 //! Control statements on MySQL. The proxy executes them and lets the server render the result, so that it has
 //! the client's character set, flags and format.
 
-use super::{Command, End, QueryResult, Session};
+use super::{Command, End, QueryResult, Session, server::one_row};
 use crate::{
     txn::{
         Binding, ClientError,
@@ -159,6 +159,10 @@ impl ControlSession for Session {
         &mut self.binding
     }
 
+    async fn account(&mut self) -> Result<String, End> {
+        Ok(self.settings().await?.account.clone())
+    }
+
     fn has_written(&self) -> bool {
         self.branch.is_some()
     }
@@ -189,7 +193,7 @@ impl ControlSession for Session {
 
 fn query(result: &Option<String>, column: &str) -> String {
     let value = result.as_ref().map_or("NULL".to_owned(), |a| format!("'{a}'"));
-    format!("SELECT {value} AS {}", identifier(column))
+    one_row(&format!("SELECT {value} AS {}", identifier(column)))
 }
 
 /// A binary row with one nullable string: header, NULL bitmap with two unused bits, value.

@@ -27,7 +27,7 @@ const DIAGNOSTICS: [&str; 4] =
     ["SHOW WARNINGS", "SHOW ERRORS", "SHOW COUNT(*) WARNINGS", "SHOW COUNT(*) ERRORS"];
 
 /// Returns FOUND_ROWS() without resetting the warning counts. MariaDB keeps them if the SELECT reads one.
-const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count";
+const COUNTED: &str = "SELECT FOUND_ROWS(), @@warning_count LIMIT 1";
 
 /// The saved diagnostics of one statement.
 #[derive(Default)]

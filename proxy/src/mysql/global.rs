@@ -19,7 +19,7 @@ use atone_undo_log::{
     control::Function,
     mysql::{
         analyze::{self, Class, Locks, classify, locks},
-        sql::{SqlMode, tokens},
+        sql::{SqlMode, is_unconditional},
     },
 };
 use bytes::Bytes;
@@ -214,8 +214,7 @@ impl Session {
     fn only_reads(&self, text: &[u8], mode: SqlMode) -> bool {
         let Ok(parts) = analyze::split(text, mode) else { return false };
         // A piece of a version comment means something else on its own.
-        let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
-        whole
+        is_unconditional(text, mode)
             && parts.len() > 1
             && parts.into_iter().all(|p| {
                 matches!(classify(&text[p.clone()], mode), Class::Read | Class::Empty) && !may_lock(&text[p])

@@ -11,7 +11,7 @@ use crate::wire::mysql::{
 use atone_undo_log::{
     mysql::{
         analyze::split,
-        sql::{SqlMode, tokens},
+        sql::{SqlMode, is_unconditional, tokens},
     },
     token::Kind as TokenKind,
 };
@@ -34,7 +34,7 @@ pub fn may_be_multi_statement(text: &[u8]) -> bool {
 /// Splits a query, if the server definitely splits it at the same places.
 pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     // The meaning of a version comment depends on the server.
-    if tokens(text, mode).ok()?.iter().any(|t| t.conditional) {
+    if !is_unconditional(text, mode) {
         return None;
     }
     let ranges = split(text, mode).ok()?;
@@ -44,16 +44,14 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
     let ends = tokens(end, mode).ok()?;
     let behind = ends.first().map_or(&[][..], |sign| end[sign.end..].trim_ascii());
     let empty = !behind.is_empty();
-    let begins = |part: &[u8], word: &str| {
-        tokens(part, mode).is_ok_and(|all| all.first().is_some_and(|t| t.is_word(part, word)))
-    };
+
     let whole = |part: &Range<usize>| {
         let part = &text[part.clone()];
         let all = tokens(part, mode).unwrap_or_default();
+        let begins = |word: &&str| all.first().is_some_and(|t| t.is_word(part, word));
         let has = |word: &&str| all.iter().any(|t| t.is_word(part, word));
-        let compound =
-            COMPOUND.iter().any(|word| begins(part, word)) && !(begins(part, "BEGIN") && all.len() < 3);
-        let defines = ["CREATE", "ALTER"].iter().any(|word| begins(part, word)) && ROUTINES.iter().any(has);
+        let compound = COMPOUND.iter().any(begins) && !(begins(&"BEGIN") && all.len() < 3);
+        let defines = ["CREATE", "ALTER"].iter().any(begins) && ROUTINES.iter().any(has);
         all.first().is_some_and(|t| t.kind == TokenKind::Word) && !compound && !defines
     };
     let run_multi_statement = ranges.len() > 1 || empty;

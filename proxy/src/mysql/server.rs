@@ -38,7 +38,7 @@ pub const STOPPED: [u16; 3] = [1317, 1969, 3024];
 /// How often a killed ROLLBACK is retried.
 const MAX_ROLLBACKS: usize = 50;
 
-pub const FOUND_ROWS: &str = "SELECT FOUND_ROWS()";
+pub const FOUND_ROWS: &str = "SELECT FOUND_ROWS() LIMIT 1";
 
 /// A row in the text protocol.
 pub type TextRow = Vec<Option<Vec<u8>>>;
@@ -378,6 +378,11 @@ impl ServerConnection {
             rows.push(text_row(&payload, columns).ok_or_else(malformed)?);
         }
     }
+}
+
+/// Makes a query return its row even if the session has set `sql_select_limit` to 0.
+pub fn one_row(query: &str) -> String {
+    format!("{query} LIMIT 1")
 }
 
 /// Inserts [`FOUND_ROWS`] before the first SELECT, unless the value is `known`. Returns its position.

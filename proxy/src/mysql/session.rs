@@ -127,7 +127,11 @@ impl Session {
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
         self.wait_for_command(stop).await?;
         let Some((length, _)) = packet::header(self.client.arrived()) else { return Ok(()) };
-        if length >= WHOLE_COMMAND && !self.binding.is_bound() && !self.reads.enabled {
+        if length >= WHOLE_COMMAND
+            && !self.binding.is_bound()
+            && !self.reads.enabled
+            && !self.changes_user().await?
+        {
             self.transaction_start.forget();
             match self.classify_large(length).await? {
                 Large::Passed => return self.relay_large(length).await,
@@ -147,6 +151,12 @@ impl Session {
         let frames = self.client.take(packet::HEADER + length);
         let payload = frames.slice(packet::HEADER..);
         self.dispatch(Command { frames, payload }).await
+    }
+
+    /// Whether the arriving command is COM_CHANGE_USER. It is never streamed, because its account must be checked.
+    async fn changes_user(&mut self) -> Result<bool, End> {
+        self.client.fill_to(packet::HEADER + 1).await?;
+        Ok(self.client.arrived()[packet::HEADER] == command::CHANGE_USER)
     }
 
     /// Waits for the next command. Anything that the server sends meanwhile is a closing error, and goes to

@@ -2,7 +2,7 @@
 
 use super::{
     isolation::read_kind::WAIT,
-    server::{QueryResult, STOPPED, ServerConnection},
+    server::{QueryResult, STOPPED, ServerConnection, one_row},
 };
 use crate::isolation::lock_wait;
 use atone_undo_log::{
@@ -92,13 +92,13 @@ impl Settings {
 
     /// Queries the settings.
     pub async fn read(server: &mut ServerConnection) -> io::Result<Self> {
-        Self::parse(query(server, &[QUERY]).await?.remove(0))
+        Self::parse(query(server, &[&one_row(QUERY)]).await?.remove(0))
     }
 
     /// Queries the settings and the server's identity in one round trip. The identity is empty if that query
     /// fails on this kind of server.
     pub async fn read_first(server: &mut ServerConnection, identity: &str) -> io::Result<(Self, Arc<str>)> {
-        let mut results = query(server, &[QUERY, identity]).await?;
+        let mut results = query(server, &[&one_row(QUERY), &one_row(identity)]).await?;
         let server_identity = match results.pop() {
             Some(QueryResult::Rows(rows)) => rows.into_iter().flatten().next().flatten().unwrap_or_default(),
             _ => Vec::new(),

@@ -5,7 +5,7 @@
 
 use super::{
     Command, End, QueryResult, Session, Settings,
-    server::{FOUND_ROWS, with_found},
+    server::{FOUND_ROWS, one_row, with_found},
     settings::QUERY,
 };
 use crate::wire::mysql::command;
@@ -106,7 +106,7 @@ impl Session {
         if let Some(predicted) = predicted {
             question += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
         }
-        question
+        one_row(&question)
     }
 
     /// Stores the result of [`Self::settings_query`]. An error is ignored.

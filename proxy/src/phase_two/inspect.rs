@@ -1,9 +1,12 @@
 //! Inspection of a branch for an operator: each row's before image, after image and current value, as text.
-//! It reads one snapshot and takes no locks.
+//! It locks no rows.
 
-use super::restore::{decode, rows_of, same_table};
+use super::{
+    Signer,
+    restore::{decode, rows_of, same_table},
+};
 use crate::backend::{Backend, BackendError, Tx};
-use atone_protocol::{BranchId, InspectedColumn, InspectedRow, Inspection, Xid};
+use atone_protocol::{InspectedColumn, InspectedRow, Inspection};
 use atone_undo_log::{
     record::UndoRecord,
     reverse::first_images,
@@ -25,30 +28,30 @@ struct Images<'r> {
 /// Inspects the branch, and returns the primary's identity.
 pub(super) async fn inspect(
     backend: &Backend,
-    (xid, branch): (Xid, BranchId),
+    signer: Signer<'_>,
     (rows, all): (u32, bool),
 ) -> Result<(Inspection, Arc<str>), BackendError> {
     let mut tx = backend.begin_reading().await?;
     let primary = tx.primary().clone();
-    let inspection = inspect_in(&mut tx, (xid, branch), rows.min(MAX_ROWS) as usize, all).await?;
+    let inspection = inspect_in(&mut tx, signer, rows.min(MAX_ROWS) as usize, all).await?;
     tx.rollback().await?;
     Ok((inspection, primary))
 }
 
 async fn inspect_in(
     tx: &mut Tx,
-    (xid, branch): (Xid, BranchId),
+    signer: Signer<'_>,
     rows: usize,
     all: bool,
 ) -> Result<Inspection, BackendError> {
-    let Some((status, parts)) = tx.read_record(xid, branch).await? else {
+    let Some((status, parts)) = tx.read_record(signer.xid, signer.branch).await? else {
         return Ok(Inspection { record: "none".into(), ..Inspection::default() });
     };
     let mut inspection = Inspection { record: status.to_lowercase(), ..Inspection::default() };
     if status != "NORMAL" {
         return Ok(inspection);
     }
-    let record = match decode(parts) {
+    let record = match decode(signer, parts) {
         Ok(record) => record,
         Err(why) => return Ok(Inspection { trouble: why, ..inspection }),
     };

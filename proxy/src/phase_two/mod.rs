@@ -9,6 +9,7 @@ mod maintenance;
 mod restore;
 mod rollback_signal;
 mod runner;
+mod signature;
 mod steps;
 mod sweep;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod tests;
 pub use guard::{Probe, resolve};
 pub use rollback_signal::{RollbackSignals, Subscription};
 pub use runner::{Backends, Runner};
+pub use signature::Signer;
 
 use crate::backend::Backend;
 use std::time::Duration;

@@ -1,9 +1,12 @@
 //! The undo of one branch. One local transaction locks its rows, checks them for dirty writes, restores them,
 //! verifies the result and marks the record undone.
 
-use super::guard::{self, Probe};
+use super::{
+    Signer,
+    guard::{self, Probe},
+};
 use crate::backend::{Backend, BackendError, Entry, Tx};
-use atone_protocol::{BranchId, Xid, failpoint};
+use atone_protocol::failpoint;
 use atone_undo_log::{
     record::{Shape, UndoRecord},
     reverse::{Verdict, as_found, first_images, force, reverse},
@@ -53,24 +56,24 @@ impl From<BackendError> for Stop {
 /// Undoes the branch, and returns the primary's identity. After an error, retry later.
 pub(super) async fn restore(
     backend: &Backend,
-    xid: Xid,
-    branch: BranchId,
+    signer: Signer<'_>,
     mode: Mode,
 ) -> Result<(Restored, Arc<str>), BackendError> {
     let tx = backend.begin().await?;
     let primary = tx.primary().clone();
-    Ok((restore_in(backend, tx, (xid, branch), mode).await?, primary))
+    Ok((restore_in(backend, tx, signer, mode).await?, primary))
 }
 
 async fn restore_in(
     backend: &Backend,
     mut tx: Tx,
-    (xid, branch): (Xid, BranchId),
+    signer: Signer<'_>,
     mode: Mode,
 ) -> Result<Restored, BackendError> {
+    let Signer { xid, branch, .. } = signer;
     let undone = async {
         if guard::place(backend, &mut tx, xid, branch).await? == Probe::Committed {
-            let mut undo = Undo { tx: &mut tx, xid, branch, unchecked: BTreeSet::new() };
+            let mut undo = Undo { tx: &mut tx, signer, unchecked: BTreeSet::new() };
             match mode {
                 Mode::Checked => undo.run(false).await?,
                 Mode::Forced => undo.run(true).await?,
@@ -82,7 +85,13 @@ async fn restore_in(
     match undone.await {
         Ok(()) => {
             failpoint::reach("proxy.phase_two_before_commit").await;
-            tx.commit().await?;
+            if let Err(error) = tx.commit().await {
+                return if matches!(error, BackendError::OwnerCode(..)) {
+                    blocked_by(error)
+                } else {
+                    Err(error)
+                };
+            }
             failpoint::reach("proxy.phase_two_after_commit").await;
             Ok(Restored::Done)
         }
@@ -93,19 +102,24 @@ async fn restore_in(
         Err(Stop::Failed(error)) => {
             // A broken connection is rolled back by the server.
             let _ = tx.rollback().await;
-            match error.refusal() {
-                Some(why) => Ok(Restored::Blocked(format!("the database refuses the undo: {why}"))),
-                None => Err(error),
-            }
+            blocked_by(error)
         }
+    }
+}
+
+/// Blocks the branch if a retry cannot help.
+fn blocked_by(error: BackendError) -> Result<Restored, BackendError> {
+    match error.refusal() {
+        Some(why) => Ok(Restored::Blocked(format!("the database refuses the undo: {why}"))),
+        None if matches!(error, BackendError::OwnerCode(..)) => Ok(Restored::Blocked(error.to_string())),
+        None => Err(error),
     }
 }
 
 /// An undo in progress.
 pub(super) struct Undo<'a> {
     pub(super) tx: &'a mut Tx,
-    xid: Xid,
-    branch: BranchId,
+    signer: Signer<'a>,
     /// Indexes of the record's tables for which the server's foreign key checks were off.
     pub(super) unchecked: BTreeSet<usize>,
 }
@@ -145,11 +159,11 @@ impl Undo<'_> {
             self.check_restored(&record, &entries).await?;
             self.check_references(&record, &entries).await?;
         }
-        Ok(self.tx.mark_undone(self.xid, self.branch).await?)
+        Ok(self.tx.mark_undone(self.signer.xid, self.signer.branch).await?)
     }
 
     async fn record(&mut self) -> Result<UndoRecord, Stop> {
-        decode(self.tx.parts(self.xid, self.branch).await?).map_err(Stop::Blocked)
+        decode(self.signer, self.tx.parts(self.signer.xid, self.signer.branch).await?).map_err(Stop::Blocked)
     }
 
     /// The current entries of the record's tables. Columns and key must be unchanged, and no trigger may
@@ -198,14 +212,14 @@ impl Undo<'_> {
     }
 }
 
-/// Joins and decodes the parts of a record, or describes the damage.
-pub(super) fn decode(parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
+/// Joins, verifies and decodes the parts of a record, or describes the damage.
+pub(super) fn decode(signer: Signer<'_>, parts: Vec<(u16, Vec<u8>)>) -> Result<UndoRecord, String> {
     let expected = parts.first().map_or(0, |p| usize::from(p.0));
     if parts.len() != expected {
         return Err(format!("the undo record has {} of {expected} parts", parts.len()));
     }
     let bytes: Vec<u8> = parts.into_iter().flat_map(|p| p.1).collect();
-    UndoRecord::decode(&bytes).map_err(|e| e.to_string())
+    UndoRecord::decode(signer.verify(&bytes)?).map_err(|e| e.to_string())
 }
 
 /// The current entry of a record's table, or why its rows cannot be compared.

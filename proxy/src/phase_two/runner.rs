@@ -2,7 +2,7 @@
 //! `maintenance`.
 
 use super::{
-    RollbackSignals, forget,
+    RollbackSignals, Signer, forget,
     guard::{Probe, resolve},
     inspect,
     maintenance::Maintenance,
@@ -135,10 +135,11 @@ fn contained(
 
 /// Runs a task, and returns its outcome and the primary's identity.
 async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
-    let Task { xid, branch, .. } = *task;
+    let Task { xid, branch, undo_key, .. } = *task;
+    let signer = Signer { xid, branch, resource: backend.name(), key: undo_key };
     let begun = Instant::now();
     let undo = async |mode| {
-        let (restored, primary) = restore(backend, xid, branch, mode).await?;
+        let (restored, primary) = restore(backend, signer, mode).await?;
         let outcome = match restored {
             Restored::Done => TaskOutcome::Done,
             Restored::Blocked(why) => {
@@ -156,7 +157,7 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         TaskKind::RollBack => undo(Mode::Checked).await,
         TaskKind::Restore => undo(Mode::Forced).await,
         TaskKind::Keep => undo(Mode::Keep).await,
-        TaskKind::Inspect { rows, all } => inspect::inspect(backend, (xid, branch), (rows, all))
+        TaskKind::Inspect { rows, all } => inspect::inspect(backend, signer, (rows, all))
             .await
             .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
         TaskKind::Forget => {
@@ -173,7 +174,9 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
 /// The metric label for a retry.
 pub(super) fn retry_reason(error: &BackendError) -> RetryReason {
     match error {
-        BackendError::Database { .. } | BackendError::Uncomputed(..) => RetryReason::Database,
+        BackendError::Database { .. } | BackendError::Uncomputed(..) | BackendError::OwnerCode(..) => {
+            RetryReason::Database
+        }
         BackendError::Timeout(_) => RetryReason::NoConnection,
         BackendError::ServerChanged(_) | BackendError::Misconfigured { .. } => RetryReason::NotPrimary,
     }

@@ -91,7 +91,7 @@ impl Undo<'_> {
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
         let quiet = entry.quiet.is_some() && (entry.fires || how == Strategy::ReplicaRole);
-        match self.tx.take(step, quiet).await {
+        match self.tx.take(entry, step, quiet).await {
             Ok(()) => {
                 if quiet {
                     self.unchecked.insert(at);

@@ -2,6 +2,7 @@
 //! `ATONE_TEST_POSTGRES=postgres://superuser@host:port/postgres cargo test -p atone-proxy -- --ignored`.
 
 use super::{
+    Signer,
     forget::forget,
     guard::{Probe, resolve},
     restore::{Mode, Restored, restore},
@@ -79,7 +80,8 @@ impl World {
     }
 
     async fn end(&self, number: u64, mode: Mode) -> Restored {
-        restore(&self.backend, xid(), BranchId::new(number), mode).await.unwrap().0
+        let signer = Signer { xid: xid(), branch: BranchId::new(number), resource: "", key: None };
+        restore(&self.backend, signer, mode).await.unwrap().0
     }
 
     async fn blocked(&self, number: u64) -> String {

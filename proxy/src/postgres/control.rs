@@ -143,6 +143,10 @@ impl ControlSession for Session {
         &mut self.binding
     }
 
+    async fn account(&mut self) -> Result<String, End> {
+        Ok(self.settings.account.clone())
+    }
+
     fn has_written(&self) -> bool {
         self.writes.has_changes()
     }

@@ -74,6 +74,13 @@ impl ClientError {
         Self::new(ErrorKind::Unsupported, message)
     }
 
+    pub fn undo_table() -> Self {
+        Self::new(
+            ErrorKind::AccessDenied,
+            "permission denied: the table atone.undo_log is reserved for the proxy",
+        )
+    }
+
     pub fn unreachable(cause: &str) -> Self {
         Self::new(ErrorKind::Unavailable, format!("the database cannot be reached: {cause}"))
     }

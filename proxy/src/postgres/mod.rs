@@ -26,6 +26,7 @@ mod query;
 mod relay;
 mod reply;
 mod reply_action;
+mod rules;
 mod scan;
 mod scram;
 mod server;
@@ -35,6 +36,7 @@ mod startup;
 mod state;
 mod statements;
 mod sync;
+mod syntax;
 mod unavailable;
 
 pub use frontend::Frontend;

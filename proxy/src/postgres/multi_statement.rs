@@ -21,7 +21,8 @@ use std::{io, sync::Arc};
 const NOTHING: &str = "SELECT WHERE false";
 
 impl Session {
-    /// Prepares for the first statement in `rest`. Returns false if it has been handled.
+    /// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
+    /// Returns false if it has been handled.
     pub async fn next_of_text(&mut self, rest: &[Arc<Prepared>]) -> Result<bool, End> {
         let Some(next) = rest.first().filter(|_| !self.state.block) else { return Ok(true) };
         match next.class() {
@@ -112,7 +113,7 @@ impl Session {
     }
 
     /// Queues a statement that begins or ends the proxy's block.
-    fn end_block(&mut self, sql: &str, action: ReplyAction) {
+    pub fn end_block(&mut self, sql: &str, action: ReplyAction) {
         let name = self.server.own_name();
         queue_internal(&mut self.pipeline, &name, sql, action);
     }
@@ -206,13 +207,13 @@ impl Session {
     }
 
     /// Records and forwards a ParameterStatus.
-    fn observe_text(&mut self, frame: &[u8]) {
+    pub fn observe_text(&mut self, frame: &[u8]) {
         self.reported(parameter(&frame[HEADER..]));
         self.reply.bytes.extend(frame);
     }
 
     /// Sends a simple Query.
-    async fn send_query(&mut self, query: &str) -> Result<(), End> {
+    pub async fn send_query(&mut self, query: &str) -> Result<(), End> {
         let mut frame = vec![b'Q'];
         frame.extend((query.len() as u32 + 4).to_be_bytes());
         frame.extend(query.as_bytes());

@@ -26,6 +26,9 @@ const PASS_ON: usize = 32 << 10;
 /// The buffer limit for a local write's reply, which only a failed commit would retract.
 const HOLD: usize = 1 << 20;
 
+/// no_active_sql_transaction
+const NO_ACTIVE_TRANSACTION: &str = "25P01";
+
 /// A row returned by a write or locking read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapturedRow {
@@ -88,6 +91,8 @@ pub struct RunResult {
     pub doubtful: bool,
     /// The error is the reply to the client's COMMIT.
     pub refused: bool,
+    /// The notices of deferred triggers, which are not in the reply yet.
+    pub commit_notices: Vec<u8>,
     /// Part of the reply was already sent to the client.
     pub flushed: bool,
     /// The buffered reply of a checked read.
@@ -278,8 +283,19 @@ impl Pipeline {
                 // These can arrive at any time.
                 (b'N', _) => {
                     // The warning's text depends on the server's language, but its routine does not.
-                    ran.doubtful |= Fault::read(message.body()).routine == "SyncRepWaitForLSN";
-                    if action == ReplyAction::Hold {
+                    let notice = Fault::read(message.body());
+                    ran.doubtful |= notice.routine == "SyncRepWaitForLSN";
+                    if action.runs_deferred_triggers(expected) {
+                        // The proxy's own statement may also warn that there is no block.
+                        if notice.state != NO_ACTIVE_TRANSACTION {
+                            let notices = if action == ReplyAction::Commits {
+                                &mut ran.commit_notices
+                            } else {
+                                &mut *reply
+                            };
+                            notices.extend(&message.frame);
+                        }
+                    } else if action == ReplyAction::Hold {
                         ran.held.extend(&message.frame);
                     } else if action.forwards_notices() || expected == Expected::Sync {
                         reply.extend(&message.frame);

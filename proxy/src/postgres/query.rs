@@ -35,6 +35,9 @@ const UNCLEAR: &str = "a query with ambiguous string literals, because it or an 
 /// The most padding that is sent to keep error positions right in a multi-statement query.
 const PADDING_LIMIT: usize = 1 << 20;
 
+/// The statements of a multi-statement query run in batches of this size.
+const QUEUE_LIMIT: usize = 1 << 20;
+
 /// Why a query string cannot be split into statements.
 #[derive(PartialEq)]
 enum SplitError {
@@ -141,6 +144,9 @@ impl Session {
             // Let the server return its own error.
             return self.relay(message).await;
         }
+        if statements.len() > 1 && !Box::pin(self.check_syntax(raw, &parts)).await? {
+            return self.on_sync().await;
+        }
         self.state.querying = true;
         // A simple Query destroys the unnamed statement.
         self.statements.close(b'S', b"");
@@ -154,8 +160,12 @@ impl Session {
             } else {
                 self.skip_locked.is_first = false;
             }
-            if statements.len() == 1 || self.next_of_text(&statements[at..]).await? {
+            let continues = at > 0 && !ends_block(&statements[at - 1]) && !ends_block(statement);
+            if statements.len() == 1 || continues || self.next_of_text(&statements[at..]).await? {
                 self.simple(statement).await?;
+            }
+            if self.pipeline.size() > QUEUE_LIMIT && at + 1 < statements.len() {
+                self.send().await?;
             }
             if self.state.skipping {
                 break;
@@ -186,9 +196,9 @@ impl Session {
     /// the same result.
     fn read_alike(&self, text: &[u8], parts: Vec<Range<usize>>) -> Result<Vec<Range<usize>>, SplitError> {
         let now = |setting: &str| self.settings.parameters.get(setting).map_or("", String::as_str);
+        let kept = |setting: &str| parts.iter().all(|part| keeps(&text[part.clone()], setting, now(setting)));
         let same = parts.len() < 2
-            || (!text.contains(&b'\\') || keeps(text, STRINGS, now(STRINGS)))
-                && (text.is_ascii() || keeps(text, ENCODING, now(ENCODING)));
+            || (!text.contains(&b'\\') || kept(STRINGS)) && (text.is_ascii() || kept(ENCODING));
         if same { Ok(parts) } else { Err(SplitError::Ambiguous) }
     }
 
@@ -230,6 +240,14 @@ impl Session {
             {
                 return self.write(prepared, &none, Asked::Query).await;
             }
+            Class::Write(write)
+                if self.checks_local_writes()
+                    && prepared.is_utf8()
+                    && !(self.state.skipping || self.goes_on())
+                    && self.targets.has_rules(&prepared.text[write.table.clone()]) =>
+            {
+                return Box::pin(self.write_with_rules(prepared)).await;
+            }
             _ => {}
         }
         if let Class::Locking(Some(locking)) = prepared.class()
@@ -253,7 +271,7 @@ impl Session {
         self.pipeline.close(b'S', QUERY);
         self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
         if !refused {
-            self.pipeline.bind(&none, ReplyAction::DropUnlessError);
+            self.pipeline.bind(&none, ReplyAction::DropUnlessSaid);
             self.pipeline.describe(
                 "",
                 if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData },

@@ -52,7 +52,7 @@ pub enum ReplyAction {
     Drop,
     /// Drop it, but forward an error.
     DropUnlessError,
-    /// Drop it, but forward errors and notices. The client's own text is being parsed.
+    /// Drop it, but forward errors and notices. The client's own text is being parsed or planned.
     DropUnlessSaid,
     /// Drop it, but forward an error as the reply to the client's COMMIT.
     Commits,
@@ -83,6 +83,11 @@ impl ReplyAction {
     /// Whether the client gets the notices that come with it.
     pub fn forwards_notices(&self) -> bool {
         matches!(self, Self::Pass | Self::DropUnlessSaid | Self::Capture { .. })
+    }
+
+    /// Whether this is the Execute of a COMMIT or SET CONSTRAINTS that the proxy runs for the client.
+    pub fn runs_deferred_triggers(&self, expected: Expected) -> bool {
+        expected == Expected::Execute && matches!(self, Self::Commits | Self::DropUnlessError)
     }
 
     /// Whether the client sees nothing of it, not even an error.

@@ -3,7 +3,7 @@
 
 use crate::wire::text::{fields, mentions, places};
 use atone_undo_log::{
-    postgres::{Class, Counted, classify_either_way, tokens},
+    postgres::{Class, Counted, classify_either_way, stream, tokens},
     token::{Kind, Token},
 };
 
@@ -115,7 +115,10 @@ pub fn counts(text: &str) -> bool {
 /// CREATE TABLE or MATERIALIZED VIEW … AS, whose query may write, or a partition whose bounds call a
 /// function.
 fn fills_table(sql: &[u8]) -> bool {
-    let all = tokens(sql, true).or_else(|_| tokens(sql, false)).unwrap_or_default();
+    let all = match tokens(sql, true).or_else(|_| tokens(sql, false)) {
+        Ok(all) => all,
+        Err(error) => return error.is_limit(),
+    };
     let is = |token: &Token, words: &str| words.split(' ').any(|word| token.is_word(sql, word));
     let runs = |two: &[Token]| is(&two[1], "SELECT RETURNING EXECUTE TABLE VALUES") && !is(&two[0], "FOR");
     let made = all.iter().take(4).position(|token| is(token, "TABLE MATERIALIZED"));
@@ -125,6 +128,18 @@ fn fills_table(sql: &[u8]) -> bool {
         name.kind != Kind::Punct && next.is_punct(sql, b'(') && !is(name, "FROM TO IN WITH")
     };
     made.is_some_and(|at| all[at..].windows(2).any(runs) || bounds.clone().zip(bounds.skip(1)).any(calls))
+}
+
+/// Whether it contains `INTO atone.undo_log`.
+pub fn inserts_undo_row(text: &[u8]) -> bool {
+    const WORDS: [&[u8]; 4] = [b"INTO", b"atone", b".", b"undo_log"];
+    let mut matched = 0;
+    stream(text, true).map_while(Result::ok).any(|token| {
+        let word = token.text(text);
+        let word = if token.kind == Kind::Quoted { &word[1..word.len() - 1] } else { word };
+        matched = if word.eq_ignore_ascii_case(WORDS[matched]) { matched + 1 } else { 0 };
+        matched == WORDS.len()
+    })
 }
 
 /// A SAVEPOINT whose name the proxy cannot parse.

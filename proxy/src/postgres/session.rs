@@ -81,6 +81,7 @@ impl Session {
             reads: read_committed::Reads::new(&startup, given.isolated),
             resource,
         };
+        session.settings.account = startup.get("user").unwrap_or_default().to_owned();
         session.reported(parameters);
         session
     }

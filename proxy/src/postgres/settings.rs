@@ -7,6 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// One session's settings.
 pub struct SessionSettings {
+    /// The role that the client authenticated as.
+    pub account: String,
     /// The values of the server's ParameterStatus messages.
     pub parameters: BTreeMap<String, String>,
     /// Whether the session may enter global transactions, or why not.
@@ -20,7 +22,13 @@ pub struct SessionSettings {
 impl SessionSettings {
     /// `checks_writes`: the database is configured to check local writes.
     pub fn new(fit: Result<(), String>, checks_writes: bool, lock_wait: Option<Duration>) -> Self {
-        Self { parameters: BTreeMap::new(), checks_writes: checks_writes && fit.is_ok(), fit, lock_wait }
+        Self {
+            account: String::new(),
+            parameters: BTreeMap::new(),
+            checks_writes: checks_writes && fit.is_ok(),
+            fit,
+            lock_wait,
+        }
     }
 
     /// The server's major version, or 0 if it is unknown.

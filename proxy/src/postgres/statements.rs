@@ -382,7 +382,10 @@ impl Statements {
 /// Whether every change of `setting` in the text keeps `value`. Dumps start by setting values that usually
 /// hold already.
 pub fn keeps(text: &[u8], setting: &str, value: &str) -> bool {
-    let all = tokens(text, true).or_else(|_| tokens(text, false)).unwrap_or_default();
+    let all = match tokens(text, true).or_else(|_| tokens(text, false)) {
+        Ok(all) => all,
+        Err(error) => return !(error.is_limit() && mentions(text, setting.as_bytes())),
+    };
     let says = |at: Option<usize>, word: &str| {
         at.and_then(|at| all.get(at)).is_some_and(|token| token.is_word(text, word))
     };

@@ -38,6 +38,9 @@ pub trait ControlSession {
 
     fn binding(&mut self) -> &mut Binding;
 
+    /// The account that the client authenticated as.
+    fn account(&mut self) -> impl Future<Output = Result<String, Self::End>> + Send;
+
     /// Whether the open local transaction has captured writes.
     fn has_written(&self) -> bool;
 
@@ -149,11 +152,13 @@ async fn decide<S: ControlSession>(
         // The open local transaction goes first: its row locks would block phase two.
         session.discard_writes().await.map_err(ControlError::End)?;
     }
+    let account = session.account().await.map_err(ControlError::End)?;
     let binding = session.binding();
+    let by = format!("{account} on {}", binding.resource().backend.name());
     let coordinator = &binding.resource().coordinator;
     let outcome = match commit {
-        true => coordinator.commit(xid).await,
-        false => coordinator.rollback(xid, "asked by the application", ROLLBACK_WAIT).await,
+        true => coordinator.commit_as(&by, xid).await,
+        false => coordinator.rollback_as(&by, xid, "asked by the application", ROLLBACK_WAIT).await,
     };
     // The session stays bound only if the outcome is unknown, so that it can repeat the request.
     if own && !matches!(outcome, Err(CallError::Unavailable(_))) {

@@ -136,6 +136,7 @@ impl ClientError {
     pub fn backend(error: &BackendError) -> Self {
         match error {
             BackendError::Uncomputed(..) => Self::unsupported(&Unsupported::new(error.to_string())),
+            BackendError::OwnerCode(..) => Self::new(ErrorKind::Unsupported, error.to_string()),
             BackendError::Database { .. }
             | BackendError::Timeout(_)
             | BackendError::ServerChanged(_)

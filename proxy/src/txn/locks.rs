@@ -133,6 +133,7 @@ mod tests {
             parents: Vec::new(),
             layout: None,
             index_values: IndexValues::default(),
+            trusted: false,
         }));
         branch.changes = changes;
         let image = |row: Captured| ((0, row.key.bytes.clone()), row);

@@ -8,9 +8,9 @@ use crate::{
     backend::{Backend, BackendError},
     isolation::{lock_check::CheckError, locks::Locks},
     metrics::database::BranchOutcome,
-    phase_two::{Probe, resolve},
+    phase_two::{Probe, Signer, resolve},
 };
-use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, Xid, failpoint};
+use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, UndoKey, Xid, failpoint};
 use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
 use std::{
@@ -170,10 +170,10 @@ impl<L: Local> PhaseOne<'_, L> {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
         }
-        let id = branch.id;
+        let (id, key) = (branch.id, crate::ids::undo_key());
         let mut registered = false;
-        match self.prepare(&mut branch, &mut registered).await {
-            Ok(record) => self.commit(id, &record).await,
+        match self.prepare(&mut branch, key, &mut registered).await {
+            Ok(record) => self.commit(id, key, &record).await,
             Err(error) => {
                 self.local.roll_back_local_transaction().await;
                 if registered {
@@ -198,6 +198,7 @@ impl<L: Local> PhaseOne<'_, L> {
     async fn prepare(
         &mut self,
         branch: &mut Branch,
+        key: UndoKey,
         registered: &mut bool,
     ) -> Result<UndoRecord, CommitError> {
         let early = self.local.keys_are_known(branch);
@@ -206,7 +207,7 @@ impl<L: Local> PhaseOne<'_, L> {
         failpoint::reach("proxy.before_register").await;
         *registered = true;
         let tables = branch.tables.clone();
-        let (request, coordinator) = (self.request(branch.id, locks), self.coordinator);
+        let (request, coordinator) = (self.request(branch.id, key, locks), self.coordinator);
         let metrics = self.backend.metrics();
         let mut register = pin!(async {
             let begun = Instant::now();
@@ -245,12 +246,13 @@ impl<L: Local> PhaseOne<'_, L> {
         record(branch, &after?)
     }
 
-    fn request(&self, branch: BranchId, locks: Locks) -> Register {
+    fn request(&self, branch: BranchId, key: UndoKey, locks: Locks) -> Register {
         Register {
             xid: self.xid,
             branch,
             resource: self.backend.name().to_owned(),
             lineage: Some(self.backend.lineage()),
+            undo_key: Some(key),
             keys: locks.exclusive.into_iter().collect(),
             shared: locks.shared.into_iter().collect(),
             wait: self.lock_wait,
@@ -258,10 +260,16 @@ impl<L: Local> PhaseOne<'_, L> {
         }
     }
 
-    async fn commit(&mut self, id: BranchId, record: &UndoRecord) -> Result<CommitOutcome, CommitError> {
+    async fn commit(
+        &mut self,
+        id: BranchId,
+        key: UndoKey,
+        record: &UndoRecord,
+    ) -> Result<CommitOutcome, CommitError> {
         let largest =
             record.changes.iter().filter_map(|c| c.before.as_ref()).map(Row::size).max().unwrap_or(0);
-        let bytes = record.encode();
+        let signer = Signer { xid: self.xid, branch: id, resource: self.backend.name(), key: Some(key) };
+        let bytes = signer.sign(record.encode());
         let parts: Vec<&[u8]> = bytes.chunks(self.local.part_limit().clamp(1024, PART_LIMIT)).collect();
         if largest > self.local.row_limit() || parts.len() > PARTS_LIMIT {
             self.local.roll_back_local_transaction().await;

@@ -240,7 +240,12 @@ impl Client {
 
     /// Commits. Returns `Committed`, or a refusal with the actual outcome.
     pub async fn commit(&self, xid: Xid) -> Result<TxStatus, CallError> {
-        match self.call(Request::Commit { xid }, DECISION_TIMEOUT).await? {
+        self.commit_as("", xid).await
+    }
+
+    /// Like [`Self::commit`], and names who decides in the timeline.
+    pub async fn commit_as(&self, by: &str, xid: Xid) -> Result<TxStatus, CallError> {
+        match self.call(Request::Commit { xid, by: by.to_owned() }, DECISION_TIMEOUT).await? {
             Answer::Status(status, _) => Ok(status),
             answer => Err(self.unexpected(&answer)),
         }
@@ -248,7 +253,18 @@ impl Client {
 
     /// Rolls back and waits up to `wait` for the branches. Returns `RolledBack`, `RollingBack` or `Blocked`.
     pub async fn rollback(&self, xid: Xid, reason: &str, wait: Duration) -> Result<TxStatus, CallError> {
-        let request = Request::Rollback { xid, reason: reason.to_owned(), wait };
+        self.rollback_as("", xid, reason, wait).await
+    }
+
+    /// Like [`Self::rollback`], and names who decides in the timeline.
+    pub async fn rollback_as(
+        &self,
+        by: &str,
+        xid: Xid,
+        reason: &str,
+        wait: Duration,
+    ) -> Result<TxStatus, CallError> {
+        let request = Request::Rollback { xid, reason: reason.to_owned(), by: by.to_owned(), wait };
         match self.call(request, DECISION_TIMEOUT + wait).await? {
             Answer::Status(status, _) => Ok(status),
             answer => Err(self.unexpected(&answer)),

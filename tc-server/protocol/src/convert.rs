@@ -6,7 +6,7 @@ use crate::messages::{
     RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
-use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, VERSION, Xid};
+use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
 use std::time::Duration;
 
 /// A malformed message.
@@ -111,6 +111,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             Body::Begin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
         }
         Request::Register(r) => Body::Register(wire::Register {
+            undo_key: undo_key_to_wire(r.undo_key),
             xid: r.xid.to_string(),
             branch: r.branch.as_u64(),
             resource: r.resource,
@@ -144,9 +145,9 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::Failed { xid, branch } => {
             Body::Failed(wire::Failed { xid: xid.to_string(), branch: branch.as_u64() })
         }
-        Request::Commit { xid } => Body::Commit(wire::Commit { xid: xid.to_string() }),
-        Request::Rollback { xid, reason, wait } => {
-            Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, wait_ms: ms(wait) })
+        Request::Commit { xid, by } => Body::Commit(wire::Commit { xid: xid.to_string(), by }),
+        Request::Rollback { xid, reason, by, wait } => {
+            Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
         }
         Request::StatusOf { xid } => Body::StatusOf(wire::StatusOf { xid: xid.to_string() }),
     }
@@ -179,6 +180,15 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         }
     };
     wire::ProxyMessage { id, body: Some(body) }
+}
+
+fn undo_key_to_wire(key: Option<UndoKey>) -> Vec<u8> {
+    key.map_or_else(Vec::new, |key| key.0.to_vec())
+}
+
+fn undo_key(bytes: &[u8]) -> Result<Option<UndoKey>, WireError> {
+    let key = || bytes.try_into().map(UndoKey).map_err(|_| missing("an undo key of 16 bytes"));
+    (!bytes.is_empty()).then(key).transpose()
 }
 
 fn outcome_to_wire(outcome: TaskOutcome) -> task_report::Outcome {
@@ -235,6 +245,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             Request::Begin { xid: xid(&b.xid)?, name: b.name, timeout: Duration::from_millis(b.timeout_ms) }
         }
         Body::Register(r) => Request::Register(Register {
+            undo_key: undo_key(&r.undo_key)?,
             xid: xid(&r.xid)?,
             branch: BranchId::new(r.branch),
             resource: r.resource,
@@ -266,10 +277,13 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             holds_rows: c.holds_rows,
         }),
         Body::Failed(f) => Request::Failed { xid: xid(&f.xid)?, branch: BranchId::new(f.branch) },
-        Body::Commit(c) => Request::Commit { xid: xid(&c.xid)? },
-        Body::Rollback(r) => {
-            Request::Rollback { xid: xid(&r.xid)?, reason: r.reason, wait: Duration::from_millis(r.wait_ms) }
-        }
+        Body::Commit(c) => Request::Commit { xid: xid(&c.xid)?, by: c.by },
+        Body::Rollback(r) => Request::Rollback {
+            xid: xid(&r.xid)?,
+            reason: r.reason,
+            by: r.by,
+            wait: Duration::from_millis(r.wait_ms),
+        },
         Body::StatusOf(s) => Request::StatusOf { xid: xid(&s.xid)? },
     };
     Ok(FromProxy::Request(message.id, request))
@@ -390,6 +404,7 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
     };
     let (rows, all) = if let TaskKind::Inspect { rows, all } = task.kind { (rows, all) } else { (0, false) };
     let task = wire::Task {
+        undo_key: undo_key_to_wire(task.undo_key),
         task: task.id.0,
         xid: task.xid.to_string(),
         branch: task.branch.as_u64(),
@@ -412,6 +427,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::Inspect => TaskKind::Inspect { rows: task.rows, all: task.all },
     };
     Ok(Task {
+        undo_key: undo_key(&task.undo_key)?,
         id: TaskId(task.task),
         xid: xid(&task.xid)?,
         branch: BranchId::new(task.branch),

@@ -1,7 +1,7 @@
 //! Identifiers of global transactions, branches and databases.
 
 use serde::{Deserialize, Serialize};
-use std::{fmt, num::NonZeroU64, str::FromStr};
+use std::{fmt, num::NonZeroU64, ops::RangeInclusive, str::FromStr};
 
 /// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
 /// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
@@ -17,6 +17,21 @@ pub struct BranchId(u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lineage(NonZeroU64);
 
+/// The start of an xid. It names a transaction to an operator, but is not enough to decide it over SQL: 60 of the
+/// xid's random bits are missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct XidPrefix {
+    /// The lowest xid with this prefix.
+    first: u128,
+    /// The number of characters.
+    length: usize,
+}
+
+/// The secret with which a branch's undo record is signed. The proxy generates one per branch, and the coordinator
+/// keeps it until the branch is finished. It never reaches the database.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoKey(pub [u8; 16]);
+
 /// The text is not an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not {what}")]
@@ -27,6 +42,8 @@ pub struct ParseIdError {
 
 const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const LENGTH: usize = 26;
+/// The length of the prefix that errors show: the time and 20 random bits.
+const PREFIX_LENGTH: usize = 14;
 
 impl Xid {
     /// Builds an xid from the begin time in Unix milliseconds and the low 80 bits of `random`.
@@ -37,6 +54,12 @@ impl Xid {
     /// The begin time in Unix milliseconds.
     pub fn begun_ms(self) -> u64 {
         (self.0 >> 80) as u64
+    }
+
+    /// The part of the id that other sessions may see.
+    pub fn prefix(self) -> XidPrefix {
+        let prefix = XidPrefix { first: self.0, length: PREFIX_LENGTH };
+        XidPrefix { first: self.0 & !prefix.missing(), ..prefix }
     }
 
     /// The id as a number.
@@ -84,6 +107,42 @@ impl FromStr for Xid {
             number = (number << 5) | digit as u128;
         }
         Ok(Self(number))
+    }
+}
+
+impl XidPrefix {
+    /// The bits that it leaves open.
+    fn missing(self) -> u128 {
+        (1 << (5 * (LENGTH - self.length))) - 1
+    }
+
+    /// The xids that start with it.
+    pub fn range(self) -> RangeInclusive<Xid> {
+        Xid(self.first)..=Xid(self.first | self.missing())
+    }
+}
+
+impl fmt::Display for XidPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Xid(self.first).to_string()[..self.length])
+    }
+}
+
+impl FromStr for XidPrefix {
+    type Err = ParseIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseIdError> {
+        let first = format!("{text:0<LENGTH$}").parse::<Xid>().ok().filter(|_| text.len() >= PREFIX_LENGTH);
+        first.map(|first| Self { first: first.0, length: text.len() }).ok_or_else(|| ParseIdError {
+            what: "an xid (26 letters and digits, or at least the first 14)",
+            text: text.chars().take(64).collect(),
+        })
+    }
+}
+
+impl fmt::Debug for UndoKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("UndoKey(secret)")
     }
 }
 
@@ -186,8 +245,17 @@ mod tests {
         }
 
         #[test]
+        fn a_prefix_finds_its_xid_but_is_no_xid(number: u128) {
+            let (xid, shown) = (Xid::from_u128(number), Xid::from_u128(number).prefix().to_string());
+            prop_assert!(xid.to_string().starts_with(&shown) && shown.parse::<Xid>().is_err());
+            prop_assert!(shown.parse::<XidPrefix>().unwrap().range().contains(&xid));
+            prop_assert!(shown[1..].parse::<XidPrefix>().is_err());
+        }
+
+        #[test]
         fn parsing_is_total(text in ".{0,40}") {
             let _ = text.parse::<Xid>();
+            let _ = text.parse::<XidPrefix>();
             let _ = text.parse::<BranchId>();
         }
     }

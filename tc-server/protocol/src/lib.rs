@@ -19,7 +19,7 @@ mod status;
 pub mod tls;
 
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
-pub use ids::{BranchId, Lineage, ParseIdError, Xid};
+pub use ids::{BranchId, Lineage, ParseIdError, UndoKey, Xid, XidPrefix};
 pub use inspection::{InspectedColumn, InspectedRow, Inspection};
 pub use lock_key::{EXISTENCE, FENCE, LockKey, is_fence};
 pub use messages::{
@@ -41,7 +41,10 @@ pub const LEADER: &str = "atone-leader";
 pub const LOG: &str = "atone-log";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 9;
+pub const VERSION: u32 = 10;
+
+/// The first protocol version whose proxies sign and verify undo records.
+pub const SIGNED_UNDO: u32 = 10;
 
 /// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators
 /// can be upgraded before proxies.

@@ -1,6 +1,6 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
-use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, Xid};
+use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
 /// A database as a proxy currently sees it.
@@ -27,6 +27,8 @@ pub struct Register {
     pub resource: String,
     /// The identity of the database.
     pub lineage: Option<Lineage>,
+    /// The key of its undo record. None if it has no record, or an unsigned one.
+    pub undo_key: Option<UndoKey>,
     /// Keys to lock exclusively: all that the branch wrote.
     pub keys: Vec<LockKey>,
     /// Keys to lock in shared mode.
@@ -187,6 +189,8 @@ pub enum Request {
     Commit {
         /// The transaction.
         xid: Xid,
+        /// Who decides, for the timeline. May be empty.
+        by: String,
     },
     /// Rolls the transaction back.
     Rollback {
@@ -194,6 +198,8 @@ pub enum Request {
         xid: Xid,
         /// The reason, for display.
         reason: String,
+        /// Who decides, for the timeline. May be empty.
+        by: String,
         /// How long to wait for its branches before answering "rolling back".
         wait: Duration,
     },
@@ -313,6 +319,8 @@ pub struct Task {
     pub resource: String,
     /// What to do.
     pub kind: TaskKind,
+    /// The key that the branch was registered with. Its undo record must be signed with it.
+    pub undo_key: Option<UndoKey>,
 }
 
 /// The outcome of a task.

@@ -53,8 +53,9 @@ pub enum Refusal {
         /// The rollback reason, or empty.
         reason: String,
     },
-    /// Another transaction holds a key. No lock was taken.
-    #[error("{}.{} ({}) is locked by global transaction {holder} ({holder_status}){}", key.table, key.index, key.shown, describe_cycle(.deadlock))]
+    /// Another transaction holds a key. No lock was taken. The text omits the end of its xid, which would let the
+    /// reader decide it.
+    #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}){}", key.table, key.index, key.shown, holder.prefix(), describe_cycle(.deadlock))]
     Conflict {
         /// The key.
         key: LockKey,

@@ -113,8 +113,8 @@ pub(super) async fn list(
 ) -> Result<Json<Value>, ApiError> {
     let parameters = parameters(query, &["xid", "forced", "limit"])?;
     let limit = limit(&parameters, 100)?;
-    let xid = parameters.get("xid").map(|text| text.parse::<atone_protocol::Xid>()).transpose();
-    let xid = xid.map_err(ApiError::bad)?.map(|xid| xid.to_string());
+    let xid = parameters.get("xid").map(|text| super::transactions::xid(&admin, text)).transpose()?;
+    let xid = xid.map(|xid| xid.to_string());
     let forced = match parameters.get("forced").map(String::as_str) {
         None | Some("false") => false,
         Some("true") => true,

@@ -50,7 +50,7 @@ pub(super) async fn rows(
     RawQuery(query): RawQuery,
 ) -> JsonResult {
     let leader = admin.leader()?;
-    let (xid, id) = (xid(&text)?, branch_id(&id)?);
+    let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
     let parameters = parameters(query, &["limit", "all"])?;
     let limit = limit(&parameters, ROWS)?.min(MAX_ROWS);
     let all = match parameters.get("all").map(String::as_str) {
@@ -121,7 +121,7 @@ pub(super) async fn resolve(
     bytes: Bytes,
 ) -> JsonResult {
     let leader = admin.leader()?;
-    let (xid, id) = (xid(&text)?, branch_id(&id)?);
+    let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
     let ResolveBody { how, by, reason } = body(&bytes)?;
     let how = how.ok_or_else(|| {
         ApiError::bad("\"how\" is required: one of \"retry\", \"restore\", \"keep-current\" or \"gone\"")

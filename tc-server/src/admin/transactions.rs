@@ -7,7 +7,7 @@ use crate::clock::wall_ms;
 use crate::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::tls::Peer;
-use atone_protocol::{TxStatus, Xid};
+use atone_protocol::{TxStatus, Xid, XidPrefix};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
@@ -45,8 +45,18 @@ pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, Api
     serde_json::from_slice(bytes).map_err(|error| ApiError::bad(format!("invalid request body: {error}")))
 }
 
-pub(super) fn xid(text: &str) -> Result<Xid, ApiError> {
-    text.parse().map_err(ApiError::bad)
+/// Parses an xid, or finds the transaction that a prefix from an error message names.
+pub(super) fn xid(admin: &SharedAdmin, text: &str) -> Result<Xid, ApiError> {
+    if let Ok(xid) = text.parse() {
+        return Ok(xid);
+    }
+    let prefix: XidPrefix = text.parse().map_err(ApiError::bad)?;
+    let node = admin.cluster.node().ok_or_else(ApiError::starting)?;
+    match node.read(|state| state.starting_with(prefix).take(2).collect::<Vec<_>>())[..] {
+        [xid] => Ok(xid),
+        [] => Err(ApiError::unknown(prefix)),
+        _ => Err(ApiError::bad(format!("several xids start with {prefix}; atone tx list shows them"))),
+    }
 }
 
 pub(super) async fn begin(
@@ -121,7 +131,7 @@ fn newest(state: &State, wanted: Option<TxStatus>) -> Box<dyn Iterator<Item = (X
 
 pub(super) async fn show(Shared(admin): Shared<SharedAdmin>, Path(text): Path<String>) -> JsonResult {
     let leader = admin.leader()?;
-    let xid = xid(&text)?;
+    let xid = xid(&admin, &text)?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let page = leader.node().read(|state| {
         match state.transaction(xid) {
@@ -142,14 +152,15 @@ pub(super) async fn commit(
     bytes: Bytes,
 ) -> JsonResult {
     let leader = admin.leader()?;
-    let xid = xid(&text)?;
+    let xid = xid(&admin, &text)?;
     let DecideBody { reason, by } = body(&bytes)?;
     let event = event("commit", xid.to_string(), (&by, &reason), &principal)?;
     let log =
         if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
+    let by = event.who.clone();
     let act = async {
-        match leader.answer(Request::Commit { xid }).await {
-            Answer::Status(status, _) => Ok(json!({ "xid": text, "status": status })),
+        match leader.answer(Request::Commit { xid, by }).await {
+            Answer::Status(status, _) => Ok(json!({ "xid": xid.to_string(), "status": status })),
             answer => {
                 let now = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
                 Err(api_error(xid, answer, now))
@@ -168,15 +179,16 @@ pub(super) async fn rollback(
     bytes: Bytes,
 ) -> JsonResult {
     let leader = admin.leader()?;
-    let xid = xid(&text)?;
+    let xid = xid(&admin, &text)?;
     let DecideBody { reason, by } = body(&bytes)?;
     let event = event("rollback", xid.to_string(), (&by, &reason), &principal)?;
     let log =
         if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
     let reason = if event.why.is_empty() { "rolled back by an operator" } else { &event.why }.to_owned();
+    let by = event.who.clone();
     let act = async {
-        match leader.answer(Request::Rollback { xid, reason, wait: ROLLBACK_WAIT }).await {
-            Answer::Status(status, _) => Ok(json!({ "xid": text, "status": status })),
+        match leader.answer(Request::Rollback { xid, reason, by, wait: ROLLBACK_WAIT }).await {
+            Answer::Status(status, _) => Ok(json!({ "xid": xid.to_string(), "status": status })),
             answer => Err(api_error(xid, answer, None)),
         }
     };
@@ -189,7 +201,7 @@ pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): R
     let leader = admin.leader()?;
     let parameters = parameters(query, &["database", "table", "key", "xid", "limit"])?;
     let limit = limit(&parameters, 1_000)?;
-    let holder = parameters.get("xid").map(|text| xid(text)).transpose()?;
+    let holder = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
     let in_table = |table: &str| {
         let wanted = parameters.get("table");

@@ -56,10 +56,10 @@ enum Known {
 
 impl Leader {
     /// Commits, or returns the actual outcome.
-    pub async fn commit(self: &Arc<Self>, xid: Xid) -> Answer {
+    pub async fn commit(self: &Arc<Self>, xid: Xid, by: &str) -> Answer {
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
-        let answer = self.decide_commit(xid, &mut watch, deadline).await;
+        let answer = self.decide_commit(xid, by, &mut watch, deadline).await;
         // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
         // restored.
         match answer {
@@ -75,13 +75,23 @@ impl Leader {
         }
     }
 
-    async fn decide_commit(self: &Arc<Self>, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
+    async fn decide_commit(
+        self: &Arc<Self>,
+        xid: Xid,
+        by: &str,
+        watch: &mut Watch,
+        deadline: Instant,
+    ) -> Answer {
         let mut asking: Option<Committing> = None;
         loop {
             let unknown = match self.known(xid) {
                 Known::All(branches) => {
                     failpoint::reach("tc.before_decide").await;
-                    let reply = self.proposer.propose(Entry::Commit { xid, branches }).await;
+                    let entry = match self.decider(by) {
+                        Some(by) => Entry::CommitBy { xid, branches, by },
+                        None => Entry::Commit { xid, branches },
+                    };
+                    let reply = self.proposer.propose(entry).await;
                     failpoint::reach("tc.after_decide").await;
                     match reply {
                         Ok(Reply::BranchesChanged) if Instant::now() < deadline => continue,

@@ -42,7 +42,7 @@ impl Leader {
             });
             if can_assign {
                 failpoint::reach("tc.before_dispatch").await;
-                self.memory().assign_tasks(Instant::now());
+                self.with(|state, memory| memory.assign_tasks(state, Instant::now()));
             }
             let idle = Instant::now() + IDLE;
             let due = self.memory().jobs.next_due().unwrap_or(idle).min(idle);
@@ -89,7 +89,7 @@ impl Leader {
     /// Adds a proxy. Fails if it serves a different database under a name that is in use.
     pub fn connect(
         &self,
-        who: (String, Arc<str>),
+        who: (String, Arc<str>, u32),
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
     ) -> Result<SessionId, String> {

@@ -72,11 +72,18 @@ impl Leader {
         target: TaskTarget,
         (rows, all): (u32, bool),
     ) -> Result<Inspection, InspectError> {
-        let resource = &target.resource;
+        let (resource, undo_key) = (&target.resource, self.node.read(|state| state.undo_key((xid, branch))));
         let (reply, answer) = oneshot::channel();
         let id = TaskId(rand::random());
         self.assign_inspection(
-            Task { id, xid, branch, resource: resource.to_owned(), kind: TaskKind::Inspect { rows, all } },
+            Task {
+                id,
+                xid,
+                branch,
+                resource: resource.to_owned(),
+                kind: TaskKind::Inspect { rows, all },
+                undo_key,
+            },
             &target,
             reply,
         )?;

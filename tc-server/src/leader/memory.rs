@@ -9,7 +9,7 @@ use super::wait::{LockRequest, LockTable};
 use super::waiters::Waiters;
 use super::{Leader, jobs};
 use crate::state::{Entry, Lock, State};
-use atone_protocol::{BranchId, LockKey, Task, TaskId, TaskKind, TxStatus, Xid};
+use atone_protocol::{BranchId, LockKey, Task, TaskId, TaskKind, TxStatus, UndoKey, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -100,20 +100,35 @@ impl Memory {
     }
 
     /// Assigns queued tasks to proxies, as far as they have capacity.
-    pub fn assign_tasks(&mut self, now: Instant) {
+    pub fn assign_tasks(&mut self, state: &State, now: Instant) {
         for target in self.jobs.ready_targets() {
             while let Some(key) = self.jobs.first_ready(&target)
-                && self.assign(&target, key, now)
+                && self.assign(&target, key, state.undo_key(key), now)
             {}
         }
     }
 
-    fn assign(&mut self, target: &TaskTarget, key: jobs::Key, now: Instant) -> bool {
-        let Some(job) = self.jobs.table.get(&key) else { return false };
+    fn assign(
+        &mut self,
+        target: &TaskTarget,
+        key: jobs::Key,
+        undo_key: Option<UndoKey>,
+        now: Instant,
+    ) -> bool {
+        // A signed branch without its key has just finished, and its job is about to be removed.
+        let Some(job) = self.jobs.table.get(&key).filter(|_| target.signed == undo_key.is_some()) else {
+            return false;
+        };
         let Some(chosen) = self.proxies.choose(target, job.last) else { return false };
         let Some(session) = self.proxies.sessions.get_mut(&chosen) else { return false };
-        let task =
-            Task { id: job.id, xid: key.0, branch: key.1, resource: target.resource.clone(), kind: job.kind };
+        let task = Task {
+            id: job.id,
+            xid: key.0,
+            branch: key.1,
+            resource: target.resource.clone(),
+            kind: job.kind,
+            undo_key,
+        };
         if session.outbox.try_send(task.into()).is_err() {
             return false;
         }

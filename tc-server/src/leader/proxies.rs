@@ -2,7 +2,7 @@
 
 use crate::state::{Branch, Transaction};
 use atone_protocol::messages::ToProxy;
-use atone_protocol::{BranchId, Lineage, Resource, TaskId, Xid};
+use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,8 @@ pub(super) struct Session {
     pub name: String,
     /// The tenant of this stream.
     tenant: Arc<str>,
+    /// Its protocol version.
+    version: u32,
     /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
     pub outbox: mpsc::Sender<ToProxy>,
@@ -48,13 +50,15 @@ pub struct TaskTarget {
     pub lineage: Option<Lineage>,
     /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
+    /// The undo record is signed, so an older proxy cannot read it.
+    pub signed: bool,
 }
 
 impl TaskTarget {
     /// The target for a branch of this transaction.
     pub fn of(tx: &Transaction, branch: &Branch) -> Self {
         let (resource, tenant) = (branch.resource.clone(), tx.tenant.clone());
-        Self { resource, lineage: branch.lineage, tenant }
+        Self { resource, lineage: branch.lineage, tenant, signed: branch.undo_key.is_some() }
     }
 }
 
@@ -65,6 +69,7 @@ impl Session {
         let served = self.resources.get(&target.resource);
         served.is_some_and(|served| target.lineage.is_none() || served.lineage == target.lineage)
             && (target.tenant.is_empty() || *self.tenant == *target.tenant)
+            && (!target.signed || self.version >= SIGNED_UNDO)
     }
 }
 
@@ -84,7 +89,7 @@ impl Proxies {
     /// under the same name.
     pub fn connect(
         &mut self,
-        (name, tenant): (String, Arc<str>),
+        (name, tenant, version): (String, Arc<str>, u32),
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
     ) -> Result<SessionId, String> {
@@ -100,7 +105,7 @@ impl Proxies {
             served.insert(name, Served { lineage, address, primary_seen: primary });
         }
         let outstanding = BTreeSet::new();
-        self.sessions.insert(id, Session { name, tenant, resources: served, outbox, outstanding });
+        self.sessions.insert(id, Session { name, tenant, version, resources: served, outbox, outstanding });
         Ok(id)
     }
 
@@ -213,7 +218,12 @@ impl Proxies {
         if self.reach(target) {
             return None;
         }
-        let TaskTarget { resource, lineage, tenant } = target;
+        let TaskTarget { resource, lineage, tenant, signed } = target;
+        if *signed && self.reach(&TaskTarget { signed: false, ..target.clone() }) {
+            return Some(format!(
+                "its undo record is signed, and only older proxies serve '{resource}': upgrade one"
+            ));
+        }
         let of_tenant =
             |session: &Session| session.resources.contains_key(resource) && *session.tenant == **tenant;
         if !tenant.is_empty() && !self.sessions.values().any(of_tenant) {
@@ -248,7 +258,9 @@ mod tests {
         let mut connect = |name: &str| {
             let (primary, lineage, address) = ("first".to_owned(), None, String::new());
             let resource = Resource { name: "db".to_owned(), primary, lineage, address };
-            proxies.connect((name.to_owned(), "".into()), vec![resource], outbox.clone()).unwrap()
+            proxies
+                .connect((name.to_owned(), "".into(), SIGNED_UNDO), vec![resource], outbox.clone())
+                .unwrap()
         };
         let (hangs, other) = (connect("hangs"), connect("other"));
         let (xid, branch) = (Xid::from_u128(1), BranchId::new(1));

@@ -16,8 +16,6 @@ use tokio::time::Instant;
 
 /// The maximum lock wait.
 pub(super) const MAX_LOCK_WAIT: Duration = Duration::from_secs(3);
-/// The maximum wait for a rollback to finish.
-const MAX_ROLLBACK_WAIT: Duration = Duration::from_secs(60);
 /// Maximum keys in one branch.
 const MAX_KEYS: usize = 100_000;
 
@@ -140,13 +138,13 @@ impl Leader {
                 });
                 answer
             }
-            Request::Commit { xid } => self.commit(xid).await,
-            Request::Rollback { xid, reason, wait } => self.rollback(xid, reason, wait).await,
+            Request::Commit { xid, by } => self.commit(xid, &by).await,
+            Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
             Request::StatusOf { xid } => self.status_of(xid).await,
         }
     }
 
-    async fn propose(&self, entry: Entry) -> Answer {
+    pub(super) async fn propose(&self, entry: Entry) -> Answer {
         self.proposer.propose(entry).await.map_or_else(unavailable, plain)
     }
 
@@ -183,7 +181,12 @@ impl Leader {
     }
 
     async fn register(self: &Arc<Self>, register: Register) -> Answer {
-        let Register { xid, branch, resource, lineage, keys, shared, wait, session } = register;
+        let Register { xid, branch, resource, lineage, undo_key, keys, shared, wait, session } = register;
+        if undo_key.is_some()
+            && let Err(why) = self.upgrade().await
+        {
+            return Answer::Unavailable(why);
+        }
         let count = keys.len() + shared.len();
         if count > MAX_KEYS {
             let why = format!("{count} locks in one branch exceed the limit of {MAX_KEYS}");
@@ -193,11 +196,16 @@ impl Leader {
         let connection = Connection::new(&resource, session);
         let wants = || wants(&resource, &keys, &shared).collect();
         let at = (resource.clone(), keys.clone(), shared.clone());
-        let entry = match (lineage, at) {
-            (Some(lineage), (resource, keys, shared)) => {
+        let entry = match (undo_key, lineage, at) {
+            (Some(undo_key), _, (resource, keys, shared)) => {
+                Entry::RegisterSigned { xid, branch, resource, lineage, undo_key, keys, shared }
+            }
+            (None, Some(lineage), (resource, keys, shared)) => {
                 Entry::RegisterOn { xid, branch, resource, lineage, keys, shared }
             }
-            (None, (resource, keys, shared)) => Entry::RegisterShared { xid, branch, resource, keys, shared },
+            (None, None, (resource, keys, shared)) => {
+                Entry::RegisterShared { xid, branch, resource, keys, shared }
+            }
         };
         let queued = self.memory().waiters.len() > 0;
         // The renewal of a fence must not queue behind the requests that the fence blocks.
@@ -352,39 +360,6 @@ impl Leader {
             }
         }
     }
-
-    /// Decides to roll back, retries any blocked branches, and waits for the undo.
-    pub async fn rollback(self: &Arc<Self>, xid: Xid, reason: String, wait: Duration) -> Answer {
-        let mut watch = Watch::new(self, xid);
-        let reason = if reason.is_empty() { "rolled back by the application".to_owned() } else { reason };
-        failpoint::reach("tc.before_decide").await;
-        let mut answer = self.propose(Entry::Rollback { xid, reason: truncate_reason(reason) }).await;
-        failpoint::reach("tc.after_decide").await;
-        if let Answer::Status(TxStatus::Blocked, _) = answer {
-            answer = self.propose(Entry::Retry { xid }).await;
-        }
-        match answer {
-            Answer::Status(TxStatus::RollingBack, _) => {
-                self.undone(xid, &mut watch, Instant::now() + wait.min(MAX_ROLLBACK_WAIT)).await
-            }
-            answer => answer,
-        }
-    }
-
-    /// Waits until a rollback is finished or blocked, or the time is up.
-    pub(super) async fn undone(&self, xid: Xid, watch: &mut Watch, deadline: Instant) -> Answer {
-        loop {
-            match self.node.read(|state| state.status(xid)) {
-                Some((TxStatus::RollingBack, reason)) => {
-                    if tokio::time::timeout_at(deadline, watch.changed()).await.is_err() {
-                        return Answer::Status(TxStatus::RollingBack, reason);
-                    }
-                }
-                Some((status, reason)) => return Answer::Status(status, reason),
-                None => return Answer::Refused(Refusal::Unknown),
-            }
-        }
-    }
 }
 
 /// The fence that refused a request, unless the request already waits for it.
@@ -459,13 +434,4 @@ fn first_obstacle(state: &State, check: &Check) -> Option<(LockRequest, Xid)> {
         let held = held.map(|held| (held, false)).or_else(|| Some((referred()?, true)));
         held.map(|((key, who), shared)| (want(key.to_lock_key(), shared), who))
     })
-}
-
-/// Truncates a reason, which comes from a client and is retained for an hour.
-pub(super) fn truncate_reason(mut reason: String) -> String {
-    if reason.len() > 1024 {
-        let end = (0..=1024).rev().find(|end| reason.is_char_boundary(*end)).unwrap_or_default();
-        reason.truncate(end);
-    }
-    reason
 }

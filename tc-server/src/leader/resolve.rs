@@ -2,7 +2,8 @@
 
 use super::Leader;
 use super::proxies::TaskTarget;
-use super::requests::{Watch, plain, truncate_reason, unavailable};
+use super::requests::{Watch, plain, unavailable};
+use super::rollback::truncate_reason;
 use crate::state::{Branch, BranchStatus, Entry, Resolution};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};

@@ -40,7 +40,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::CheckRead(check) => check.xid,
         Request::Begin { xid, .. }
         | Request::Failed { xid, .. }
-        | Request::Commit { xid }
+        | Request::Commit { xid, .. }
         | Request::Rollback { xid, .. }
         | Request::StatusOf { xid } => Some(*xid),
     }

@@ -51,7 +51,7 @@ pub(super) enum Party {
 impl fmt::Display for Party {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Global(xid) => write!(f, "{xid}"),
+            Self::Global(xid) => write!(f, "{}", xid.prefix()),
             Self::Local(Connection { resource, number }) => write!(f, "connection {number} of {resource}"),
         }
     }

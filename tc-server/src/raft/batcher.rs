@@ -138,9 +138,9 @@ impl Batcher {
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
                 Entry::Register { keys, .. } => keys.len(),
-                Entry::RegisterShared { keys, shared, .. } | Entry::RegisterOn { keys, shared, .. } => {
-                    keys.len() + shared.len()
-                }
+                Entry::RegisterShared { keys, shared, .. }
+                | Entry::RegisterOn { keys, shared, .. }
+                | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
                 _ => 0,
             };
             (proposal.entries.len(), proposal.entries.iter().map(keys).sum())

@@ -9,9 +9,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// The log format. Version 2 added resolutions, version 3 the lineage of branches, and version 4 tenants and
-/// `Entry::Led`.
-const VERSION: u8 = 4;
+/// The log format. Version 2 added resolutions, version 3 the lineage of branches, version 4 tenants and
+/// `Entry::Led`, and version 5 the entries from `Entry::Upgrade` on.
+const VERSION: u8 = crate::state::FORMAT;
 const MAGIC: &[u8; 7] = b"ATONELG";
 const HEAD: usize = 20;
 

@@ -2,7 +2,7 @@
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
 use crate::raft::recover::REPLACE_NODE;
-use crate::state::{State, StateV1, StateV2, StateV3};
+use crate::state::{FORMAT, State, StateV1, StateV2, StateV3};
 use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
@@ -11,8 +11,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
-/// Version 3 added the lineage of branches, and version 4 tenants.
-const VERSION: u8 = 4;
+/// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records.
+const VERSION: u8 = FORMAT;
+/// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
+const PREVIOUS: u8 = 4;
 const MAGIC: &[u8; 7] = b"ATONESN";
 const HEAD: usize = 20;
 
@@ -58,17 +60,21 @@ pub enum SnapshotError {
 }
 
 impl Image {
-    /// Encodes in the current format.
+    /// Encodes in the newest format that all nodes can read.
     pub fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
+        let additions =
+            self.state.additions().map(|additions| postcard::to_stdvec(&additions)).transpose()?;
+        let (version, additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
         // Compute the size first: a growing buffer would need twice the memory.
         let size = postcard::serialize_with_flavor::<Self, Size, usize>(self, Size::default())?;
-        let mut bytes = Vec::with_capacity(HEAD + size);
+        let mut bytes = Vec::with_capacity(HEAD + size + additions.len());
         bytes.resize(HEAD, 0);
-        bytes[0] = VERSION;
+        bytes[0] = version;
         bytes[1..8].copy_from_slice(MAGIC);
         let mut bytes = postcard::to_extend(self, bytes)?;
+        bytes.extend(additions);
         let length = ((bytes.len() - HEAD) as u64).to_le_bytes();
-        let crc = checksum(VERSION, &bytes[HEAD..]).to_le_bytes();
+        let crc = checksum(version, &bytes[HEAD..]).to_le_bytes();
         bytes[8..12].copy_from_slice(&crc);
         bytes[12..HEAD].copy_from_slice(&length);
         Ok(bytes)
@@ -81,7 +87,11 @@ impl Image {
             1 => postcard::from_bytes(body).map(|old: Old<StateV1>| old.into()),
             2 => postcard::from_bytes(body).map(|old: Old<StateV2>| old.into()),
             3 => postcard::from_bytes(body).map(|old: Old<StateV3>| old.into()),
-            _ => postcard::from_bytes(body),
+            4 => postcard::from_bytes(body),
+            _ => postcard::from_bytes(body).map(|(mut image, additions): (Self, _)| {
+                image.state.add(additions);
+                image
+            }),
         };
         image.map_err(|_| SnapshotError::Damaged("it cannot be decoded"))
     }

@@ -29,21 +29,29 @@ impl State {
             Entry::Begin { xid, name, timeout_ms } => self.begin(xid, name, timeout_ms, String::new()),
             Entry::BeginFor { xid, name, timeout_ms, tenant } => self.begin(xid, name, timeout_ms, tenant),
             Entry::Led { .. } => Reply::Done,
+            Entry::Upgrade { format } => {
+                self.format = self.format.max(format);
+                Reply::Done
+            }
             Entry::Number { above } => {
                 self.nodes = self.nodes.max(above) + 1;
                 Reply::Registered(self.nodes)
             }
             Entry::Register { xid, branch, resource, keys } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, None), keys, Vec::new())
+                self.register(xid, branch, (resource, None, None), keys, Vec::new())
             }
             Entry::RegisterShared { xid, branch, resource, keys, shared } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, None), keys, shared)
+                self.register(xid, branch, (resource, None, None), keys, shared)
             }
             Entry::RegisterOn { xid, branch, resource, lineage, keys, shared } => {
                 self.expire(xid, &mut effects);
-                self.register(xid, branch, (resource, Some(lineage)), keys, shared)
+                self.register(xid, branch, (resource, Some(lineage), None), keys, shared)
+            }
+            Entry::RegisterSigned { xid, branch, resource, lineage, undo_key, keys, shared } => {
+                self.expire(xid, &mut effects);
+                self.register(xid, branch, (resource, lineage, Some(undo_key)), keys, shared)
             }
             Entry::Failed { xid, branch } => {
                 self.expire(xid, &mut effects);
@@ -51,11 +59,19 @@ impl State {
             }
             Entry::Commit { xid, branches } => {
                 self.expire(xid, &mut effects);
-                self.commit(xid, &branches, &mut effects)
+                self.commit(xid, &branches, "", &mut effects)
+            }
+            Entry::CommitBy { xid, branches, by } => {
+                self.expire(xid, &mut effects);
+                self.commit(xid, &branches, &by, &mut effects)
             }
             Entry::Rollback { xid, reason } => {
                 self.expire(xid, &mut effects);
-                self.rollback(xid, reason, &mut effects)
+                self.rollback(xid, reason, "", &mut effects)
+            }
+            Entry::RollbackBy { xid, reason, by } => {
+                self.expire(xid, &mut effects);
+                self.rollback(xid, reason, &by, &mut effects)
             }
             Entry::Done { xid, branches } => self.done(xid, &branches, &mut effects),
             Entry::Blocked { xid, branch, reason } => self.blocked(xid, branch, reason, &mut effects),
@@ -139,7 +155,7 @@ impl State {
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
             let seconds = (tx.deadline_at - tx.begun_at) as f64 / 1000.0;
             self.totals.timed_out += 1;
-            self.decide_rollback(xid, format!("timed out after {seconds} s"), effects);
+            self.decide_rollback(xid, format!("timed out after {seconds} s"), "", effects);
         }
     }
 

@@ -3,7 +3,7 @@
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
 use super::{Key, Keys, Millis};
-use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
 
 /// The payload of one Raft log entry: one batch of changes.
@@ -145,6 +145,47 @@ pub enum Entry {
     Number {
         /// The highest id in use.
         above: u64,
+    },
+    /// Raises the format of log and snapshot. Proposed once every node can read the new one, and before any of the
+    /// entries below.
+    Upgrade {
+        /// The new format version.
+        format: u8,
+    },
+    /// `RegisterOn` with the key of the branch's undo record.
+    RegisterSigned {
+        /// The transaction.
+        xid: Xid,
+        /// The branch.
+        branch: BranchId,
+        /// The resource name.
+        resource: String,
+        /// The identity of the database.
+        lineage: Option<Lineage>,
+        /// The key of the undo record.
+        undo_key: UndoKey,
+        /// Keys to lock exclusively.
+        keys: Vec<LockKey>,
+        /// Keys to lock in shared mode.
+        shared: Vec<LockKey>,
+    },
+    /// `Commit` with the name of who decides.
+    CommitBy {
+        /// The transaction.
+        xid: Xid,
+        /// Every registered branch, in order of id.
+        branches: Vec<BranchId>,
+        /// The account or operator.
+        by: String,
+    },
+    /// `Rollback` with the name of who decides.
+    RollbackBy {
+        /// The transaction.
+        xid: Xid,
+        /// The reason, for display.
+        reason: String,
+        /// The account or operator.
+        by: String,
     },
 }
 

@@ -4,7 +4,7 @@ use super::apply::{finished, invalid};
 use super::{
     Branch, BranchStatus, Decision, Effects, EventKind, Key, Keys, MAX_BRANCHES, Reply, State, Transaction,
 };
-use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::sync::Arc;
 
 impl State {
@@ -12,7 +12,7 @@ impl State {
         &mut self,
         xid: Xid,
         branch: BranchId,
-        (resource, lineage): (String, Option<Lineage>),
+        (resource, lineage, undo_key): (String, Option<Lineage>, Option<UndoKey>),
         keys: Vec<LockKey>,
         shared: Vec<LockKey>,
     ) -> Reply {
@@ -64,6 +64,7 @@ impl State {
         let new = Branch {
             resource,
             lineage,
+            undo_key,
             sequence,
             status,
             reason,
@@ -94,6 +95,7 @@ impl State {
         let failed = tx.branches.entry(branch).or_insert_with(|| Branch {
             resource: String::new(),
             lineage: None,
+            undo_key: None,
             sequence: 0,
             status: BranchStatus::Registered,
             reason: String::new(),
@@ -117,7 +119,7 @@ impl State {
     }
 }
 
-/// Releases the keys of `branch` that no other open branch of its transaction needs.
+/// Releases the keys of `branch` that no other open branch of its transaction needs, and forgets its undo key.
 pub(super) fn release(
     locks: &mut super::Locks,
     xid: Xid,
@@ -126,6 +128,7 @@ pub(super) fn release(
     effects: &mut Effects,
 ) {
     let Some(gone) = tx.branches.get_mut(&branch) else { return };
+    gone.undo_key = None;
     let resource = gone.resource.clone();
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<&Branch> = tx.branches.values().filter(|other| other.resource == resource).collect();

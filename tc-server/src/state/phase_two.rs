@@ -8,7 +8,13 @@ use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use std::sync::Arc;
 
 impl State {
-    pub(super) fn commit(&mut self, xid: Xid, branches: &[BranchId], effects: &mut Effects) -> Reply {
+    pub(super) fn commit(
+        &mut self,
+        xid: Xid,
+        branches: &[BranchId],
+        by: &str,
+        effects: &mut Effects,
+    ) -> Reply {
         if self.outcomes.get(&xid) == Some(&true) {
             return self.status_reply(xid);
         }
@@ -19,7 +25,7 @@ impl State {
             Some(Decision::Rollback(_)) => return finished(tx),
         }
         if let Some(reason) = tx.rollback_only.clone() {
-            self.decide_rollback(xid, reason.clone(), effects);
+            self.decide_rollback(xid, reason.clone(), "", effects);
             return Reply::Refused(Refusal::RollbackOnly { reason });
         }
         if !tx.registered().map(|(id, _)| id).eq(branches.iter().copied()) {
@@ -27,7 +33,7 @@ impl State {
         }
         let tx = Arc::make_mut(tx);
         tx.decision = Some(Decision::Commit);
-        tx.record_event(self.clock, EventKind::Commit, None, "");
+        tx.record_event(self.clock, EventKind::Commit, None, &decided_by("", by));
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
         // With several branches in one database, a reader may have seen some and not others. Count that like
@@ -50,13 +56,13 @@ impl State {
         Reply::Status(TxStatus::Committed, String::new())
     }
 
-    pub(super) fn rollback(&mut self, xid: Xid, reason: String, effects: &mut Effects) -> Reply {
+    pub(super) fn rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) -> Reply {
         if self.outcomes.get(&xid) == Some(&false) {
             return self.status_reply(xid);
         }
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
         match tx.decision {
-            None => self.decide_rollback(xid, reason, effects),
+            None => self.decide_rollback(xid, reason, by, effects),
             Some(Decision::Commit) => return finished(tx),
             Some(Decision::Rollback(_)) => {}
         }
@@ -121,10 +127,10 @@ impl State {
         self.status_reply(xid)
     }
 
-    pub(super) fn decide_rollback(&mut self, xid: Xid, reason: String, effects: &mut Effects) {
+    pub(super) fn decide_rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) {
         let Some(tx) = self.transactions.get_mut(&xid) else { return };
         let tx = Arc::make_mut(tx);
-        tx.record_event(self.clock, EventKind::Rollback, None, &reason);
+        tx.record_event(self.clock, EventKind::Rollback, None, &decided_by(&reason, by));
         tx.decision = Some(Decision::Rollback(reason));
         if planted(Bug::ReleaseAtRollbackDecision) {
             let branches: Vec<BranchId> = tx.branches.keys().copied().collect();
@@ -149,5 +155,14 @@ impl State {
             Some((status, reason)) => Reply::Refused(Refusal::Finished { status, reason }),
             None => Reply::Refused(Refusal::Unknown),
         }
+    }
+}
+
+/// The timeline text of a decision.
+fn decided_by(reason: &str, by: &str) -> String {
+    match (reason, by) {
+        (_, "") => reason.to_owned(),
+        ("", _) => format!("by {by}"),
+        _ => format!("by {by}: {reason}"),
     }
 }

@@ -1,10 +1,38 @@
 //! The snapshot formats of the state, current and old. The lock table is rebuilt from the branches.
 
 use super::{Branch, BranchStatus, Decision, Event, Key, Keys, Locks, Millis, State, Totals, Transaction};
-use atone_protocol::{BranchId, LockKey, Xid};
-use serde::Deserialize;
+use atone_protocol::{BranchId, LockKey, UndoKey, Xid};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// What version 5 stores after the fields of version 4.
+#[derive(Serialize, Deserialize)]
+pub struct Additions {
+    format: u8,
+    undo_keys: Vec<(Xid, BranchId, UndoKey)>,
+}
+
+impl State {
+    /// The additions of version 5. None until the cluster has been upgraded to it.
+    pub fn additions(&self) -> Option<Additions> {
+        let keys = self.transactions.iter().flat_map(|(xid, tx)| {
+            tx.branches.iter().filter_map(|(id, branch)| Some((*xid, *id, branch.undo_key?)))
+        });
+        self.is_upgraded().then(|| Additions { format: self.format, undo_keys: keys.collect() })
+    }
+
+    /// Completes a state that was read from the fields of version 4.
+    pub fn add(&mut self, additions: Additions) {
+        self.format = additions.format;
+        for (xid, id, key) in additions.undo_keys {
+            let tx = self.transactions.get_mut(&xid).map(Arc::make_mut);
+            if let Some(branch) = tx.and_then(|tx| tx.branches.get_mut(&id)) {
+                branch.undo_key = Some(key);
+            }
+        }
+    }
+}
 
 /// Version 4: the serialized fields of [`State`].
 #[derive(Deserialize)]
@@ -44,6 +72,7 @@ impl From<StateV4> for State {
             }
         }
         Self {
+            format: 0,
             clock,
             transactions,
             locks,
@@ -148,6 +177,7 @@ impl From<BranchV2> for Branch {
         Self {
             resource: old.resource,
             lineage: None,
+            undo_key: None,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,
@@ -217,6 +247,7 @@ impl From<StateV1> for State {
         let branch = |xid: Xid, id: BranchId, begun_at: Millis, old: BranchV1| Branch {
             resource: old.resource,
             lineage: None,
+            undo_key: None,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,

@@ -1,7 +1,7 @@
 //! A global transaction and its branches. Only `State::apply` changes them.
 
 use super::{Key, Keys, MAX_EVENTS, Millis};
-use atone_protocol::{BranchId, Lineage, TxStatus};
+use atone_protocol::{BranchId, Lineage, TxStatus, UndoKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -46,6 +46,9 @@ pub struct Branch {
     pub resource: String,
     /// The identity of the database; `None` for a branch from an older log version.
     pub lineage: Option<Lineage>,
+    /// The key of its undo record, until it is finished. Snapshots store it in [`super::Additions`].
+    #[serde(skip)]
+    pub undo_key: Option<UndoKey>,
     /// Its order in the transaction. Branches are undone newest first.
     pub sequence: u64,
     /// Its status.

@@ -118,7 +118,7 @@ async fn the_youngest_in_a_cycle_is_the_victim() {
     let refused = yields.await.unwrap();
     assert!(
         matches!(&refused, Err(CallError::Refused(Refusal::Conflict { deadlock, .. }))
-            if *deadlock == [young.to_string(), old.to_string()]),
+            if *deadlock == [young.prefix().to_string(), old.prefix().to_string()]),
         "{refused:?}"
     );
     assert_eq!(client.rollback(young, "deadlock", WAIT).await, Ok(TxStatus::RolledBack));
@@ -298,7 +298,7 @@ async fn a_queued_request_is_the_victim_of_a_cycle_through_a_database() {
     client.report_row_wait(stuck);
     let refused = local.await.unwrap();
     let Err(CallError::Refused(Refusal::Conflict { deadlock, .. })) = &refused else { panic!("{refused:?}") };
-    assert_eq!(*deadlock, ["connection 17 of orders".to_owned(), holder.to_string()]);
+    assert_eq!(*deadlock, ["connection 17 of orders".to_owned(), holder.prefix().to_string()]);
     running.stop().await;
 }
 
@@ -339,7 +339,7 @@ async fn a_cycle_in_two_databases_interrupts_the_youngest() {
         resource: "accounts".to_owned(),
         xid: younger,
         chain: vec![21, 11],
-        cycle: vec![younger.to_string(), elder.to_string()],
+        cycle: vec![younger.prefix().to_string(), elder.prefix().to_string()],
     };
     assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(told.clone())));
     // The statement was not interrupted and is reported again, so the request is repeated.

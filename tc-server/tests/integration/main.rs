@@ -16,3 +16,4 @@ mod security;
 mod state;
 mod stored_forms;
 mod tenants;
+mod undo_keys;

@@ -3,7 +3,7 @@
 //! A sample is never edited. A new format gets a new version number and a new sample, and the old one must
 //! still be read.
 
-use atone_protocol::{BranchId, Lineage, LockKey, Xid};
+use atone_protocol::{BranchId, Lineage, LockKey, UndoKey, Xid};
 use atone_tc_server::raft::{Image, LogError, Record, Recovered, Segments};
 use atone_tc_server::state::{Command, Entry, Resolution, State};
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Vote};
@@ -117,6 +117,31 @@ fn of_a_tenant() -> Command {
     Command { at: T0, entries: vec![Entry::Led { term: 1 }, begin, Entry::Number { above: 2 }] }
 }
 
+/// The entries that version 5 adds.
+fn signed() -> Command {
+    let [active, committed, rolled_back] = [12, 13, 14].map(|number| Xid::new(T0, number));
+    let mut entries = vec![Entry::Upgrade { format: 5 }];
+    entries.extend([active, committed, rolled_back].map(|xid| Entry::Begin {
+        xid,
+        name: "order".into(),
+        timeout_ms: 60_000,
+    }));
+    entries.extend([
+        Entry::RegisterSigned {
+            xid: active,
+            branch: BranchId::new(41),
+            resource: "orders".into(),
+            lineage: Lineage::new(0xabc),
+            undo_key: UndoKey([7; 16]),
+            keys: vec![key(5)],
+            shared: vec![key(6)],
+        },
+        Entry::CommitBy { xid: committed, branches: vec![], by: "app on orders".into() },
+        Entry::RollbackBy { xid: rolled_back, reason: "asked".into(), by: "app on orders".into() },
+    ]);
+    Command { at: T0, entries }
+}
+
 fn id(index: u64) -> LogId<u64> {
     LogId::new(CommittedLeaderId::new(1, 1), index)
 }
@@ -225,6 +250,20 @@ fn log_version_3_is_read_for_ever() {
 
 #[test]
 fn log_version_4_is_read_for_ever() {
+    let (directory, recovered) = read_log(&golden("log-v4.hex", &[]));
+    assert_eq!((recovered.vote, recovered.purged), (Some(Vote::new_committed(1, 1)), Some(id(1))));
+    assert!(recovered.entries.len() == 4);
+    assert!(says(&recovered, 2, &command()) && says(&recovered, 3, &resolving()));
+    assert!(says(&recovered, 4, &on_a_database()) && says(&recovered, 5, &of_a_tenant()));
+    let (mut log, _) = Segments::open(directory.path()).unwrap();
+    append(&mut log, &record_of(6, signed()));
+    drop(log);
+    let (_, recovered) = Segments::open(directory.path()).unwrap();
+    assert!(says(&recovered, 5, &of_a_tenant()) && says(&recovered, 6, &signed()));
+}
+
+#[test]
+fn log_version_5_is_read_for_ever() {
     let directory = tempfile::tempdir().unwrap();
     let (mut log, _) = Segments::open(directory.path()).unwrap();
     append(&mut log, &Record::Vote(Vote::new_committed(1, 1)));
@@ -236,15 +275,16 @@ fn log_version_4_is_read_for_ever() {
     append(&mut log, &record_of(3, resolving()));
     append(&mut log, &record_of(4, on_a_database()));
     append(&mut log, &record_of(5, of_a_tenant()));
+    append(&mut log, &record_of(6, signed()));
     drop(log);
     // Reopening cuts off the zero fill.
     Segments::open(directory.path()).unwrap();
     let file = only_file(directory.path());
-    let sample = golden("log-v4.hex", &fs::read(&file).unwrap());
+    let sample = golden("log-v5.hex", &fs::read(&file).unwrap());
     assert_eq!(hex(&fs::read(&file).unwrap()), hex(&sample), "the format has changed without a new version");
     let (_directory, recovered) = read_log(&sample);
     assert_eq!((recovered.vote, recovered.purged), (Some(Vote::new_committed(1, 1)), Some(id(1))));
-    assert!(recovered.entries.len() == 4);
+    assert!(recovered.entries.len() == 5 && says(&recovered, 6, &signed()));
     assert!(says(&recovered, 2, &command()) && says(&recovered, 3, &resolving()));
     assert!(says(&recovered, 4, &on_a_database()) && says(&recovered, 5, &of_a_tenant()));
 }
@@ -308,6 +348,19 @@ fn snapshot_version_4_is_read_for_ever() {
     let read = Image::decode(&sample).unwrap().state;
     assert_eq!(read.transaction(Xid::new(T0, 11)).unwrap().tenant, "acme");
     assert_eq!(read.transaction(Xid::new(T0, 10)).unwrap().tenant, "");
+}
+
+#[test]
+fn snapshot_version_5_is_read_for_ever() {
+    let image = image(&[command(), resolving(), on_a_database(), of_a_tenant(), signed()]);
+    let bytes = image.encode().unwrap();
+    let sample = golden("snapshot-v5.hex", &bytes);
+    assert_eq!(hex(&bytes), hex(&sample), "the format has changed without a new version");
+    is_read(&sample, &image);
+    let read = Image::decode(&sample).unwrap().state;
+    assert!(read.is_upgraded());
+    assert_eq!(read.undo_key((Xid::new(T0, 12), BranchId::new(41))), Some(UndoKey([7; 16])));
+    assert_eq!(read.undo_key((holder(), BranchId::new(21))), None);
 }
 
 #[test]

@@ -75,7 +75,7 @@ impl CoordinatorClient {
         tasks: &mpsc::Sender<Task>,
     ) {
         let (outbox, mut pushed) = mpsc::channel(512);
-        let who = (format!("proxy-{}", self.proxy), "".into());
+        let who = (format!("proxy-{}", self.proxy), "".into(), atone_protocol::VERSION);
         let id = match leader.connect(who, resources, outbox) {
             Ok(id) => id,
             Err(why) => return self.env.violate(|| format!("proxy {} is refused: {why}", self.proxy)),

@@ -240,6 +240,7 @@ impl Proxy {
 
     fn register(&self, (xid, branch): Branch, database: usize, rows: &[usize]) -> Request {
         Request::Register(Register {
+            undo_key: Some(atone_protocol::UndoKey([7; 16])),
             xid,
             branch,
             resource: self.databases[database].name(),

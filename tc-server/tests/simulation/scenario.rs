@@ -210,7 +210,7 @@ impl Scenario {
             0..75 => self.commit(xid).await,
             75..90 => {
                 let wait = self.env.ms(1..5_000);
-                let request = Request::Rollback { xid, reason: String::new(), wait };
+                let request = Request::Rollback { xid, reason: String::new(), by: "app".into(), wait };
                 self.check_reply(xid, self.request(request, DECISION).await);
             }
             // The client dies, and the transaction times out.
@@ -227,7 +227,7 @@ impl Scenario {
     async fn commit(&self, xid: Xid) {
         self.checker.requests_commit(xid);
         for _ in 0..4 {
-            let answer = self.request(Request::Commit { xid }, DECISION).await;
+            let answer = self.request(Request::Commit { xid, by: "app".into() }, DECISION).await;
             if self.check_reply(xid, answer) {
                 return;
             }

@@ -325,6 +325,19 @@ impl Proxy {
         self.1.databases[name]
     }
 
+    /// The most memory that it has used since [`Self::reset_peak_memory`], in bytes.
+    pub fn peak_memory(&mut self) -> Result<usize> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()?)).or_fail("status")?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+        Ok(line.unwrap_or_default().trim().parse::<usize>().or_fail("VmHWM")? << 10)
+    }
+
+    /// Sets its peak memory to its current memory, and returns that.
+    pub fn reset_peak_memory(&mut self) -> Result<usize> {
+        std::fs::write(format!("/proc/{}/clear_refs", self.pid()?), "5").or_fail("clear_refs")?;
+        self.peak_memory()
+    }
+
     /// Its configuration file.
     pub fn config(&self) -> PathBuf {
         self.0.dir.join("config.toml")

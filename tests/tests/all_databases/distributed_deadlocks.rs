@@ -246,7 +246,7 @@ async fn resolved(fixture: &Fixture, kinds: [Kind; 2], proxies: [usize; 4], alon
     println!("{place}: {took:?}");
     let (code, message) = answer.expect_err(&place);
     assert!(is_deadlock(first, &code), "{place}: {code} {message}");
-    let cycle = format!("deadlock: {0} waits for {1} waits for {0};", xids[1], xids[0]);
+    let cycle = format!("deadlock: {0:.14} waits for {1:.14} waits for {0:.14};", xids[1], xids[0]);
     assert!(message.contains(&cycle), "{place}: {message}");
     if !alone {
         // The transaction stays aborted until the client ends it.
@@ -314,8 +314,10 @@ async fn a_cycle_through_a_local_transaction_is_detected() {
         let (code, message) = other.run("UPDATE t SET v = 91 WHERE id = 9").await.unwrap_err();
         println!("{kinds:?}: {:?}", begun.elapsed());
         assert!(is_deadlock(kinds[0], &code), "{kinds:?}: {code} {message}");
-        let [by, from] =
-            [format!("deadlock: {} waits for connection ", xids[1]), format!(" waits for {}", xids[0])];
+        let [by, from] = [
+            format!("deadlock: {:.14} waits for connection ", xids[1]),
+            format!(" waits for {:.14}", xids[0]),
+        ];
         assert!(message.contains(&by) && message.contains(&from), "{kinds:?}: {message}");
         other.all(&["ROLLBACK", "SELECT atone_rollback()"]).await;
         one.all(&["ROLLBACK"]).await;

@@ -4,5 +4,8 @@ mod distributed_deadlocks;
 mod fences;
 mod hidden_side_effects;
 mod indirect_writes;
+mod large_statements;
+mod rights;
+mod shop;
 mod supported_sql;
 mod unusual_keys;

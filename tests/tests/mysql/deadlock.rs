@@ -48,8 +48,8 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
         println!("{kind:?}, global {global}: {:?}", reported_at.duration_since(begun));
         // Not 1205: the wait did not time out.
         assert_eq!(code, 1213, "{kind:?}, global {global}: {message}");
-        let cycle = message.contains(&format!("deadlock: {second}"));
-        assert!(cycle && message.contains(&format!(" waits for {first}")), "{kind:?}: {message}");
+        let cycle = message.contains(&format!("deadlock: {second:.14}"));
+        assert!(cycle && message.contains(&format!(" waits for {first:.14}")), "{kind:?}: {message}");
         assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
         if global {
             assert_eq!(sql::rollback(&mut two).await.unwrap(), "rolled_back");

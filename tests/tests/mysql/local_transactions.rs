@@ -177,3 +177,21 @@ async fn a_write_leaves_its_warnings_and_row_count() {
         .await;
     }
 }
+
+#[tokio::test]
+async fn a_select_limit_of_zero_affects_only_the_clients_selects() {
+    let tables = "CREATE TABLE t (id INT PRIMARY KEY, v INT);\nINSERT INTO t VALUES (1, 10), (2, 20);\n";
+    let schema = schema("select_limit_zero", tables).await;
+    for kind in Kind::MYSQL_FAMILY {
+        let mut app = schema.app(kind).await;
+        app.query_drop("SET sql_select_limit = 0").await.unwrap();
+        app.query_drop("UPDATE t SET v = v + 1").await.unwrap();
+        assert_eq!(app.affected_rows(), 2);
+        assert_eq!(app.query::<u32, _>("SELECT v FROM t").await.unwrap(), [0; 0]);
+        app.query_drop("SELECT atone_begin()").await.unwrap();
+        app.query_drop("SET sql_select_limit = DEFAULT").await.unwrap();
+        app.query_drop("UPDATE t SET v = 0").await.unwrap();
+        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
+        assert_eq!(app.query::<u32, _>("SELECT v FROM t ORDER BY id").await.unwrap(), [11, 21]);
+    }
+}

@@ -63,8 +63,8 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
             assert_eq!(state, "40P01", "{kind:?}, global {global}: {message}");
             let other = if global { second.as_str() } else { "connection " };
             assert!(
-                message.contains(&format!("deadlock: {other}"))
-                    && message.contains(&format!(" waits for {first}")),
+                message.contains(&format!("deadlock: {other:.14}"))
+                    && message.contains(&format!(" waits for {first:.14}")),
                 "{kind:?}, global {global}: {message}"
             );
             assert_eq!(error_in(&one.until(b'Z').await.unwrap()).0, "", "{kind:?}, global {global}");
@@ -97,7 +97,7 @@ async fn the_younger_of_two_coordinator_waiters_is_the_victim() {
         waited_for(&schema, &second).await;
         let (state, message) = error_of(&mut two, "UPDATE t SET v = v + 1 WHERE id = 1").await;
         assert_eq!(state, "40P01", "{kind:?}: {message}");
-        let cycle = format!("deadlock: {second} waits for {first} waits for {second}");
+        let cycle = format!("deadlock: {second:.14} waits for {first:.14} waits for {second:.14}");
         assert!(message.contains(&cycle), "{kind:?}: {message}");
         assert_eq!(two.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         // It fails when the other rolls back, or gets the row afterwards.

@@ -5,6 +5,7 @@ use crate::case::{TABLE, schema};
 use crate::differential_blocks::{BLOCKS, WELCOME};
 use crate::differential_extended::EXTENDED;
 use crate::differential_local_writes::LOCAL;
+use crate::differential_parsing::PARSING;
 use crate::differential_pipelines::{LOST, LOST_AND_MORE, WITHIN};
 use crate::differential_simple::SIMPLE;
 use atone_tests::postgres::script::play;
@@ -263,6 +264,13 @@ async fn queries_within_pipelines_inside() {
         // The branch was acknowledged but not committed, so the global transaction can only roll back.
         let refused = [("more writes", "failed")];
         differential_global(kind, LOST_AND_MORE, if kind == Kind::Pg18 { &refused } else { &[] }).await;
+    }
+}
+
+#[tokio::test]
+async fn syntax_errors_notices_and_rules() {
+    for kind in Kind::postgres_versions() {
+        differential(kind, PARSING).await;
     }
 }
 

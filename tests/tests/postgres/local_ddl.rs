@@ -90,7 +90,7 @@ async fn a_table_with_a_locked_row_is_not_emptied_dropped_or_reshaped() {
             let mut app = schema.raw(true).await.unwrap();
             let (state, sentence) = error_of(&mut app, change).await;
             assert_eq!(state, "55P03", "{kind:?}: {change}: {sentence}");
-            for word in [format!("shop_local_tables.{table}."), xid.clone(), "rolled back".into()] {
+            for word in [format!("shop_local_tables.{table}."), xid[..14].to_owned(), "rolled back".into()] {
                 assert!(sentence.contains(&word), "{kind:?}: {change}: no '{word}' in: {sentence}");
             }
             assert_eq!(schema.dump().await, left, "{kind:?}: {change}: nothing was done");
@@ -160,7 +160,7 @@ async fn a_blocked_rollback_protects_its_tables_until_it_is_resolved() {
         let mut app = schema.raw(true).await.unwrap();
         let (state, sentence) = error_of(&mut app, "DROP TABLE t CASCADE").await;
         assert!(
-            state == "40001" && sentence.contains(&xid) && sentence.contains("blocked"),
+            state == "40001" && sentence.contains(&xid[..14]) && sentence.contains("blocked"),
             "{kind:?}: {sentence}"
         );
         let (_, body) = schema.fixture.api().transaction(&xid).unwrap();

@@ -55,7 +55,8 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q SET app.role = 'a#'\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q SELECT set_config('app.who', '#', false)\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q BEGIN\nQ SELECT set_config('app.who', '#', true)\nQ UPDATE t SET v = 5 WHERE id = #\nQ COMMIT", 0),
-    ("Q UPDATE t SET v = 5 WHERE id = #; UPDATE t SET v = 6 WHERE id = 1", 1),
+    // One is the syntax check of the whole text.
+    ("Q UPDATE t SET v = 5 WHERE id = #; UPDATE t SET v = 6 WHERE id = 1", 2),
     // Prepared, autocommit.
     ("B - ut #\nE -\nS", 1),
     ("B - is m# | m#\nE -\nS", 1),

@@ -154,7 +154,7 @@ fn unsupported(what: impl Into<String>) -> Class {
 /// Classifies one statement. A second one after a semicolon is unsupported.
 pub fn classify(sql: &[u8], standard: bool) -> Class {
     match tokens(sql, standard) {
-        Err(what) => unsupported(what),
+        Err(error) => unsupported(error.to_string()),
         Ok(all) => {
             let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
             Tokens { sql, tokens: &all[..end] }.classify()

@@ -2,6 +2,7 @@
 
 use super::lexer::tokens;
 use crate::token::Kind;
+use std::collections::BTreeSet;
 
 /// How a body uses FOR UPDATE or FOR SHARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +48,7 @@ fn locks_by(body: &str, strings: bool) -> Locks {
             .iter()
             .filter(|token| strings || token.kind != Kind::String)
             .for_each(|token| text.extend([body.get(token.span()).unwrap_or_default(), " "])),
+        Err(error) if error.is_limit() => return Locks::ToRead,
         Err(_) if strings => text.push_str(body),
         Err(_) => {}
     }
@@ -67,7 +69,7 @@ fn locks_by(body: &str, strings: bool) -> Locks {
 #[derive(Default)]
 struct Statement<'t> {
     locks: bool,
-    read: Vec<&'t str>,
+    read: BTreeSet<&'t str>,
     written: Vec<&'t str>,
 }
 
@@ -75,17 +77,15 @@ impl<'t> Statement<'t> {
     fn read(text: &'t str) -> Self {
         let names = text.split(|c| !in_name(c) && c != '.').filter_map(|name| name.rsplit('.').next());
         let all: Vec<&str> = names.filter(|name| !matches!(*name, "" | "only" | "no" | "key")).collect();
-        let mut found = Self::default();
+        let (mut found, executes) = (Self::default(), all.contains(&"execute"));
         for at in 0..all.len() {
             match all[..=at] {
-                [.., "for", "update" | "share"] => {
-                    found.locks |= !found.read.is_empty() || all.contains(&"execute")
-                }
+                [.., "for", "update" | "share"] => found.locks |= !found.read.is_empty() || executes,
                 [.., "for", "update", _] => {}
                 [.., "update", table]
                 | [.., "delete", "from", table]
                 | [.., "insert" | "merge", "into", table] => found.written.push(table),
-                [.., "from" | "join", table] => found.read.push(table),
+                [.., "from" | "join", table] => drop(found.read.insert(table)),
                 _ => {}
             }
         }

@@ -31,6 +31,8 @@ struct IndexExpression {
     sql: String,
     /// Any role can evaluate it, under any session settings.
     common: bool,
+    /// It names only built-in objects.
+    built_in: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,9 +82,10 @@ impl IndexValues {
             };
             let native = |at: usize| words.name(at - 1).is_none_or(|qualifier| qualifier == "pg_catalog");
             let common = dots.iter().all(|at| native(*at) || label(*at));
+            let built_in = dots.iter().all(|at| native(*at));
             let names: Vec<String> = (0..tokens.len()).filter_map(|at| words.name(at)).collect();
             used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
-            values.asked.push(IndexExpression { name, sql: in_any_session(&sql, &tokens), common });
+            values.asked.push(IndexExpression { name, sql: in_any_session(&sql, &tokens), common, built_in });
         }
         let input = |place: usize| {
             let (name, collation) = columns[place].clone();
@@ -116,6 +119,11 @@ impl IndexValues {
     /// Whether any role's write may evaluate them in its RETURNING.
     pub fn for_all(&self) -> bool {
         self.asked.iter().all(|asked| asked.common)
+    }
+
+    /// Whether they name only built-in functions, operators and types.
+    pub fn is_built_in(&self) -> bool {
+        self.asked.iter().all(|asked| asked.built_in)
     }
 
     /// The names of the expressions.

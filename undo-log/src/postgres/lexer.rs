@@ -2,19 +2,31 @@
 //!
 //! Source: PostgreSQL's documentation, "Lexical Structure", and `scan.l`.
 
-use crate::token::{Kind, Token};
+use crate::token::{Kind, LexError, Token, collect};
 
-/// The unterminated construct that stops the lexer.
-pub type Open = &'static str;
+/// The name of an unterminated construct.
+type Open = &'static str;
 
-/// Tokenizes `sql`. `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the
-/// server drops empty statements.
-pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, Open> {
-    let mut lexer = Lexer { sql, standard, at: 0, tokens: Vec::with_capacity(sql.len() / 5 + 4) };
-    while lexer.skip_blank()? {
-        lexer.token()?;
-    }
-    Ok(lexer.tokens)
+/// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
+///
+/// `standard` is `standard_conforming_strings`. Leading semicolons are dropped, as the server drops empty
+/// statements.
+pub fn tokens(sql: &[u8], standard: bool) -> Result<Vec<Token>, LexError> {
+    collect(sql, stream(sql, standard))
+}
+
+/// Every token, one at a time, for a text of any size. It ends after an error.
+pub fn stream(sql: &[u8], standard: bool) -> impl Iterator<Item = Result<Token, LexError>> {
+    let mut lexer = Some(Lexer { sql, standard, at: 0, start: 0, begun: false });
+    std::iter::from_fn(move || {
+        let current = lexer.as_mut()?;
+        let next = current.skip_blank().and_then(|more| more.then(|| current.token()).transpose());
+        let next = next.map_err(|what| LexError::Malformed { what, at: current.start }).transpose();
+        if !matches!(next, Some(Ok(_))) {
+            lexer = None;
+        }
+        next
+    })
 }
 
 /// Whether a byte can continue an identifier.
@@ -26,7 +38,10 @@ struct Lexer<'a> {
     sql: &'a [u8],
     standard: bool,
     at: usize,
-    tokens: Vec<Token>,
+    /// Where the current token or comment begins.
+    start: usize,
+    /// A token has been read.
+    begun: bool,
 }
 
 impl Lexer<'_> {
@@ -37,9 +52,10 @@ impl Lexer<'_> {
     /// Skips whitespace and comments. False at the end of the text.
     fn skip_blank(&mut self) -> Result<bool, Open> {
         while self.at < self.sql.len() {
+            self.start = self.at;
             match (self.peek(0), self.peek(1)) {
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, _) => self.at += 1,
-                (b';', _) if self.tokens.is_empty() => self.at += 1,
+                (b';', _) if !self.begun => self.at += 1,
                 (b'-', b'-') => {
                     let rest = &self.sql[self.at..];
                     self.at += rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len());
@@ -70,11 +86,11 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("an unterminated comment")
+        Err("comment")
     }
 
-    fn token(&mut self) -> Result<(), Open> {
-        let start = self.at;
+    fn token(&mut self) -> Result<Token, Open> {
+        self.begun = true;
         let kind = match (self.peek(0), self.peek(1)) {
             (b'\'', _) => self.string(!self.standard)?,
             (b'e' | b'E', b'\'') => {
@@ -114,8 +130,7 @@ impl Lexer<'_> {
                 Kind::Punct
             }
         };
-        self.tokens.push(Token { kind, start, end: self.at, conditional: false });
-        Ok(())
+        Ok(Token { kind, start: self.start, end: self.at, conditional: false })
     }
 
     fn skip_while(&mut self, goes_on: impl Fn(u8) -> bool) {
@@ -157,7 +172,7 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("an unterminated string")
+        Err("string")
     }
 
     /// Where the string that ended here continues, with the same escape rules, after whitespace that includes
@@ -189,7 +204,7 @@ impl Lexer<'_> {
                 _ => self.at += 1,
             }
         }
-        Err("an unterminated quoted identifier")
+        Err("quoted identifier")
     }
 
     /// `$tag$ … $tag$`, or a lone dollar sign.
@@ -202,8 +217,47 @@ impl Lexer<'_> {
         }
         let tag = &self.sql[self.at..self.at + length + 2];
         let inside = self.at + tag.len();
-        let end = self.sql[inside..].windows(tag.len()).position(|w| w == tag);
-        self.at = inside + end.ok_or("an unterminated dollar-quoted string")? + tag.len();
+        // A tag has no dollar sign inside, so each comparison ends at the next one.
+        let closes = |rest: &[u8]| rest.len() >= tag.len() && rest.iter().zip(tag).all(|(a, b)| a == b);
+        let end = (0..self.sql.len() - inside).find(|at| closes(&self.sql[inside + at..]));
+        self.at = inside + end.ok_or("dollar-quoted string")? + tag.len();
         Ok(Kind::String)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::{LISTED, MAX_DEPTH, MAX_TOKENS};
+
+    fn texts(sql: &str) -> Vec<&str> {
+        tokens(sql.as_bytes(), true).unwrap().iter().map(|token| &sql[token.span()]).collect()
+    }
+
+    #[test]
+    fn a_long_list_keeps_its_ends_and_every_name_and_parameter() {
+        let rows = "(1, 'a'), (-2, NULL), ".repeat(200_000);
+        let sql = format!(
+            "INSERT INTO t VALUES {rows} (f(3), 'b'), {rows} ($1, 'c'), ($1, 'c'), (4, 'z') RETURNING id"
+        );
+        let found = texts(&sql);
+        assert!(found.len() < 7 * LISTED, "{}", found.len());
+        let count = |text: &str| found.iter().filter(|found| **found == text).count();
+        assert_eq!((count("f"), count("$1"), count("("), count("'z'")), (1, 2, count(")"), 1));
+        assert_eq!(found[found.len() - 2..], ["RETURNING", "id"]);
+    }
+
+    #[test]
+    fn a_list_of_usual_length_is_complete() {
+        let sql = format!("SELECT {}1", "1, ".repeat(LISTED));
+        assert_eq!(texts(&sql).len(), 2 + 2 * LISTED);
+    }
+
+    #[test]
+    fn other_large_statements_meet_a_limit() {
+        let long = format!("SELECT 1{}", "+0".repeat(MAX_TOKENS / 2));
+        assert_eq!(tokens(long.as_bytes(), true), Err(LexError::TooLong));
+        let deep = format!("SELECT {}1", "(".repeat(MAX_DEPTH + 1));
+        assert_eq!(tokens(deep.as_bytes(), true), Err(LexError::TooDeep));
     }
 }

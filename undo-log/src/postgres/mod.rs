@@ -32,7 +32,7 @@ pub use folds::{Folds, IndexNames};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
 pub(crate) use layout::target;
 pub use layout::{FOLD, Field, Layout, before_images, equals, hold_rows, quote};
-pub use lexer::{tokens, word_bytes};
+pub use lexer::{stream, tokens, word_bytes};
 pub use locking::Locking;
 pub use multibyte::Multibyte;
 pub use prepare::{prepared_names, prepares_read};

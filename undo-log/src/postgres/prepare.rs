@@ -21,8 +21,11 @@ pub fn prepares_read(sql: &[u8]) -> bool {
 pub fn prepared_names(sql: &[u8]) -> Option<Vec<String>> {
     let mut names = Vec::new();
     for standard in [true, false] {
-        // The server does not run SQL that cannot be lexed.
-        let all = tokens(sql, standard).unwrap_or_default();
+        let all = match tokens(sql, standard) {
+            Err(error) if error.is_limit() => return None,
+            // The server does not run SQL that cannot be lexed.
+            lexed => lexed.unwrap_or_default(),
+        };
         let words = Tokens { sql, tokens: &all };
         let kind = |at: usize| all.get(at).map(|token| token.kind);
         for at in 0..all.len() {

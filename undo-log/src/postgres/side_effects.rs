@@ -177,7 +177,10 @@ impl Routes {
             return false;
         }
         [true, false].into_iter().take(1 + usize::from(sql.contains(&b'\\'))).any(|standard| {
-            let all = tokens(sql, standard).unwrap_or_default();
+            let all = match tokens(sql, standard) {
+                Err(error) if error.is_limit() => return true,
+                lexed => lexed.unwrap_or_default(),
+            };
             let words = Tokens { sql, tokens: &all };
             // `U&"…"` may spell any name.
             if (0..all.len()).any(|at| all[at].kind == Kind::Quoted && words.name(at).is_none()) {

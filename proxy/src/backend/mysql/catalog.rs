@@ -161,6 +161,7 @@ pub(super) async fn read(
         quiet: None,
         layout: None,
         index_values: IndexValues::default(),
+        trusted: false,
     }))
 }
 

@@ -70,7 +70,11 @@ impl MySql {
             Err(BackendError::Database {
                 source: Cause::MySql(mysql_async::Error::Server(error)), ..
             }) => Some(error.to_string()),
-            Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
+            Err(
+                error @ (BackendError::Database { .. }
+                | BackendError::Uncomputed(..)
+                | BackendError::OwnerCode(..)),
+            ) => return Err(error),
             Err(error @ (BackendError::Timeout(_) | BackendError::ServerChanged(_))) => {
                 Some(error.to_string())
             }

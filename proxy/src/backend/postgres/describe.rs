@@ -1,7 +1,7 @@
 //! Builds a table's entry from `pg_catalog`.
 
 use super::{
-    foreign_keys, forms, keys,
+    foreign_keys, forms, keys, owners,
     pool::{Connection, Session},
 };
 use crate::backend::{BackendError, Entry};
@@ -89,20 +89,28 @@ impl Session {
     }
 }
 
-/// Prepares the catalog queries. Each takes the table's OID.
+impl Connection {
+    /// [`owners::QUERY`], prepared.
+    pub(super) async fn owner_query(&self) -> Result<&Statement, Error> {
+        Ok(&self.catalog.get_or_try_init(|| prepare(self)).await?[6])
+    }
+}
+
+/// Prepares the catalog queries. All but the last take the table's OID.
 async fn prepare(client: &Client) -> Result<Vec<Statement>, Error> {
     let (table, keys) = (format!("{TREE}{TABLE}"), format!("{TREE}{}", keys::QUERY));
     let (children, parents) = (foreign_keys::children(), foreign_keys::parents());
     let typed = |sql| client.prepare_typed(sql, &[Type::OID]);
-    let (a, b, c, d, e, f) = tokio::try_join!(
+    let (a, b, c, d, e, f, g) = tokio::try_join!(
         client.prepare_typed(&table, &[Type::OID]),
         typed(COLUMNS),
         client.prepare_typed(&keys, &[Type::OID]),
         typed(&children),
         typed(&parents),
         typed(forms::QUERY),
+        client.prepare_typed(owners::QUERY, &[Type::TEXT]),
     )?;
-    Ok(vec![a, b, c, d, e, f])
+    Ok(vec![a, b, c, d, e, f, g])
 }
 
 async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error> {
@@ -138,6 +146,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         parents: across.parents_locked_as(),
         layout: None,
         index_values: IndexValues::default(),
+        trusted: false,
     };
     entry.alone &= !across.cascades;
     if can_be_quiet {

@@ -1,7 +1,7 @@
 //! The `doctor` checks for PostgreSQL.
 
 use super::{
-    BackendError, Connector, IdentityQuery, PoolLimits, Postgres, Publications, requirements, schema,
+    BackendError, Connector, IdentityQuery, PoolLimits, Postgres, Publications, owners, requirements, schema,
     surroundings,
 };
 use crate::{backend::doctor::Finding, config::Account};
@@ -59,6 +59,7 @@ impl Postgres {
         });
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
+        found.extend(owners::examine(&client, name, &account.trusted_owners).await.map_err(database)?);
         Ok(found)
     }
 }

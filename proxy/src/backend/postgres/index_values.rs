@@ -3,8 +3,10 @@
 
 use super::{
     BackendError, Entry, Postgres,
+    as_owner::{FIRST_USER_OID, PARAMS_AS_OWNER, Query},
     describe::TREE,
     keys::EXPRESSIONS,
+    owners::{RunAs, qualified},
     pool::Session,
     tx::{Raw, type_numbered},
 };
@@ -76,16 +78,10 @@ impl Postgres {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
             return Ok(IndexValues::default());
         };
-        let wanted: Vec<&str> = table
-            .derived
-            .iter()
-            .flat_map(|index| index.names())
-            .filter(|name| is_index_value(name))
-            .collect();
-        if wanted.is_empty() {
+        if wanted(table).is_empty() {
             return Ok(IndexValues::default());
         }
-        match session.expressions(table, layout, &wanted).await {
+        match session.expressions(table, layout).await {
             Err(error) if error.is_server_error() => {
                 tracing::debug!(table = %entry.name, %error, "cannot read the expressions of the table's unique indexes");
                 Ok(self.catalog.expressions(layout.oid).moved(&names(table, layout)))
@@ -99,6 +95,11 @@ impl Postgres {
     }
 }
 
+/// The names of the index values that the table's lock keys use.
+fn wanted(table: &Table) -> Vec<&str> {
+    table.derived.iter().flat_map(|index| index.names()).filter(|name| is_index_value(name)).collect()
+}
+
 /// The column names in row order.
 fn names(table: &Table, layout: &Layout) -> Vec<String> {
     let name = |(column, generated): (Option<usize>, &Option<String>)| match column {
@@ -109,12 +110,8 @@ fn names(table: &Table, layout: &Layout) -> Vec<String> {
 }
 
 impl Session {
-    async fn expressions(
-        &mut self,
-        table: &Table,
-        layout: &Layout,
-        wanted: &[&str],
-    ) -> Result<IndexValues, BackendError> {
+    async fn expressions(&mut self, table: &Table, layout: &Layout) -> Result<IndexValues, BackendError> {
+        let wanted = wanted(table);
         let rows = self.query(&format!("{TREE}{EXPRESSIONS}"), &[(&layout.oid, Type::OID)]).await?;
         let read = |row: &tokio_postgres::Row| {
             Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?))
@@ -155,6 +152,7 @@ impl Session {
     pub async fn load_index_values(
         &mut self,
         entry: &Entry,
+        trusted: &[String],
         records: &[&[u8]],
         folds: &mut Folds,
     ) -> Result<(), BackendError> {
@@ -182,12 +180,18 @@ impl Session {
             None => true,
         });
         let open: Vec<_> = open.into_iter().collect();
-        for rows in open.chunks(ROWS_PER_QUERY) {
+        let Some((first, _)) = open.first() else { return Ok(()) };
+        let built_in = asked.is_built_in() && first.iter().all(|(kind, _)| *kind < FIRST_USER_OID);
+        let owner = if built_in || entry.trusted { None } else { self.evaluator(entry, trusted).await? };
+        for rows in open.chunks(ROWS_PER_QUERY.min(PARAMS_AS_OWNER / first.len().max(1))) {
             let inputs: Vec<_> = rows.iter().map(|(inputs, _)| inputs.as_slice()).collect();
-            let fetched = self.compute(asked, &inputs).await.map_err(|error| match error.is_permanent() {
-                true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
-                false => error,
-            })?;
+            let fetched =
+                self.compute(owner.as_deref(), asked, &inputs).await.map_err(|error| {
+                    match error.is_permanent() {
+                        true => BackendError::Uncomputed(entry.name.clone(), error.to_string()),
+                        false => error,
+                    }
+                })?;
             for ((inputs, rows), held) in rows.iter().zip(fetched) {
                 answers.remember(layout.oid, asked, owned(inputs), &held);
                 rows.iter().for_each(|row| folds.insert_row(row, &names, held.clone()));
@@ -196,16 +200,40 @@ impl Session {
         Ok(())
     }
 
+    /// The role that evaluates expressions with user-defined names or types. None stands for the service account.
+    async fn evaluator(&mut self, entry: &Entry, trusted: &[String]) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
+        let uncomputed = |why: String| BackendError::Uncomputed(entry.name.clone(), why);
+        match self.run_as(&qualified(&table.schema, &table.name), trusted).await? {
+            RunAs::Trusted => Ok(None),
+            RunAs::Owner(owner) => Ok(Some(owner)),
+            RunAs::Refused(why) => Err(uncomputed(why)),
+            // The cached expressions may be of an index that is gone, and their names may mean something else now.
+            RunAs::NoCode(owner) => match self.expressions(table, layout).await {
+                Ok(now) if now == entry.index_values => Ok(None),
+                Ok(_) | Err(_) => owner.map(Some).ok_or_else(|| uncomputed("they are being changed".into())),
+            },
+        }
+    }
+
     /// Returns one record per set of inputs.
     async fn compute(
         &mut self,
+        owner: Option<&str>,
         asked: &IndexValues,
         rows: &[&[Value<'_>]],
     ) -> Result<Vec<Vec<u8>>, BackendError> {
         let values: Vec<_> =
             rows.iter().flat_map(|inputs| inputs.iter()).map(|(kind, value)| (Raw(*value), *kind)).collect();
         let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, type_numbered(*kind))).collect();
-        let answers = self.query(&asked.query(rows.len()), &params).await?;
+        if owner.is_some() {
+            self.begin("").await?;
+        }
+        let answers = self
+            .query_as(owner, Query { sql: &asked.query(rows.len()), params: &params, columns: &["bytea"] })
+            .await;
+        self.end_reading().await?;
+        let answers = answers?;
         self.finish(answers.iter().map(|row| row.try_get(0)).collect())
     }
 }

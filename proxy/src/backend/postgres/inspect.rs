@@ -1,13 +1,16 @@
 //! Reads and formats a branch for an operator, on PostgreSQL.
 
-use super::tx::{Raw, Tx, number, signed, text};
+use super::{
+    as_owner::FIRST_USER_OID,
+    tx::{Raw, Tx, number, signed, text, type_numbered},
+};
 use crate::backend::{BackendError, Stored, UNDO_LOG};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     display::{self, Formatted, formatted},
     table::ColumnKind,
 };
-use tokio_postgres::types::{Kind, Type};
+use tokio_postgres::types::Type;
 
 const VALUES_PER_QUERY: usize = 200;
 
@@ -40,18 +43,26 @@ impl Tx {
                 Formatted::Computed(_) => display::bytes(value),
             });
         }
+        let names: Vec<&str> = pending.iter().map(|(_, _, name, _)| name.as_str()).collect();
+        let types = self.types_to_print(&names).await?;
+        let pending = pending.into_iter().zip(types);
+        let pending: Vec<_> =
+            pending.filter_map(|((at, raw, _, quoted), kind)| Some((at, raw, kind?, quoted))).collect();
         for pending in pending.chunks(VALUES_PER_QUERY) {
-            let cast = |(place, (_, _, name, _)): (usize, &(usize, Raw<'_>, String, bool))| {
-                format!("(${}::{name})::pg_catalog.text", place + 1)
+            // A user-defined type may have a cast to text that runs code. `format` uses the output function.
+            let print = |(place, (_, _, kind, _)): (usize, &(usize, Raw<'_>, u32, bool))| match *kind
+                < FIRST_USER_OID
+            {
+                true => format!("${}::pg_catalog.text", place + 1),
+                false => format!("pg_catalog.format('%s', ${})", place + 1),
             };
-            let list: Vec<String> = pending.iter().enumerate().map(cast).collect();
-            // The cast determines the type.
-            let open = || Type::new(String::new(), 0, Kind::Simple, String::new());
-            let params: Vec<_> = pending.iter().map(|(_, raw, ..)| (raw as _, open())).collect();
+            let list: Vec<String> = pending.iter().enumerate().map(print).collect();
+            let params: Vec<_> =
+                pending.iter().map(|(_, raw, kind, _)| (raw as _, type_numbered(*kind))).collect();
             self.session.run("SAVEPOINT words").await?;
             let printed = self.session.query(&format!("SELECT {}", list.join(", ")), &params).await;
             self.session.run("ROLLBACK TO SAVEPOINT words; RELEASE SAVEPOINT words").await?;
-            // The type was dropped, or a value is invalid for it. Show them as bytes.
+            // A value is invalid for its type. Show them as bytes.
             let Ok(Some(row)) = printed.map(|rows| rows.into_iter().next()) else { continue };
             for (place, (at, _, _, quoted)) in pending.iter().enumerate() {
                 let printed: Option<String> = self.session.finish(row.try_get(place))?;
@@ -60,5 +71,14 @@ impl Tx {
             }
         }
         Ok(words)
+    }
+
+    /// For each type name, the type as which its values are sent. None if it is gone, or if receiving it would run code.
+    async fn types_to_print(&mut self, names: &[&str]) -> Result<Vec<Option<u32>>, BackendError> {
+        let query = "SELECT coalesce(to_regtype(name)::oid, 0) FROM unnest($1) WITH ORDINALITY AS t(name, at) ORDER BY at";
+        let rows = self.session.query(query, &[(&names, Type::TEXT_ARRAY)]).await?;
+        let oids: Vec<u32> = self.session.finish(rows.iter().map(|row| row.try_get(0)).collect())?;
+        let types = self.session.parameter_types(&oids).await?.into_iter();
+        Ok(types.map(|kind| Some(kind.ok()?.sent_as).filter(|oid| *oid != 0)).collect())
     }
 }

@@ -1,5 +1,6 @@
 //! The service account on PostgreSQL.
 
+mod as_owner;
 mod catalog;
 mod connect;
 mod coordinators;
@@ -14,7 +15,9 @@ mod identity;
 mod index_values;
 mod inspect;
 mod keys;
+mod owners;
 mod pool;
+mod references;
 mod requirements;
 mod schema;
 mod search;
@@ -37,8 +40,9 @@ use super::{
     primary::{Primary, Server},
 };
 use crate::config::Account;
+use as_owner::Query;
 use atone_protocol::Lineage;
-use atone_undo_log::table::Captured;
+use atone_undo_log::{postgres::before_images, table::Captured};
 use catalog::Catalog;
 use connect::Connector;
 use identity::IdentityQuery;
@@ -60,6 +64,8 @@ pub struct Postgres {
     side_effects: RwLock<side_effects::Snapshot>,
     primary: Primary<Pools>,
     lineage: Lineage,
+    /// Roles whose code may run as the service account.
+    trusted_owners: Arc<[String]>,
 }
 
 /// The embedded coordinator's advisory lock: `atone` in ASCII.
@@ -98,6 +104,7 @@ impl Postgres {
             catalog: Catalog::new(),
             side_effects: RwLock::default(),
             primary: Primary::new(primary_info, pools),
+            trusted_owners: account.trusted_owners.clone().into(),
             lineage,
         };
         opened.refresh_side_effects().await?;
@@ -154,6 +161,7 @@ impl Postgres {
         let asked = std::time::Instant::now();
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
+            Box::pin(self.check_owner(&mut session, entry)).await?;
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
@@ -184,9 +192,15 @@ impl Postgres {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
-        let (mut session, _) = self.query_connection().await?;
-        let found = session.rows(entry, &wanted, false).await?;
-        found.ok_or_else(|| self.changed_meanwhile(entry))
+        let (mut session, owner) = self.reader(entry, table).await?;
+        let mut found = Vec::with_capacity(wanted.len());
+        for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {
+            let (sql, params) = (before_images(table, keys.len(), false), tx::parameters(entry, keys));
+            let query = Query { sql: &sql, params: &tx::bound(&params), columns: &["oid", "bytea"] };
+            found.extend(session.query_as(owner.as_deref(), query).await?);
+        }
+        session.end_reading().await?;
+        self.decode(&mut session, entry, &found).await
     }
 
     /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first

@@ -1,11 +1,16 @@
 //! The service account's part of the search for uncaptured changes. It still sees the old row versions.
 
-use super::{BackendError, Entry, Postgres, pool::Param};
+use super::{
+    BackendError, Entry, Postgres,
+    as_owner::Query,
+    pool::{Param, Session},
+    tx::records,
+};
 use atone_undo_log::{
     postgres::search::{held, rows_at},
     table::{Captured, Table},
 };
-use tokio_postgres::types::Type;
+use tokio_postgres::{Row, types::Type};
 
 /// Maximum number of rows with a non-zero `xmax` in a searched table.
 pub const HELD_LIMIT: usize = 1_000_000;
@@ -44,10 +49,13 @@ impl Postgres {
     }
 
     /// The positions of rows that are or were locked, deleted or updated. None if there are too many.
-    pub async fn held(&self, table: &Table) -> Result<Option<Places>, BackendError> {
-        let (mut session, _) = self.query_connection().await?;
-        let rows = session.query(&held(table, HELD_LIMIT + 1), &[]).await?;
-        let read = |row: &tokio_postgres::Row| {
+    pub async fn held(&self, entry: &Entry, table: &Table) -> Result<Option<Places>, BackendError> {
+        let (mut session, owner) = self.reader(entry, table).await?;
+        let query =
+            Query { sql: &held(table, HELD_LIMIT + 1), params: &[], columns: &["text", "text", "int8"] };
+        let rows = session.query_as(owner.as_deref(), query).await?;
+        session.end_reading().await?;
+        let read = |row: &Row| {
             let none = || "{}".to_owned();
             let (at, by): (Option<String>, Option<String>) = (row.try_get(0)?, row.try_get(1)?);
             let places = Places { at: at.unwrap_or_else(none), by: by.unwrap_or_else(none) };
@@ -58,19 +66,29 @@ impl Postgres {
 
     /// The rows at these positions.
     pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
-        let (mut session, _) = self.query_connection().await?;
+        let Ok(table) = &entry.table else { return Ok(Vec::new()) };
+        let (mut session, owner) = self.reader(entry, table).await?;
         let params: [Param<'_>; 2] = [(&places.at, Type::TEXT), (&places.by, Type::TEXT)];
-        let rows = session.query(&rows_at(table), &params).await?;
-        let records = rows.iter().map(|row| row.try_get::<_, &[u8]>(0)).collect::<Result<Vec<_>, _>>();
-        let records = session.finish(records)?;
+        let query = Query { sql: &rows_at(table), params: &params, columns: &["bytea"] };
+        let rows = session.query_as(owner.as_deref(), query).await?;
+        session.end_reading().await?;
+        self.decode(&mut session, entry, &rows).await
+    }
+
+    /// Decodes the last column of these rows, with the values of their unique indexes.
+    pub(super) async fn decode(
+        &self,
+        session: &mut Session,
+        entry: &Entry,
+        rows: &[Row],
+    ) -> Result<Vec<Captured>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
+        let records = session.finish(records(rows))?;
         let mut folds = session.folds(entry, &records).await?;
-        session.load_index_values(entry, &records, &mut folds).await?;
-        let mut found = Vec::with_capacity(records.len());
-        for record in records {
-            found.push(layout.decode(table, record, &folds).ok_or_else(|| self.changed_meanwhile(entry))?);
-        }
-        Ok(found)
+        session.load_index_values(entry, &self.trusted_owners, &records, &mut folds).await?;
+        let decode =
+            |record| layout.decode(table, record, &folds).ok_or_else(|| self.changed_meanwhile(entry));
+        records.iter().copied().map(decode).collect()
     }
 
     pub(super) fn changed_meanwhile(&self, entry: &Entry) -> BackendError {

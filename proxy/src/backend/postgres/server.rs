@@ -39,7 +39,11 @@ impl Server for Postgres {
             {
                 Some(Cause::Postgres(error).to_string())
             }
-            Err(error @ (BackendError::Database { .. } | BackendError::Uncomputed(..))) => return Err(error),
+            Err(
+                error @ (BackendError::Database { .. }
+                | BackendError::Uncomputed(..)
+                | BackendError::OwnerCode(..)),
+            ) => return Err(error),
             Err(error @ (BackendError::Timeout(_) | BackendError::ServerChanged(_))) => {
                 Some(error.to_string())
             }

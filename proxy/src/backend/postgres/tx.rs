@@ -1,12 +1,17 @@
 //! A transaction of the service account on PostgreSQL, and reading rows.
 
-use super::{BackendError, Entry, Postgres, Server, pool::Session};
-use crate::backend::{Parent, Reference, UNDO_LOG};
+use super::{
+    BackendError, Entry, Postgres, Server,
+    as_owner::{PARAMS_AS_OWNER, Query},
+    owners::qualified,
+    pool::{Param, Session},
+};
+use crate::backend::UNDO_LOG;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    postgres::{Layout, before_images, equals, hold_rows, quote},
+    postgres::{Layout, before_images, hold_rows},
     reverse::Step,
-    table::{Captured, ColumnKind, Row, Table},
+    table::{Captured, Table},
 };
 use std::{collections::HashMap, error::Error, sync::Arc};
 use tokio_postgres::{
@@ -61,7 +66,7 @@ impl ToSql for Raw<'_> {
 }
 
 /// A column's type for a parameter. Only the OID matters.
-fn type_of(layout: &Layout, column: usize) -> Type {
+pub(super) fn type_of(layout: &Layout, column: usize) -> Type {
     let field = layout.fields.iter().find(|f| f.column == Some(column));
     type_numbered(field.map_or(0, |f| f.kind))
 }
@@ -70,75 +75,82 @@ pub(super) fn type_numbered(oid: u32) -> Type {
     Type::from_oid(oid).unwrap_or_else(|| Type::new(String::new(), oid, Kind::Simple, String::new()))
 }
 
+/// How many keys of this table one query can name.
+pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
+    let params = if as_owner { PARAMS_AS_OWNER } else { PARAMS_PER_QUERY };
+    ROWS_PER_QUERY.min(params / table.key.parts.len().max(1))
+}
+
 /// The key values, flattened.
-fn parameters<'k>(table: &Table, layout: &Layout, keys: &'k [Vec<Vec<u8>>]) -> Vec<(Raw<'k>, Type)> {
+pub(super) fn parameters<'k>(entry: &Entry, keys: &'k [Vec<Vec<u8>>]) -> Vec<(Raw<'k>, Type)> {
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Vec::new() };
     keys.iter()
         .flat_map(|key| key.iter().zip(&table.key.parts))
         .map(|(value, part)| (Raw(Some(value)), type_of(layout, part.column)))
         .collect()
 }
 
-impl Session {
-    /// Reads rows by key, either locked or with their unique index values. None if they no longer match the
-    /// entry's layout.
-    pub async fn rows(
-        &mut self,
-        entry: &Entry,
-        keys: &[Vec<Vec<u8>>],
-        lock: bool,
-    ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
-        let columns = table.key.parts.len().max(1);
-        let mut found = Vec::with_capacity(keys.len());
-        for keys in keys.chunks(ROWS_PER_QUERY.min(PARAMS_PER_QUERY / columns)) {
-            let values = parameters(table, layout, keys);
-            let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect();
-            let rows = self.query(&before_images(table, keys.len(), lock), &params).await?;
-            let records = rows.iter().map(|row| row.try_get::<_, &[u8]>(1)).collect::<Result<Vec<_>, _>>();
-            let records = self.finish(records)?;
-            let mut folds = self.folds(entry, &records).await?;
-            if !self.in_transaction() {
-                self.load_index_values(entry, &records, &mut folds).await?;
-            }
-            for record in records {
-                let Some(captured) = layout.decode(table, record, &folds) else { return Ok(None) };
-                found.push(captured);
-            }
-        }
-        Ok(Some(found))
-    }
+/// Values as the driver takes them.
+pub(super) fn bound<'v>(values: &'v [(Raw<'_>, Type)]) -> Vec<Param<'v>> {
+    values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect()
+}
+
+/// The last column of each row: a table row in binary form.
+pub(super) fn records(rows: &[tokio_postgres::Row]) -> Result<Vec<&[u8]>, tokio_postgres::Error> {
+    rows.iter().map(|row| row.try_get(row.len() - 1)).collect()
 }
 
 /// An open transaction; the server rolls back one that is not ended.
 pub struct Tx {
     pub(super) session: Session,
     pid: u64,
-    /// It neither writes nor locks.
+    /// It neither writes nor locks rows.
     reading: bool,
     /// `session_replication_role` is `replica`, which suppresses triggers.
     quiet: bool,
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
+    trusted_owners: Arc<[String]>,
+    /// For each table that it has locked: the role that runs its statements. None stands for the service account.
+    roles: HashMap<String, Option<String>>,
+    /// The role whose code may have queued deferred triggers.
+    last_owner: Option<String>,
+    /// Constraints are deferred.
+    deferred: bool,
 }
 
 impl Postgres {
     /// Begins a transaction, and returns the primary's identity.
     pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connection().await?;
-        session.begin(if reading { "ISOLATION LEVEL REPEATABLE READ READ ONLY" } else { "" }).await?;
+        // Even a read needs the current catalog, and may have to create the function that runs it as the owner.
+        session.begin("").await?;
         let pid = session.query("SELECT pg_backend_pid()", &[]).await?;
         let pid = pid.first().map(|row| row.try_get::<_, i32>(0)).transpose();
         let pid = session.finish(pid)?.and_then(|pid| u64::try_from(pid).ok()).unwrap_or_default();
-        Ok((Tx { session, pid, reading, quiet: false, prepared: HashMap::new() }, primary))
+        Ok((Tx { pid, reading, ..self.tx(session) }, primary))
     }
-}
 
-impl Postgres {
     /// Begins a transaction for a hold.
     pub async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut session, primary) = self.connect(|pools| async move { pools.holds.get().await }).await?;
         session.begin("").await?;
-        Ok((Tx { session, pid: 0, reading: false, quiet: false, prepared: HashMap::new() }, primary))
+        Ok((self.tx(session), primary))
+    }
+
+    fn tx(&self, session: Session) -> Tx {
+        let (prepared, roles, trusted_owners) = (HashMap::new(), HashMap::new(), self.trusted_owners.clone());
+        Tx {
+            session,
+            pid: 0,
+            reading: false,
+            quiet: false,
+            prepared,
+            trusted_owners,
+            roles,
+            last_owner: None,
+            deferred: false,
+        }
     }
 }
 
@@ -186,18 +198,95 @@ impl Tx {
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
+        if self.session.number(schema, table).await?.is_none() {
+            return Ok(None);
+        }
+        // The lock comes first, so that no trigger or index is added after the description.
+        self.role((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
         match self.session.number(schema, table).await? {
             Some(oid) => Ok(self.session.describe(oid).await?.map(Arc::new)),
             None => Ok(None),
         }
     }
 
+    /// The role that runs the statements on a table. On first use the table is locked in this mode.
+    pub(super) async fn role(
+        &mut self,
+        (schema, table): (&str, &str),
+        mode: &str,
+    ) -> Result<Option<String>, BackendError> {
+        let name = qualified(schema, table);
+        if let Some(role) = self.roles.get(&name) {
+            return Ok(role.clone());
+        }
+        let lock = format!("LOCK TABLE {name} IN {mode} MODE");
+        let role = self
+            .session
+            .run_as_after(&lock, &name, &self.trusted_owners)
+            .await?
+            .role(&format!("{schema}.{table}"))?;
+        self.roles.insert(name, role.clone());
+        Ok(role)
+    }
+
+    /// Runs a query as `role`, or as the service account.
+    pub(super) async fn query_as(
+        &mut self,
+        role: Option<&str>,
+        query: Query<'_>,
+    ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
+        let Some(owner) = role else { return self.session.query_as(None, query).await };
+        self.switch_to(owner).await?;
+        let rows = self.session.query_as(role, query).await;
+        // A call that succeeds ends with RESET ALL.
+        self.quiet &= rows.is_err();
+        rows.map_err(|error| error.denied_to(owner))
+    }
+
+    /// One owner's deferred triggers must not fire with the privileges of the next.
+    async fn switch_to(&mut self, owner: &str) -> Result<(), BackendError> {
+        if self.last_owner.as_ref().is_some_and(|last| last != owner) {
+            self.fire_deferred().await?;
+            self.set_constraints(self.deferred).await?;
+        }
+        self.last_owner = Some(owner.to_owned());
+        Ok(())
+    }
+
+    async fn fire_deferred(&mut self) -> Result<(), BackendError> {
+        let Some(owner) = self.last_owner.take() else { return Ok(()) };
+        self.quiet = false;
+        self.session.fire_deferred_as(&owner).await.map_err(|error| error.denied_to(&owner))
+    }
+
+    /// None if the rows no longer match the entry's layout.
     pub async fn rows(
         &mut self,
         entry: &Entry,
         keys: &[Vec<Vec<u8>>],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        self.session.rows(entry, keys, !self.reading).await
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let (role, mut found) = (self.role((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        for keys in keys.chunks(keys_per_query(table, role.is_some())) {
+            let (sql, params) = (before_images(table, keys.len(), !self.reading), parameters(entry, keys));
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["oid", "bytea"] };
+            let rows = self.query_as(role.as_deref(), query).await?;
+            let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };
+            found.extend(rows);
+        }
+        Ok(Some(found))
+    }
+
+    /// Decodes the last column of these rows. None if they do not match the entry's layout.
+    pub(super) async fn decode(
+        &mut self,
+        entry: &Entry,
+        rows: &[tokio_postgres::Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(None) };
+        let records = self.session.finish(records(rows))?;
+        let folds = self.session.folds(entry, &records).await?;
+        Ok(records.iter().map(|record| layout.decode(table, record, &folds)).collect())
     }
 
     pub async fn hold(
@@ -206,142 +295,74 @@ impl Tx {
         keys: &[Vec<Vec<u8>>],
         weak: bool,
     ) -> Result<(), BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
-        let columns = table.key.parts.len().max(1);
-        for keys in keys.chunks(ROWS_PER_QUERY.min(PARAMS_PER_QUERY / columns)) {
-            let values = parameters(table, layout, keys);
-            let params: Vec<_> = values.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect();
-            self.session.query(&hold_rows(table, keys.len(), weak), &params).await?;
+        let Ok(table) = &entry.table else { return Ok(()) };
+        let role =
+            if entry.trusted { None } else { self.role((&table.schema, &table.name), "ROW SHARE").await? };
+        for keys in keys.chunks(keys_per_query(table, role.is_some())) {
+            let (sql, params) = (hold_rows(table, keys.len(), weak), parameters(entry, keys));
+            self.query_as(role.as_deref(), Query { sql: &sql, params: &bound(&params), columns: &[] })
+                .await?;
         }
         Ok(())
     }
 
-    pub async fn set_constraints(&mut self, when: &str) -> Result<(), BackendError> {
-        self.session.run(&format!("SET CONSTRAINTS ALL {when}")).await
+    pub async fn set_constraints(&mut self, deferred: bool) -> Result<(), BackendError> {
+        if !deferred {
+            self.fire_deferred().await?;
+        }
+        self.deferred = deferred;
+        self.session
+            .run(if deferred { "SET CONSTRAINTS ALL DEFERRED" } else { "SET CONSTRAINTS ALL IMMEDIATE" })
+            .await
     }
 
     /// Runs a step in a savepoint, because an error would abort the transaction. A `quiet` step fires no
     /// triggers.
-    pub async fn take(&mut self, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
-        let role = if quiet { "replica" } else { "origin" };
+    pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
+        let Ok(table) = &entry.table else { return Ok(()) };
+        let role = self.role((&table.schema, &table.name), "ROW EXCLUSIVE").await?;
+        if let Some(owner) = &role {
+            self.switch_to(owner).await?;
+        }
+        if quiet != self.quiet {
+            let value = if quiet { "replica" } else { "origin" };
+            self.session.run(&format!("SET LOCAL session_replication_role = {value}")).await?;
+            self.quiet = quiet;
+        }
+        let statement = self.prepare(&step.sql).await?;
+        let values =
+            step.params.iter().map(|value| Raw(value.as_deref())).zip(statement.params().iter().cloned());
+        let values: Vec<_> = values.collect();
+        if role.is_some() {
+            let query = Query { sql: &step.sql, params: &bound(&values), columns: &[] };
+            return self.query_as(role.as_deref(), query).await.map(drop);
+        }
+        let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|(value, _)| value as _).collect();
         let client = self.session.ask();
-        let done = async {
-            if quiet != self.quiet {
-                client.batch_execute(&format!("SET LOCAL session_replication_role = {role}")).await?;
-                self.quiet = quiet;
-            }
-            let statement = match self.prepared.get(&step.sql) {
-                Some(statement) => statement.clone(),
-                None => {
-                    let statement = client.prepare(&step.sql).await?;
-                    if self.prepared.len() < PREPARED_LIMIT {
-                        self.prepared.insert(step.sql.clone(), statement.clone());
-                    }
-                    statement
-                }
-            };
-            let values: Vec<Raw<'_>> = step.params.iter().map(|value| Raw(value.as_deref())).collect();
-            let params: Vec<&(dyn ToSql + Sync)> = values.iter().map(|value| value as _).collect();
-            // Pipelined in one round trip.
-            let (saved, taken, released) = tokio::join!(
-                client.batch_execute("SAVEPOINT step"),
-                client.execute(&statement, &params),
-                client.batch_execute("RELEASE SAVEPOINT step")
-            );
-            saved.and(taken).and(released)
-        };
-        let done = self.session.finish(done.await);
+        // Pipelined in one round trip.
+        let (saved, taken, released) = tokio::join!(
+            client.batch_execute("SAVEPOINT step"),
+            client.execute(&statement, &params),
+            client.batch_execute("RELEASE SAVEPOINT step")
+        );
+        let done = self.session.finish(saved.and(taken).and(released));
         if done.as_ref().is_err_and(BackendError::is_order_dependent) {
             self.session.run("ROLLBACK TO SAVEPOINT step; RELEASE SAVEPOINT step").await?;
         }
         done
     }
 
-    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
-        let (Some(keys), Ok(table), Some(layout)) = (&entry.quiet, &entry.table, &entry.layout) else {
-            return Ok(None);
-        };
-        for Parent { table: (schema, name), columns } in &keys.parents {
-            let (mut conditions, mut params) = (Vec::new(), Vec::new());
-            for (mine, theirs) in columns {
-                let Some(at) = table.column(mine) else { continue };
-                let (Some(value), ColumnKind::Postgres(kind)) =
-                    (row.0.get(at).and_then(Option::as_deref), &table.columns[at].kind)
-                else {
-                    continue;
-                };
-                params.push((Raw(Some(value)), type_of(layout, at)));
-                conditions.push(format!("{} {} ${}::{kind}", quote(theirs), equals(kind), params.len()));
-            }
-            // A foreign key with a NULL references nothing.
-            if conditions.len() < columns.len() {
-                continue;
-            }
-            let params: Vec<_> = params.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect();
-            let query = format!(
-                "SELECT 1 FROM {}.{} WHERE {} FOR KEY SHARE",
-                quote(schema),
-                quote(name),
-                conditions.join(" AND ")
-            );
-            if self.session.query(&query, &params).await?.is_empty() {
-                return Ok(Some(format!("{schema}.{name}")));
-            }
+    /// Preparing neither plans nor evaluates, so it runs no code.
+    async fn prepare(&mut self, sql: &str) -> Result<Statement, BackendError> {
+        if let Some(statement) = self.prepared.get(sql) {
+            return Ok(statement.clone());
         }
-        Ok(None)
-    }
-
-    pub async fn has_child(
-        &mut self,
-        entry: &Entry,
-        reference: &Reference,
-        row: &Row,
-    ) -> Result<bool, BackendError> {
-        Ok(!self.pointing("1", "LIMIT 1", entry, reference, row).await?.is_empty())
-    }
-
-    pub async fn children(
-        &mut self,
-        entry: &Entry,
-        reference: &Reference,
-        row: &Row,
-        child: &Entry,
-    ) -> Result<Option<Vec<Captured>>, BackendError> {
-        let (Ok(table), Some(layout)) = (&child.table, &child.layout) else { return Ok(None) };
-        let rows = self.pointing("pg_catalog.record_send(child.*)", "", entry, reference, row).await?;
-        let records = rows.iter().map(|row| row.try_get::<_, &[u8]>(0)).collect::<Result<Vec<_>, _>>();
-        let records = self.session.finish(records)?;
-        let folds = self.session.folds(child, &records).await?;
-        let mut children = Vec::with_capacity(records.len());
-        for record in records {
-            let Some(captured) = layout.decode(table, record, &folds) else { return Ok(None) };
-            children.push(captured);
+        let prepared = self.session.ask().prepare(sql).await;
+        let statement = self.session.finish(prepared)?;
+        if self.prepared.len() < PREPARED_LIMIT {
+            self.prepared.insert(sql.to_owned(), statement.clone());
         }
-        Ok(Some(children))
-    }
-
-    /// Selects from the rows that reference a row, and locks them.
-    async fn pointing(
-        &mut self,
-        what: &str,
-        limit: &str,
-        entry: &Entry,
-        reference: &Reference,
-        row: &Row,
-    ) -> Result<Vec<tokio_postgres::Row>, BackendError> {
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(Vec::new()) };
-        let Some((condition, columns)) = pointing(table, reference) else { return Ok(Vec::new()) };
-        let mut params = Vec::new();
-        for column in columns {
-            // A foreign key with a NULL references nothing.
-            let Some(value) = row.0.get(column).and_then(Option::as_deref) else { return Ok(Vec::new()) };
-            params.push((Raw(Some(value)), type_of(layout, column)));
-        }
-        let params: Vec<_> = params.iter().map(|(raw, kind)| (raw as _, kind.clone())).collect();
-        let (schema, name) = &reference.child;
-        let (schema, name) = (quote(schema), quote(name));
-        let query = format!("SELECT {what} FROM {schema}.{name} child WHERE {condition} {limit} FOR UPDATE");
-        self.session.query(&query, &params).await
+        Ok(statement)
     }
 
     pub async fn delete_self_referencing(&mut self, _: &Entry, _: &Step<'_>) -> Result<bool, BackendError> {
@@ -350,33 +371,13 @@ impl Tx {
     }
 
     pub async fn commit(mut self) -> Result<(), BackendError> {
+        self.fire_deferred().await?;
         self.session.end("COMMIT").await
     }
 
     pub async fn rollback(mut self) -> Result<(), BackendError> {
         self.session.end("ROLLBACK").await
     }
-}
-
-/// The condition that a child row, other than the row itself, references a row. Also the columns that supply
-/// its parameters.
-fn pointing(table: &Table, reference: &Reference) -> Option<(String, Vec<usize>)> {
-    let mut columns = Vec::new();
-    let mut is = |name: &str, at: usize| {
-        let ColumnKind::Postgres(kind) = &table.columns[at].kind else { return None };
-        columns.push(at);
-        Some(format!("child.{} {} ${}::{kind}", quote(name), equals(kind), columns.len()))
-    };
-    let mut conditions = Vec::new();
-    for (child, parent) in &reference.columns {
-        conditions.push(is(child, table.column(parent)?)?);
-    }
-    if (&reference.child.0, &reference.child.1) == (&table.schema, &table.name) {
-        let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
-        let key: Option<Vec<String>> = own.collect();
-        conditions.push(format!("NOT ({})", key?.join(" AND ")));
-    }
-    Some((conditions.join(" AND "), columns))
 }
 
 pub(super) fn text(value: &String) -> (&(dyn ToSql + Sync), Type) {

@@ -36,8 +36,8 @@ impl Planner<'_> {
                 (part.column, names.iter().position(|n| n.to_lowercase() == name))
             })
             .collect();
-        let (mut rows, mut asked) = (Vec::with_capacity(text.write.rows.rows.len()), Vec::new());
-        for row in &text.write.rows.rows {
+        let (mut rows, mut asked) = (Vec::with_capacity(text.write.rows.count), Vec::new());
+        for row in text.write.rows.iter(text.sql.as_bytes(), self.settings.mode) {
             if !row.is_empty() && row.len() != names.len() {
                 return Err(Unsupported::new(format!(
                     "an INSERT of {} values into {} columns",
@@ -74,7 +74,7 @@ impl Planner<'_> {
                 _ => None,
             },
             Some((ValueKind::Expression, v)) => {
-                check_insert_key(text.sql, self.settings.mode, v, name)?;
+                check_insert_key(text.sql, self.settings.mode, text.write, v, name)?;
                 let expression = capture::computed(kind, text.sql, v.span.clone(), text.write, text.literals);
                 let why = || {
                     let why = format!("the INSERT computes its key column {name}; give a plain value");

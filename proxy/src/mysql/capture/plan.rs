@@ -96,6 +96,8 @@ pub enum NoPlan {
     NonTransactional(String, String),
     /// The catalog has no such table.
     NoTable(TableName),
+    /// The INSERT has more rows than this limit.
+    TooManyRows(usize),
     /// The catalog query failed.
     Backend(BackendError),
 }
@@ -221,6 +223,7 @@ impl Planner<'_> {
                 quiet: None,
                 layout: None,
                 index_values: IndexValues::default(),
+                trusted: false,
             }),
             _ => entry,
         })

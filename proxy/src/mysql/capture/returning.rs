@@ -37,7 +37,7 @@ pub struct Given {
 }
 
 /// Returns the first generated key of the last INSERT. On MariaDB it preserves that INSERT's warnings.
-pub const LAST_ID: &str = "SELECT LAST_INSERT_ID()";
+pub const LAST_ID: &str = "SELECT LAST_INSERT_ID() LIMIT 1";
 
 impl Session {
     /// Runs the command unchanged and buffers its rows. `generated`: the server generates keys.

@@ -121,9 +121,12 @@ impl Session {
         let write = self
             .frontend
             .analyses
-            .get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new));
+            .get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new))?;
+        if write.rows.count > self.resource.max_rows {
+            return Err(NoPlan::TooManyRows(self.resource.max_rows));
+        }
         let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: None };
-        planner.plan(Statement { sql, write: write?, params }).await
+        planner.plan(Statement { sql, write, params }).await
     }
 
     /// The catalog has no such table. Returns the server's own error, unless it is a temporary table.

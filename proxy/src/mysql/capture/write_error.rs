@@ -40,6 +40,9 @@ pub fn failure(no: NoPlan) -> ClientError {
         NoPlan::Unsupported(what) => ClientError::unsupported(&what),
         NoPlan::Table(table, why) | NoPlan::NonTransactional(table, why) => ClientError::table(&table, &why),
         NoPlan::NoTable(table) => ClientError::no_table(&table.to_string()),
+        NoPlan::TooManyRows(most) => {
+            ClientError::too_large(&format!("the local transaction would change over {most} rows (max_rows)"))
+        }
         NoPlan::Backend(error) => ClientError::backend(&error),
     }
 }

@@ -242,7 +242,7 @@ impl Session {
         }
         let level =
             if self.frontend.mysql.is_mariadb() { "@@tx_isolation" } else { "@@transaction_isolation" };
-        let result = self.server.query_one(&format!("SELECT {SETTING}, {level}")).await?;
+        let result = self.server.query_one(&format!("SELECT {SETTING}, {level} LIMIT 1")).await?;
         let QueryResult::Rows(rows) = result else { return Err(End::Done) };
         let text = |at: usize| {
             let value = rows.first()?.get(at)?.as_deref()?;

@@ -138,6 +138,8 @@ pub struct UncapturedChange {
     pub table: String,
     pub captured: u64,
     pub counted: u64,
+    /// There was no baseline, so the count may include earlier transactions.
+    pub cumulative: bool,
 }
 
 impl Counters {
@@ -280,14 +282,26 @@ impl Counters {
                 let counted = now.saturating_sub(before.get(oid).map_or(0, |b| b.1));
                 let captured = self.captured.get(oid).copied().unwrap_or_default();
                 if counted != captured {
-                    uncaptured.push(UncapturedChange { oid: *oid, table: table.clone(), captured, counted });
+                    uncaptured.push(UncapturedChange {
+                        oid: *oid,
+                        table: table.clone(),
+                        captured,
+                        counted,
+                        cumulative: self.old,
+                    });
                 }
             }
             // A table with captured rows but no count was dropped, or never existed.
             let gone = |(oid, captured): (&u32, &u64)| {
                 let gone = *captured > 0 && !counts.contains_key(oid);
                 let table = format!("number {oid}");
-                gone.then_some(UncapturedChange { oid: *oid, table, captured: *captured, counted: 0 })
+                gone.then_some(UncapturedChange {
+                    oid: *oid,
+                    table,
+                    captured: *captured,
+                    counted: 0,
+                    cumulative: false,
+                })
             };
             uncaptured.extend(self.captured.iter().filter_map(gone));
         }

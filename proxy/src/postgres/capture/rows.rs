@@ -91,7 +91,8 @@ impl Session {
         for child in children {
             let rows = rows.iter().filter(|row| row.found == child).count() as u64;
             let table = format!("a table that inherits from {}", entry.name);
-            let uncaptured = UncapturedChange { oid: child, table, captured: 0, counted: rows };
+            let uncaptured =
+                UncapturedChange { oid: child, table, captured: 0, counted: rows, cumulative: false };
             self.uncaptured(&uncaptured).await?;
         }
         Ok(())

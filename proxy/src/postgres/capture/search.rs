@@ -49,7 +49,7 @@ impl LocalCommit<'_> {
         let answers = self.run_queries(&questions, &entries).await?;
         let mut questions = Vec::new();
         for (entry, table) in entries.iter().zip(&tables) {
-            let held = match backend.held(table).await {
+            let held = match backend.held(entry, table).await {
                 Err(error) if error.is_lock_wait() => {
                     let why = "it has a table lock, for example from LOCK TABLE".to_owned();
                     return Err(CommitError::Unsearchable(entry.name.clone(), why));

@@ -22,6 +22,9 @@ use atone_undo_log::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
+/// The most keys kept of the local writes in one round trip. With more rows the whole table is checked.
+const LOCAL_ROWS: usize = 10_000;
+
 /// undefined_column
 const UNDEFINED_COLUMN: &str = "42703";
 /// undefined_function
@@ -117,7 +120,8 @@ impl Session {
             // formats.
             results.extend(vec![0; super::columns::ADDED_COLUMNS * reads.max(1)]);
         }
-        self.pipeline.most = self.checks_local_writes().then_some(self.resource.max_rows);
+        let kept = if reads == 0 { self.resource.max_rows.min(LOCAL_ROWS) } else { self.resource.max_rows };
+        self.pipeline.most = self.checks_local_writes().then_some(kept);
         let keys: Vec<_> =
             entries.iter().map(|entry| Some(key_parts(entry.as_deref()?, reads == 0))).collect();
         let sql = match prepared.class() {
@@ -188,7 +192,9 @@ impl Session {
         }
         let own =
             Bind { portal: name.clone().into_bytes(), statement: statement.into_bytes(), ..bind.clone() };
-        self.pipeline.bind(&own, ReplyAction::DropUnlessError);
+        // Bind plans the statement. In the extended protocol the client's own Bind has produced those notices.
+        self.pipeline
+            .bind(&own, if simple { ReplyAction::DropUnlessSaid } else { ReplyAction::DropUnlessError });
         let number = self.writes.running.len();
         let capture = ReplyAction::Capture { write: number, most: *most, reads };
         if simple {
@@ -216,6 +222,7 @@ impl Session {
     /// Processes the result of a pipeline run: errors, captured rows and counters.
     pub async fn process_results(&mut self, mut ran: RunResult) -> Result<(), End> {
         self.observe(&mut ran);
+        self.place_commit_notices(&mut ran);
         let RunResult { kept, seen, overflow, writes, error, last_complete, .. } = ran;
         let RunResult { mut rest, suspended, refused, flushed, .. } = ran;
         self.state.refused |= refused;
@@ -238,6 +245,7 @@ impl Session {
         self.writes.counters.requested = false;
         self.writes.counters.answered(error.is_some());
         self.statements.answered(error.is_some());
+        let in_rewritten = writes.len() < self.writes.running.len();
         let begun = self.writes.counters.known();
         let mut kept = kept.into_iter();
         if error.is_some() {
@@ -293,7 +301,7 @@ impl Session {
                 }
                 _ => String::new(),
             };
-            if own && !refused.is_empty() {
+            if own && in_rewritten && self.binding.is_bound() && !refused.is_empty() {
                 self.reply.bytes.truncate(self.reply.bytes.len().saturating_sub(error.frame.len()));
                 self.reply.error(&ClientError::unsupported(&Unsupported::new(refused)));
             }
@@ -333,6 +341,19 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Adds the notices of deferred triggers to the reply. A simple Query commits before its last CommandComplete.
+    fn place_commit_notices(&mut self, ran: &mut RunResult) {
+        if ran.commit_notices.is_empty() {
+            return;
+        }
+        let complete = ran.last_complete.or(self.reply.complete.filter(|_| !ran.flushed));
+        let complete = complete.filter(|_| self.state.querying && !self.state.block);
+        let error = ran.error.as_ref().filter(|(_, sent)| *sent).map_or(0, |(error, _)| error.frame.len());
+        let at = complete.unwrap_or(self.reply.bytes.len().saturating_sub(error));
+        ran.last_complete = complete.map(|at| at + ran.commit_notices.len()).or(ran.last_complete);
+        self.reply.bytes.splice(at..at, ran.commit_notices.drain(..));
     }
 
     /// Fails if `more` rows would exceed `max_rows`.

@@ -8,7 +8,7 @@
 
 use super::ddl::{links, takes_tables};
 use crate::{
-    backend::{BackendError, Entry, Tables},
+    backend::{BackendError, Entry, Tables, UNDO_LOG},
     isolation::{lock_check::LockRequest, locks::Locks},
     postgres::{
         End, Session,
@@ -257,6 +257,10 @@ impl Session {
             self.catalog_written(uncaptured.oid);
             return Ok(());
         }
+        // Without a baseline, the counts may include the undo records of this session's earlier branches.
+        if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !self.server.identity.is_empty() {
+            return Ok(());
+        }
         if let Some(entry) = self.shared_table(uncaptured.oid).await? {
             self.whole_table(uncaptured.oid, &entry, false);
         }
@@ -264,11 +268,14 @@ impl Session {
     }
 
     /// A table's catalog entry. `None`: it is temporary or new in this transaction, so no other session can
-    /// use it.
+    /// use it. Fails for the undo table, however the statement reached it.
     async fn shared_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(None) };
         let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
+        if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
+            return Err(ClientError::undo_table());
+        }
         if let (Some(branch), None) = (&mut self.writes.branch, &entry) {
             branch.takes_tables |= branch.links;
         }
@@ -386,7 +393,7 @@ impl LocalCommit<'_> {
                 Err(
                     CommitError::Unsearchable(..)
                     | CommitError::TooLarge
-                    | CommitError::Backend(BackendError::Uncomputed(..)),
+                    | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
                 ) => {
                     let wait = self.session.lock_wait();
                     self.session.lock_check().await_free(LockRequest::tables(tables), wait).await?;

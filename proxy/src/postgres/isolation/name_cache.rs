@@ -3,7 +3,7 @@
 //! A local write uses the cached table and confirms it in its own round trip. If the confirmation fails, the
 //! write has not run. It is retried after a real lookup, in a new implicit transaction or from a savepoint.
 
-use super::targets::plain;
+use super::targets::{Target, plain};
 use crate::{
     postgres::{End, Session, pipeline::ReplyAction, prepared::Prepared, scan::first_word},
     wire::{
@@ -195,7 +195,7 @@ impl Session {
         self.pipeline.execute(&own, ReplyAction::Drop);
         self.pipeline.close(b'P', &own);
         self.pipeline.close(b'S', &own);
-        self.targets.learn(name.to_owned(), Some(number));
+        self.targets.learn(name.to_owned(), Target::Plain(number));
         self.targets.speculative = Some(again());
         Some(true)
     }

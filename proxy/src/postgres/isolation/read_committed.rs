@@ -27,7 +27,7 @@ use crate::{
         pipeline::{Expected, ReplyAction},
         prepared::Prepared,
         query::{QUERY, runs_first},
-        scan::declares,
+        scan::{declares, inserts_undo_row},
     },
     txn::ClientError,
     wire::{
@@ -192,9 +192,14 @@ impl Session {
         if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
             self.reads.enabled |= names_setting(body);
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
-            match set(text).filter(|_| !self.state.failed()) {
-                Some(Err(why)) => {
-                    self.refuse(&ClientError::invalid_value(&why)).await?;
+            // Where writes are captured, the counters reveal one to the undo table.
+            let outcome = match !self.captures() && inserts_undo_row(text) {
+                true => Some(Err(ClientError::undo_table())),
+                false => set(text).map(|set| set.map_err(|why| ClientError::invalid_value(&why))),
+            };
+            match outcome.filter(|_| !self.state.failed()) {
+                Some(Err(failure)) => {
+                    self.refuse(&failure).await?;
                     if tag == b'Q' {
                         self.on_sync().await?;
                     }
@@ -309,7 +314,7 @@ impl Session {
         let none = &Bind { results: if binary { vec![1] } else { Vec::new() }, ..none.clone() };
         self.pipeline.close(b'S', QUERY);
         self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
-        self.pipeline.bind(none, ReplyAction::DropUnlessError);
+        self.pipeline.bind(none, ReplyAction::DropUnlessSaid);
         self.pipeline
             .describe("", if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData });
         let mut frame = Vec::new();

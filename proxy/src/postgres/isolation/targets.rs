@@ -19,11 +19,21 @@ const FRESH: Duration = Duration::from_secs(5);
 /// The most names that a session caches.
 const NAMES: usize = 1000;
 
+/// What a name resolves to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Target {
+    /// A plain table, with its OID.
+    Plain(u32),
+    /// A table or view with rules.
+    WithRules,
+    Other,
+}
+
 /// One session's resolved names.
 pub struct Targets {
     /// Shared with the other sessions of the database.
     pub shared: Arc<NameCache>,
-    known: Cache<String, (Option<u32>, Instant)>,
+    known: Cache<String, (Target, Instant)>,
     /// The session has set `atone.lock_wait` at some time.
     pub sets_lock_wait: bool,
     /// Name resolution was changed, perhaps only until the transaction ends.
@@ -80,16 +90,26 @@ impl Targets {
 
     /// Whether the name is a plain table, if that is known.
     pub fn get(&self, name: &str) -> Option<bool> {
-        self.known.get(name).filter(|(_, at)| at.elapsed() < FRESH).map(|(plain, _)| plain.is_some())
+        self.known
+            .get(name)
+            .filter(|(_, at)| at.elapsed() < FRESH)
+            .map(|(target, _)| matches!(target, Target::Plain(_)))
     }
 
     /// The OID of a plain table.
     pub fn number(&self, name: &str) -> Option<u32> {
-        self.known.get(name)?.0
+        match self.known.get(name)?.0 {
+            Target::Plain(oid) => Some(oid),
+            Target::WithRules | Target::Other => None,
+        }
     }
 
-    pub fn learn(&mut self, name: String, plain: Option<u32>) {
-        self.known.insert(name, (plain, Instant::now()));
+    pub fn has_rules(&self, name: &str) -> bool {
+        self.known.get(name).is_some_and(|(target, _)| *target == Target::WithRules)
+    }
+
+    pub fn learn(&mut self, name: String, target: Target) {
+        self.known.insert(name, (target, Instant::now()));
     }
 }
 
@@ -107,7 +127,8 @@ pub(super) use plain;
 const IS_PLAIN: &str = concat!(
     "SELECT CASE WHEN ",
     plain!(),
-    " THEN c.oid END::pg_catalog.text, pg_catalog.current_setting('atone.lock_wait', true) \
+    " THEN c.oid END::pg_catalog.text, pg_catalog.current_setting('atone.lock_wait', true), \
+     EXISTS (SELECT FROM pg_catalog.pg_rewrite r WHERE r.ev_class = c.oid AND r.ev_type <> '1') \
      FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
@@ -169,11 +190,12 @@ impl Session {
             }
         }
         self.targets.sets_lock_wait |= waits;
-        if row.is_some() {
-            // A missing table is not cached for other sessions.
+        let other = if text(2) == Some("t") { Target::WithRules } else { Target::Other };
+        if row.is_some() && other != Target::WithRules {
+            // A missing table, or one with rules, is not cached for other sessions.
             self.cache_resolution(name, number, waits);
         }
-        self.targets.learn(name.to_owned(), number);
+        self.targets.learn(name.to_owned(), number.map_or(other, Target::Plain));
         Ok(number.is_some())
     }
 

@@ -6,15 +6,15 @@ use crate::wire::text::{mentions, places};
 /// or in dynamic SQL, so `SELECT 'atone'` passes.
 pub fn names_schema(text: &[u8]) -> bool {
     use atone_undo_log::{
-        mysql::sql::{SqlMode, tokens},
+        mysql::sql::{SqlMode, stream},
         token::Kind,
     };
     let prepares = [&b"PREPARE"[..], b"EXECUTE"].iter().any(|w| first_word(text).eq_ignore_ascii_case(w));
     if prepares || mentions(text, b"undo_log") {
         return true;
     }
-    let Ok(tokens) = tokens(text, SqlMode::default()) else { return true };
-    tokens.iter().any(|t| {
+    stream(text, SqlMode::default()).any(|token| {
+        let Ok(t) = token else { return true };
         let word = t.text(text);
         let bare = word.strip_prefix(b"`").and_then(|w| w.strip_suffix(b"`")).unwrap_or(word);
         let quoted = word.strip_prefix(b"\"").and_then(|w| w.strip_suffix(b"\"")).unwrap_or(bare);

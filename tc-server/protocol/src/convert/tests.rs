@@ -52,7 +52,17 @@ fn message() -> impl Strategy<Value = FromProxy> {
         (ids(), ".*", any::<u64>(), keys(), keys(), time(), any::<u64>()).prop_map(
             |((xid, branch), resource, lineage, keys, shared, wait, session)| {
                 let lineage = Lineage::new(lineage);
-                Request::Register(Register { xid, branch, resource, lineage, keys, shared, wait, session })
+                Request::Register(Register {
+                    xid,
+                    branch,
+                    resource,
+                    lineage,
+                    undo_key: (session % 2 == 0).then_some(crate::UndoKey([7; 16])),
+                    keys,
+                    shared,
+                    wait,
+                    session,
+                })
             }
         ),
         (
@@ -103,8 +113,13 @@ fn message() -> impl Strategy<Value = FromProxy> {
                 })
             }),
         ids().prop_map(|(xid, branch)| Request::Failed { xid, branch }),
-        ids().prop_map(|(xid, _)| Request::Commit { xid }),
-        (ids(), ".*", time()).prop_map(|((xid, _), reason, wait)| Request::Rollback { xid, reason, wait }),
+        (ids(), ".*").prop_map(|((xid, _), by)| Request::Commit { xid, by }),
+        (ids(), ".*", ".*", time()).prop_map(|((xid, _), reason, by, wait)| Request::Rollback {
+            xid,
+            reason,
+            by,
+            wait
+        }),
         ids().prop_map(|(xid, _)| Request::StatusOf { xid }),
     ];
     prop_oneof![
@@ -208,7 +223,7 @@ fn deadlock_requests_round_trip() {
 #[test]
 fn a_malformed_message_is_an_error() {
     assert!(proxy_from_wire(wire::ProxyMessage { id: 1, body: None }).is_err());
-    let commit = wire::Commit { xid: "x".to_owned() };
+    let commit = wire::Commit { xid: "x".to_owned(), by: String::new() };
     let message = wire::ProxyMessage { id: 1, body: Some(proxy_message::Body::Commit(commit)) };
     assert!(proxy_from_wire(message).unwrap_err().to_string().contains("'x'"));
 }
@@ -224,7 +239,14 @@ fn tasks_round_trip() {
         TaskKind::Inspect { rows: 20, all: true },
     ] {
         let (id, xid, branch) = (TaskId(7), Xid::from_u128(8), BranchId::new(9));
-        let task = Task { id, xid, branch, resource: "orders".into(), kind };
+        let task = Task {
+            id,
+            xid,
+            branch,
+            resource: "orders".into(),
+            kind,
+            undo_key: Some(crate::UndoKey([7; 16])),
+        };
         let Some(coordinator_message::Body::Task(wire)) = push_to_wire(task.clone().into()).body else {
             panic!("no task")
         };

@@ -12,7 +12,7 @@ fn lock(n: u8) -> Lock {
 }
 
 fn xid(n: u64) -> Xid {
-    Xid::new(1, u128::from(n))
+    Xid::new(n, 0)
 }
 
 #[derive(Debug, Clone)]
@@ -244,8 +244,8 @@ fn a_cycle_through_a_database_is_broken_in_the_queue() {
                 report_wait(&mut fixture);
             }
             let cycle = verdict(&given).unwrap();
-            let who = if global { xid(2).to_string() } else { "connection 20 of orders".to_owned() };
-            assert_eq!(cycle, [who, xid(1).to_string(), "connection 15 of orders".to_owned()]);
+            let who = if global { xid(2).prefix().to_string() } else { "connection 20 of orders".to_owned() };
+            assert_eq!(cycle, [who, xid(1).prefix().to_string(), "connection 15 of orders".to_owned()]);
         }
     }
 }
@@ -341,7 +341,8 @@ fn a_cycle_in_two_databases_interrupts_the_youngest() {
             assert_eq!(interruptions(&mut fixture), [], "{order:?}");
         }
         steps[order[3]](&mut fixture);
-        let cycle = [xid(2).to_string(), xid(1).to_string(), "connection 15 of orders".to_owned()];
+        let cycle =
+            [xid(2).prefix().to_string(), xid(1).prefix().to_string(), "connection 15 of orders".to_owned()];
         assert_eq!(interruptions(&mut fixture), [(8, vec![21, 11], cycle.to_vec())], "{order:?}");
         // The interruption is in progress: no second victim, until the proxy reports the wait again.
         steps[0](&mut fixture);

@@ -49,7 +49,7 @@ pub fn key(n: u64) -> LockKey {
 pub fn register(xid: Xid, branch: BranchId, keys: &[u64], wait: Duration) -> Register {
     let keys = keys.iter().copied().map(key).collect();
     let (resource, lineage) = ("orders".into(), None);
-    Register { xid, branch, resource, lineage, keys, shared: Vec::new(), wait, session: 0 }
+    Register { xid, branch, resource, lineage, undo_key: None, keys, shared: Vec::new(), wait, session: 0 }
 }
 
 /// A fake proxy whose tasks the test answers.

@@ -7,8 +7,8 @@ use super::control;
 use crate::{
     Unsupported,
     control::Control,
-    mysql::sql::{LexError, SqlMode, tokens},
-    token::{Kind, Token},
+    mysql::sql::{SqlMode, stream, tokens},
+    token::{Kind, LexError, Token},
 };
 use std::ops::Range;
 
@@ -60,7 +60,8 @@ pub enum Completion {
 pub fn split(sql: &[u8], mode: SqlMode) -> Result<Vec<Range<usize>>, LexError> {
     let mut statements = Vec::new();
     let mut current: Option<Range<usize>> = None;
-    for token in tokens(sql, mode)? {
+    for token in stream(sql, mode) {
+        let token = token?;
         if token.is_punct(sql, b';') {
             statements.extend(current.take());
         } else {

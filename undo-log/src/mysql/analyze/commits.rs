@@ -11,7 +11,10 @@ use crate::{
 
 /// Whether the SQL itself may commit, ignoring what it calls. None if it cannot be lexed.
 pub fn may_commit(sql: &[u8], mode: SqlMode) -> Option<bool> {
-    let all = tokens(sql, mode).ok()?;
+    let all = match tokens(sql, mode) {
+        Ok(all) => all,
+        Err(error) => return error.is_limit().then_some(true),
+    };
     let text = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(sql))).unwrap_or_default();
     let is = |at: usize, words: &str| listed(words, &text(at));
     let commits = |at: usize| match text(at).to_ascii_uppercase().as_str() {

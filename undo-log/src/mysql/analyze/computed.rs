@@ -3,10 +3,7 @@
 //! Safety does not depend on this check: the proxy looks up the rows at the evaluated keys and counts them.
 //! The check only refuses earlier, with a clearer message.
 
-use super::{
-    Value, ValueKind, functions, names,
-    write::{Write, listed_unstable},
-};
+use super::{Value, ValueKind, functions, names, stability::listed_unstable, write::Write};
 use crate::{
     Unsupported,
     mysql::sql::{SqlMode, tokens},
@@ -61,7 +58,7 @@ pub fn check_update_key(sql: &str, mode: SqlMode, write: &Write, at: usize) -> R
             "an UPDATE that assigns its key column {column} from {name}, which it assigns earlier,"
         )));
     }
-    unchanging(sql, mode, value)
+    unchanging(sql, mode, write, value)
         .map_err(|why| Unsupported::new(format!("an UPDATE that assigns its key column {column} from {why}")))
 }
 
@@ -86,8 +83,14 @@ pub fn keeps_collation(sql: &str, mode: SqlMode, value: &Value, column: &str) ->
 }
 
 /// Refuses an INSERT's key expression that cannot be evaluated in advance.
-pub fn check_insert_key(sql: &str, mode: SqlMode, value: &Value, column: &str) -> Result<(), Unsupported> {
-    unchanging(sql, mode, value).map_err(|why| {
+pub fn check_insert_key(
+    sql: &str,
+    mode: SqlMode,
+    write: &Write,
+    value: &Value,
+    column: &str,
+) -> Result<(), Unsupported> {
+    unchanging(sql, mode, write, value).map_err(|why| {
         Unsupported::new(format!(
             "an INSERT that computes its key column {column} from {why} (use a literal or a parameter)"
         ))
@@ -95,19 +98,16 @@ pub fn check_insert_key(sql: &str, mode: SqlMode, value: &Value, column: &str) -
 }
 
 /// Fails with the part of the expression that is not deterministic.
-fn unchanging(sql: &str, mode: SqlMode, value: &Value) -> Result<(), String> {
+fn unchanging(sql: &str, mode: SqlMode, write: &Write, value: &Value) -> Result<(), String> {
     let text = sql[value.span.clone()].as_bytes();
     let found = tokens(text, mode).map_err(|e| e.to_string())?;
-    let whole = tokens(sql.as_bytes(), mode).map_err(|e| e.to_string())?;
-    let assigns = whole.windows(2).any(|w| {
-        w[0].is_punct(sql.as_bytes(), b':') && w[1].is_punct(sql.as_bytes(), b'=') && w[0].end == w[1].start
-    });
+
     for (at, token) in found.iter().enumerate() {
         let spelled = String::from_utf8_lossy(token.text(text)).into_owned();
         let followed = |sign: u8, by: usize| found.get(at + by).is_some_and(|t| t.is_punct(text, sign));
         match token.kind {
             // A user variable is stable unless the statement assigns one.
-            Kind::Variable if spelled.starts_with("@@") || assigns => return Err(spelled),
+            Kind::Variable if spelled.starts_with("@@") || write.assigns_variable => return Err(spelled),
             // Without an argument it only reads.
             Kind::Word if token.is_word(text, "LAST_INSERT_ID") && followed(b'(', 1) && followed(b')', 2) => {
             }

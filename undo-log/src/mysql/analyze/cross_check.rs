@@ -3,7 +3,10 @@
 //! sqlparser gets normalized tokens, without comments and with simple literals, so that neither `sql_mode`
 //! nor a string's contents can mislead it. Its rendering and spans are never used.
 
-use super::write::{Verb, Write};
+use super::{
+    outline::{Omission, omissions},
+    write::{Verb, Write},
+};
 use crate::{
     Unsupported,
     mysql::sql::identifier,
@@ -19,13 +22,16 @@ use sqlparser::{
 };
 
 pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), Unsupported> {
-    let statements = read(sql, tokens)
+    let omitted = omissions(sql.as_bytes(), tokens, write)?;
+    let statements = read(sql, tokens, &omitted)
         .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?;
     let [statement] = statements.as_slice() else {
         return Err(Unsupported::new("a multi-statement query"));
     };
     let agreed = match (write.verb, statement) {
-        (Verb::Insert, Statement::Insert(insert)) => same_insert(insert, write),
+        (Verb::Insert, Statement::Insert(insert)) => {
+            same_insert(insert, write, if omitted.is_empty() { write.rows.count } else { 1 })
+        }
         (Verb::Update, Statement::Update(update)) => same_update(update, write),
         (Verb::Delete, Statement::Delete(delete)) => same_delete(delete, write),
         _ => None,
@@ -33,17 +39,25 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
     agreed.ok_or_else(|| Unsupported::new("a statement with ambiguous syntax"))
 }
 
-pub(super) fn read(sql: &str, tokens: &[Token]) -> Result<Vec<Statement>, ParserError> {
-    let plain = respell(sql, tokens);
+/// Parses a small statement, or the outline of a large one.
+pub(super) fn read(sql: &str, tokens: &[Token], omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
+    let plain = respell(sql, tokens, omitted);
     let parser = Parser::new(&MySqlDialect {}).with_recursion_limit(200);
     parser.try_with_sql(&plain).and_then(|mut parser| parser.parse_statements())
 }
 
-fn respell(sql: &str, tokens: &[Token]) -> String {
-    let mut plain = String::with_capacity(sql.len());
+fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
+    let (mut plain, mut omitted) = (String::new(), omitted.iter().peekable());
     let mut last_end = 0;
     let stands = |at: usize, sign: u8| tokens.get(at).is_some_and(|t| t.is_punct(sql.as_bytes(), sign));
     for (at, token) in tokens.iter().enumerate() {
+        if let Some((part, replacement)) = omitted.next_if(|(part, _)| part.start <= token.start) {
+            plain.extend([" ", replacement, " "]);
+            last_end = part.end;
+        }
+        if token.start < last_end {
+            continue;
+        }
         if token.start > last_end || token.start == 0 {
             plain.push(' ');
         }
@@ -102,7 +116,8 @@ fn same_column(name: &ObjectName, ours: &str) -> bool {
         .is_some_and(|i| i.value.replace("``", "`") == ours.replace("``", "`"))
 }
 
-fn same_insert(insert: &Insert, write: &Write) -> Option<()> {
+/// `rows`: how many rows sqlparser was given.
+fn same_insert(insert: &Insert, write: &Write, rows: usize) -> Option<()> {
     let TableObject::TableName(name) = &insert.table else { return None };
     same_name(name, write)?;
     let plain = !insert.ignore && !insert.overwrite && !insert.replace_into && insert.on.is_none();
@@ -112,14 +127,14 @@ fn same_insert(insert: &Insert, write: &Write) -> Option<()> {
     }
     if !insert.assignments.is_empty() {
         let columns = write.rows.columns.as_ref()?;
-        return (columns.len() == insert.assignments.len() && write.rows.rows.len() == 1).then_some(());
+        return (columns.len() == insert.assignments.len() && write.rows.count == 1).then_some(());
     }
     let ours = write.rows.columns.as_deref().unwrap_or_default();
     let same = insert.columns.len() == ours.len()
         && insert.columns.iter().zip(ours).all(|(theirs, ours)| same_column(theirs, ours));
     let SetExpr::Values(values) = insert.source.as_ref()?.body.as_ref() else { return None };
     let widths: Vec<usize> = values.rows.iter().map(|r| r.content.len()).collect();
-    let ours: Vec<usize> = write.rows.rows.iter().map(Vec::len).collect();
+    let ours: Vec<usize> = write.rows.kept.iter().take(rows).map(Vec::len).collect();
     (same && widths == ours).then_some(())
 }
 
@@ -211,10 +226,10 @@ mod tests {
     fn value_kinds_are_distinguished() {
         let write = read("INSERT INTO t(a,b,c,d,e,f) VALUES (-1, 'x', ?, NULL, DEFAULT, 1+?), (1,?,3,4,5,6)")
             .unwrap();
-        let kinds: Vec<_> = write.rows.rows[0].iter().map(|v| v.kind).collect();
+        let kinds: Vec<_> = write.rows.kept[0].iter().map(|v| v.kind).collect();
         use ValueKind::{Default, Expression, Null, Number, Param, Text};
         assert_eq!(kinds, [Number, Text, Param(0), Null, Default, Expression]);
-        assert_eq!(write.rows.rows[1][1].kind, Param(2));
+        assert_eq!(write.rows.kept[1][1].kind, Param(2));
         assert_eq!(write.params.len(), 3);
     }
 

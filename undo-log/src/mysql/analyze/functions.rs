@@ -5,9 +5,10 @@
 
 use super::names;
 use crate::{
-    mysql::sql::{SqlMode, tokens},
+    mysql::sql::{SqlMode, stream},
     token::{Kind, Token},
 };
+use std::{collections::HashSet, sync::LazyLock};
 
 /// The names in a statement, in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,34 +21,46 @@ pub struct Names {
     pub all: Vec<String>,
 }
 
-/// The names in one or more statements. None if any cannot be read.
+/// The most distinct names that are collected.
+const MAX_NAMES: usize = 50_000;
+
+/// The names in a text of any size. None if any cannot be read, or if there are too many.
 pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
-    let tokens = tokens(sql, mode).ok()?;
+    let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
     let mut found = Names::default();
-    for (at, token) in tokens.iter().enumerate() {
-        // `2fa` is a number to the lexer, and a name to the server where one is expected.
-        let name = match token.kind {
-            Kind::Word | Kind::Quoted => names::name(sql, token)?,
-            Kind::Number => String::from_utf8_lossy(token.text(sql)).into_owned(),
-            Kind::String | Kind::Param | Kind::Variable | Kind::Punct => continue,
-        };
-        let name = name.to_lowercase();
-        let next = tokens.get(at + 1);
-        let qualified = at > 0 && tokens[at - 1].is_punct(sql, b'.');
+    while let Some(token) = tokens.next() {
+        let token = token.ok()?;
+        let qualified = last.replace(token).is_some_and(|before| before.is_punct(sql, b'.'));
+        if !matches!(token.kind, Kind::Word | Kind::Quoted) {
+            continue;
+        }
+        let name = names::name(sql, &token)?.to_lowercase();
+        let next = tokens.peek().and_then(|next| next.as_ref().ok());
         if next.is_some_and(|t| t.is_punct(sql, b'(')) {
             // A name is native only if written plainly. Quoted, qualified or followed by a space, it may be a
             // stored function.
             let plain = token.kind == Kind::Word && !qualified;
             let adjacent = next.is_some_and(|t| t.start == token.end);
-            if !(plain && (listed(RESERVED, &name) || adjacent && listed(BUILTIN, &name))) {
-                found.called.push(name.clone());
+            if !(plain && (RESERVED_NAMES.contains(&*name) || adjacent && BUILTIN_NAMES.contains(&*name))) {
+                add(&mut found.called, name.clone())?;
             }
         } else if next.is_some_and(|t| t.is_punct(sql, b'.')) {
-            found.qualifiers.push(name.clone());
+            add(&mut found.qualifiers, name.clone())?;
         }
-        found.all.push(name);
+        add(&mut found.all, name)?;
     }
     Some(found)
+}
+
+/// Appends a name. Duplicates are removed whenever the list gets long.
+fn add(names: &mut Vec<String>, name: String) -> Option<()> {
+    names.push(name);
+    if names.len() == 2 * MAX_NAMES {
+        names.sort_unstable();
+        names.dedup();
+        return (names.len() <= MAX_NAMES).then_some(());
+    }
+    Some(())
 }
 
 /// Whether it calls anything but common native functions, and so may not be deterministic.
@@ -57,12 +70,20 @@ pub(super) fn calls_unknown(sql: &[u8], tokens: &[Token]) -> bool {
 
 /// The first such call of a function that is not listed in `more` either.
 pub(super) fn unknown_call(sql: &[u8], tokens: &[Token], more: &str) -> Option<String> {
-    tokens.windows(2).find_map(|pair| {
-        let name = names::name(sql, &pair[0]).unwrap_or_default();
-        let named = matches!(pair[0].kind, Kind::Word | Kind::Quoted) && pair[1].is_punct(sql, b'(');
-        let known = listed(RESERVED, &name) || listed(BUILTIN, &name) || listed(more, &name);
-        (named && !known).then_some(name)
-    })
+    let calls =
+        |pair: &&[Token]| matches!(pair[0].kind, Kind::Word | Kind::Quoted) && pair[1].is_punct(sql, b'(');
+    let known =
+        |name: &str| RESERVED_NAMES.contains(name) || BUILTIN_NAMES.contains(name) || listed(more, name);
+    let mut called =
+        tokens.windows(2).filter(calls).map(|pair| names::name(sql, &pair[0]).unwrap_or_default());
+    called.find(|name| !known(&name.to_ascii_lowercase()))
+}
+
+static RESERVED_NAMES: LazyLock<HashSet<String>> = LazyLock::new(|| in_lower_case(RESERVED));
+static BUILTIN_NAMES: LazyLock<HashSet<String>> = LazyLock::new(|| in_lower_case(BUILTIN));
+
+fn in_lower_case(list: &str) -> HashSet<String> {
+    list.split_ascii_whitespace().map(str::to_ascii_lowercase).collect()
 }
 
 pub(super) fn listed(list: &str, name: &str) -> bool {

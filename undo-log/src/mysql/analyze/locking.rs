@@ -4,7 +4,7 @@
 use super::{
     functions::{listed, unknown_call},
     names::{self, TableName},
-    write::{is_clock, listed_unstable},
+    stability::{is_clock, listed_unstable},
 };
 use crate::{
     mysql::sql::{SqlMode, tokens},

@@ -5,7 +5,7 @@
 
 use super::{
     names,
-    write::{Value, ValueKind},
+    rows::{Value, ValueKind},
 };
 use crate::token::{Kind, Token};
 

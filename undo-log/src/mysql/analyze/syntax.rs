@@ -1,16 +1,21 @@
 //! Distinguishes possible syntax errors from valid but unsupported statements.
 
-use super::cross_check;
+use super::{cross_check, outline};
 use crate::mysql::sql::{SqlMode, tokens};
 
 /// Whether the server may also reject this unsupported statement as a syntax error.
 pub fn may_be_syntax_error(sql: &[u8], mode: SqlMode) -> bool {
-    let (Ok(text), Ok(tokens)) = (std::str::from_utf8(sql), tokens(sql, mode)) else { return true };
+    let (text, tokens) = match (std::str::from_utf8(sql), tokens(sql, mode)) {
+        (Ok(text), Ok(tokens)) => (text, tokens),
+        (_, lexed) => return !lexed.is_err_and(|error| error.is_limit()),
+    };
     let Some(first) = tokens.first() else { return false };
     let verb = text[first.span()].to_ascii_uppercase();
     match verb.as_str() {
         _ if tokens.iter().any(|t| t.conditional) => false,
-        "INSERT" | "UPDATE" | "DELETE" => cross_check::read(text, &tokens).is_err(),
+        "INSERT" | "UPDATE" | "DELETE" => {
+            outline::is_small(sql, &tokens) && cross_check::read(text, &tokens, &[]).is_err()
+        }
         known => !STATEMENTS.contains(&known),
     }
 }

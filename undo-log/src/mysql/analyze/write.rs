@@ -9,11 +9,13 @@ use super::{
     forbidden::{refuse_locking_subquery, refuse_session_counters},
     names::{self, TableName},
     pinned::pinned,
+    rows::{self, Row, Rows, Value, ValueKind},
+    stability::stable_token,
 };
 use crate::{
     Unsupported,
     mysql::sql::{SqlMode, tokens},
-    token::{Kind, Token},
+    token::{Kind, LISTED, Token},
 };
 use std::ops::Range;
 
@@ -58,44 +60,8 @@ pub struct Write {
     pub returning: bool,
     /// The offsets of the parameters, in order.
     pub params: Vec<usize>,
-}
-
-/// The rows of an INSERT.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rows {
-    /// The column list, when written.
-    pub columns: Option<Vec<String>>,
-    /// The values, row by row.
-    pub rows: Vec<Row>,
-}
-
-/// One row of VALUES.
-pub type Row = Vec<Value>;
-
-/// One value of a row.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Value {
-    /// Its text.
-    pub span: Range<usize>,
-    /// Its kind.
-    pub kind: ValueKind,
-}
-
-/// The kind of a value's expression. Only simple ones can be used directly as a key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueKind {
-    /// A number, perhaps signed.
-    Number,
-    /// A string literal.
-    Text,
-    /// The n-th parameter, from 0.
-    Param(usize),
-    /// NULL.
-    Null,
-    /// DEFAULT.
-    Default,
-    /// Anything else.
-    Expression,
+    /// It contains `:=`.
+    pub assigns_variable: bool,
 }
 
 /// Analyzes a statement that [`super::classify`] classified as a write.
@@ -109,6 +75,13 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     let mut reader = Reader { sql, tokens: &all, at: 0 };
     let mut write = reader.write()?;
     write.params = all.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect();
+    let assigns =
+        |w: &[Token]| w[0].is_punct(sql, b':') && w[1].is_punct(sql, b'=') && w[0].end == w[1].start;
+    write.assigns_variable = all.windows(2).any(assigns);
+    if let Some(span) = write.rows.span.clone().filter(|_| write.rows.count > LISTED) {
+        // The token list is abridged.
+        write.rows.count = rows::count(sql, mode, span);
+    }
     refuse_session_counters(sql, &all)?;
     let says = |words: &[u8]| sql.windows(words.len()).any(|w| w.eq_ignore_ascii_case(words));
     if says(b"/*+") && says(b"SET_VAR") {
@@ -118,6 +91,11 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     cross_check::confirm(text, &all, &write)?;
     refuse_locking_subquery(sql, &all, &write)?;
     Ok(write)
+}
+
+/// Reads one row of VALUES. `params` counts the parameters before it.
+pub(super) fn row_of(sql: &[u8], tokens: &[Token], params: &mut usize) -> Option<Row> {
+    Reader { sql, tokens, at: 0 }.row(params).ok()
 }
 
 struct Reader<'a> {
@@ -197,6 +175,7 @@ impl Reader<'_> {
             rows: Rows::default(),
             returning: false,
             params: Vec::new(),
+            assigns_variable: false,
         };
         match verb {
             Verb::Insert => self.insert(&mut write)?,
@@ -355,13 +334,18 @@ impl Reader<'_> {
                 self.rest()
             )));
         }
-        let mut params = self.params_before();
+        let (mut params, first) = (self.params_before(), self.at);
         loop {
-            write.rows.rows.push(self.row(&mut params)?);
+            write.rows.kept.push(self.row(&mut params)?);
+            write.rows.count += 1;
+            if write.rows.count > LISTED {
+                write.rows.kept.truncate(1);
+            }
             if !self.take_punct(b',') {
                 break;
             }
         }
+        write.rows.span = Some(self.tokens[first].start..self.tokens[self.at - 1].end);
         self.end_of_insert(write)
     }
 
@@ -394,7 +378,7 @@ impl Reader<'_> {
                 break;
             }
         }
-        write.rows = Rows { columns: Some(columns), rows: vec![row] };
+        write.rows = Rows { columns: Some(columns), count: 1, kept: vec![row], span: None };
         self.end_of_insert(write)
     }
 
@@ -438,6 +422,9 @@ impl Reader<'_> {
             if self.take_punct(b')') {
                 return Ok(row);
             }
+            if row.len() == LISTED {
+                return Err(Unsupported::new(format!("an INSERT with over {LISTED} values in a row")));
+            }
             if !self.take_punct(b',') {
                 return Err(Unsupported::new("an INSERT with an unterminated VALUES list"));
             }
@@ -465,30 +452,5 @@ impl Reader<'_> {
         };
         *params += found.iter().filter(|t| t.kind == Kind::Param).count();
         Ok(Value { span: first.start..last.end, kind })
-    }
-}
-
-const UNSTABLE: &str = "SELECT RAND UUID UUID_SHORT LAST_INSERT_ID SLEEP GET_LOCK RELEASE_LOCK BENCHMARK NEXTVAL NEXT \
-    LASTVAL SETVAL RANDOM_BYTES TABLE";
-/// Functions that are unstable only because they return the time.
-const CLOCKS: &str = "NOW SYSDATE CURDATE CURTIME CURRENT_DATE CURRENT_TIME CURRENT_TIMESTAMP LOCALTIME LOCALTIMESTAMP \
-    UTC_DATE UTC_TIME UTC_TIMESTAMP UNIX_TIMESTAMP";
-
-/// Whether this keyword or function makes an expression non-deterministic.
-pub(super) fn listed_unstable(word: &str) -> bool {
-    is_clock(word) || UNSTABLE.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
-}
-
-/// Whether this function returns the time.
-pub(super) fn is_clock(word: &str) -> bool {
-    CLOCKS.split_ascii_whitespace().any(|w| w.eq_ignore_ascii_case(word))
-}
-
-fn stable_token(sql: &[u8], token: &Token) -> bool {
-    let text = String::from_utf8_lossy(token.text(sql));
-    match token.kind {
-        Kind::Variable => false,
-        Kind::Word | Kind::Quoted => !listed_unstable(&text),
-        Kind::String | Kind::Number | Kind::Param | Kind::Punct => true,
     }
 }

@@ -5,7 +5,7 @@
 //! statement must not contain marked tokens. The caller must refuse character sets whose multi-byte
 //! characters may contain a quote or backslash byte (gbk, sjis, big5 …).
 
-use crate::token::{Kind, Token};
+use crate::token::{Kind, LexError, Token, collect};
 
 /// The parts of the session's `sql_mode` that change how text is read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -16,25 +16,26 @@ pub struct SqlMode {
     pub no_backslash_escapes: bool,
 }
 
-/// An unterminated or malformed string, quoted name, number or comment.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a statement with an unterminated or malformed {what} at byte {at}")]
-pub struct LexError {
-    what: &'static str,
-    at: usize,
+/// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
+pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
+    collect(sql, stream(sql, mode))
 }
 
-/// Tokenizes `sql`.
-pub fn tokens(sql: &[u8], mode: SqlMode) -> Result<Vec<Token>, LexError> {
-    let mut lexer =
-        Lexer { sql, mode, at: 0, conditional: false, tokens: Vec::with_capacity(sql.len() / 5 + 4) };
-    while lexer.skip_blank()? {
-        lexer.token()?;
-    }
-    if lexer.conditional {
-        return Err(LexError { what: "version comment", at: sql.len() });
-    }
-    Ok(lexer.tokens)
+/// Every token, one at a time, for a text of any size. It ends after an error.
+pub fn stream(sql: &[u8], mode: SqlMode) -> impl Iterator<Item = Result<Token, LexError>> {
+    let mut lexer = Some(Lexer { sql, mode, at: 0, conditional: false, last: None });
+    std::iter::from_fn(move || {
+        let next = lexer.as_mut()?.advance().transpose();
+        if !matches!(next, Some(Ok(_))) {
+            lexer = None;
+        }
+        next
+    })
+}
+
+/// Whether the text can be lexed and has no version comment.
+pub fn is_unconditional(sql: &[u8], mode: SqlMode) -> bool {
+    stream(sql, mode).all(|token| token.is_ok_and(|token| !token.conditional))
 }
 
 struct Lexer<'a> {
@@ -42,7 +43,7 @@ struct Lexer<'a> {
     mode: SqlMode,
     at: usize,
     conditional: bool,
-    tokens: Vec<Token>,
+    last: Option<Token>,
 }
 
 fn word_byte(byte: u8) -> bool {
@@ -60,7 +61,7 @@ impl Lexer<'_> {
             // A server that skips a version comment may end it elsewhere if it contains another comment.
             let comment = matches!((self.peek(0), self.peek(1)), (b'#', _) | (b'-', b'-') | (b'/', b'*'));
             if self.conditional && comment {
-                return Err(LexError { what: "nested version comment", at: self.at });
+                return Err(LexError::Malformed { what: "nested version comment", at: self.at });
             }
             match (self.peek(0), self.peek(1)) {
                 (b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, _) => self.at += 1,
@@ -72,15 +73,15 @@ impl Lexer<'_> {
                 }
                 // Some character sets have non-ASCII whitespace and control characters.
                 (b'-', b'-') if !self.peek(2).is_ascii() => {
-                    return Err(LexError { what: "comment", at: self.at });
+                    return Err(LexError::Malformed { what: "comment", at: self.at });
                 }
                 (b'/', b'*') if self.peek(2) == b'!' => self.enter_version_comment(3),
                 (b'/', b'*') if self.peek(2) == b'M' && self.peek(3) == b'!' => self.enter_version_comment(4),
                 (b'/', b'*') => self.skip_comment()?,
                 (b'*', b'/') if self.conditional => {
-                    if !self.tokens.last().is_some_and(|token| token.conditional) {
+                    if !self.last.is_some_and(|token| token.conditional) {
                         // No token would mark it, and some versions read its digits as a number.
-                        return Err(LexError { what: "empty version comment", at: self.at });
+                        return Err(LexError::Malformed { what: "empty version comment", at: self.at });
                     }
                     self.conditional = false;
                     self.at += 2;
@@ -99,7 +100,7 @@ impl Lexer<'_> {
     fn skip_comment(&mut self) -> Result<(), LexError> {
         let from = self.at + 2;
         let end = self.sql[from..].windows(2).position(|w| w == b"*/");
-        self.at = from + end.ok_or(LexError { what: "comment", at: self.at })? + 2;
+        self.at = from + end.ok_or(LexError::Malformed { what: "comment", at: self.at })? + 2;
         Ok(())
     }
 
@@ -111,7 +112,18 @@ impl Lexer<'_> {
         self.conditional = true;
     }
 
-    fn token(&mut self) -> Result<(), LexError> {
+    fn advance(&mut self) -> Result<Option<Token>, LexError> {
+        match self.skip_blank()? {
+            true => self.last = Some(self.token()?),
+            false if self.conditional => {
+                return Err(LexError::Malformed { what: "version comment", at: self.sql.len() });
+            }
+            false => self.last = None,
+        }
+        Ok(self.last)
+    }
+
+    fn token(&mut self) -> Result<Token, LexError> {
         let start = self.at;
         let kind = match self.peek(0) {
             b'\'' => self.quoted(b'\'', Kind::String)?,
@@ -132,17 +144,16 @@ impl Lexer<'_> {
             byte if word_byte(byte) => self.word(),
             _ => self.one(Kind::Punct),
         };
-        self.tokens.push(Token { kind, start, end: self.at, conditional: self.conditional });
-        Ok(())
+        Ok(Token { kind, start, end: self.at, conditional: self.conditional })
     }
 
     /// `t.1a` names a column; ` .5` is a number.
     fn after_name(&self) -> bool {
-        self.tokens.last().is_some_and(|t| t.end == self.at && matches!(t.kind, Kind::Word | Kind::Quoted))
+        self.last.is_some_and(|t| t.end == self.at && matches!(t.kind, Kind::Word | Kind::Quoted))
     }
 
     fn behind_dot(&self) -> bool {
-        self.tokens.last().is_some_and(|t| t.end == self.at && t.is_punct(self.sql, b'.'))
+        self.last.is_some_and(|t| t.end == self.at && t.is_punct(self.sql, b'.'))
     }
 
     fn one(&mut self, kind: Kind) -> Kind {
@@ -181,7 +192,7 @@ impl Lexer<'_> {
             self.skip(u8::is_ascii_digit);
             if matches!(self.peek(0), b'e' | b'E') && !self.exponent() {
                 // Server versions differ on this.
-                return Err(LexError { what: "exponent", at: start });
+                return Err(LexError::Malformed { what: "exponent", at: start });
             }
         }
         Ok(Kind::Number)
@@ -212,7 +223,7 @@ impl Lexer<'_> {
         self.at += 2;
         self.skip(digit);
         if self.peek(0) != b'\'' || self.peek(1) == b'\'' {
-            return Err(LexError { what: "hexadecimal or bit literal", at: start });
+            return Err(LexError::Malformed { what: "hexadecimal or bit literal", at: start });
         }
         self.at += 1;
         Ok(Kind::Number)
@@ -256,7 +267,7 @@ impl Lexer<'_> {
             }
         }
         let what = if kind == Kind::Quoted { "quoted name" } else { "string" };
-        Err(LexError { what, at: opening })
+        Err(LexError::Malformed { what, at: opening })
     }
 }
 

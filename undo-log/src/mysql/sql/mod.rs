@@ -4,6 +4,6 @@ mod lexer;
 mod literal;
 mod utf8;
 
-pub use lexer::{LexError, SqlMode, tokens};
+pub use lexer::{SqlMode, is_unconditional, stream, tokens};
 pub use literal::{hex, identifier, quoted};
 pub use utf8::{content, in_utf8, without_escapes};

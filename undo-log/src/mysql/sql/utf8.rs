@@ -4,7 +4,7 @@
 //! Source: MySQL manual, "String Literals" and "Character Set Introducers".
 
 use super::{
-    lexer::{SqlMode, tokens},
+    lexer::{SqlMode, stream},
     literal::hex,
 };
 use crate::token::{Kind, Token};
@@ -21,14 +21,18 @@ pub fn without_escapes(sql: &str) -> Option<String> {
 }
 
 fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -> bool) -> Option<String> {
-    let tokens = tokens(sql, mode).ok()?;
+    let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
     let mut text = String::with_capacity(sql.len() * 2);
+    // For each open parenthesis: whether it is inside a function call.
     let (mut end, mut open) = (0, Vec::new());
-    for (at, token) in tokens.iter().enumerate() {
+    while let Some(token) = tokens.next() {
+        let token = &token.ok()?;
+        let before = last.replace(*token);
+        let before = before.as_ref();
         text.push_str(&String::from_utf8_lossy(&sql[end..token.start]));
         end = token.end;
         match token.text(sql) {
-            b"(" => open.push(at.checked_sub(1).is_some_and(|before| calls(sql, &tokens[before]))),
+            b"(" => open.push(open.last() == Some(&true) || before.is_some_and(|before| calls(sql, before))),
             b")" => drop(open.pop()),
             _ => {}
         }
@@ -36,10 +40,10 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
             text.push_str(std::str::from_utf8(token.text(sql)).ok()?);
             continue;
         }
-        let before = at.checked_sub(1).map(|at| &tokens[at]);
+        let next = tokens.peek().and_then(|next| next.as_ref().ok());
         let is_string = |token: Option<&Token>| token.is_some_and(|token| token.kind == Kind::String);
         // Adjacent strings are concatenated, but a hexadecimal literal and a string are not.
-        if !is_string(Some(token)) || is_string(before) || is_string(tokens.get(at + 1)) {
+        if !is_string(Some(token)) || is_string(before) || is_string(next) {
             return None;
         }
         let introduced =
@@ -49,7 +53,7 @@ fn in_digits(sql: &[u8], mode: SqlMode, charset: &str, unclear: &dyn Fn(&[u8]) -
         } else {
             // The server accepts invalid UTF-8 as raw bytes, but a function may count its characters.
             let unicode = charset.starts_with("utf8") || charset == "ascii";
-            if unicode && open.contains(&true) {
+            if unicode && open.last() == Some(&true) {
                 return None;
             }
             text.push_str(&format!("_{} ", if unicode { "binary" } else { charset }));

@@ -108,8 +108,11 @@ impl Session {
 
     async fn tables_of(&mut self, schema: &str) -> Result<Vec<TableName>, End> {
         let Some(literal) = quoted(schema) else { return Ok(Vec::new()) };
-        let query =
-            format!("SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal}");
+        // The LIMIT overrides the session's `sql_select_limit`.
+        let query = format!(
+            "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = {literal} LIMIT {}",
+            u32::MAX
+        );
         let QueryResult::Rows(rows) = self.server.query_one(&query).await? else { return Ok(Vec::new()) };
         let names = rows.into_iter().filter_map(|row| String::from_utf8(row.into_iter().next()??).ok());
         Ok(names.map(|name| TableName { schema: Some(schema.to_owned()), name }).collect())

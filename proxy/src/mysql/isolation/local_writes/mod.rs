@@ -44,7 +44,7 @@ use crate::{
 };
 use atone_undo_log::mysql::{
     analyze::{names_in, split},
-    sql::{SqlMode, tokens},
+    sql::{SqlMode, is_unconditional, stream},
 };
 use bytes::Bytes;
 use kind::{Inspection, Kind};
@@ -257,8 +257,7 @@ impl Session {
             return Ok(false);
         }
         // A piece of a version comment means something else on its own.
-        let whole = tokens(text, mode).is_ok_and(|all| !all.iter().any(|token| token.conditional));
-        Ok(whole
+        Ok(is_unconditional(text, mode)
             && !parts.is_empty()
             && parts.iter().all(quiet)
             && self.side_effect(text).await? == SideEffect::Nothing)
@@ -271,7 +270,7 @@ impl Session {
         // settings.
         let writes = kind::writes(text) && !may_be_multi_statement(text);
         let predicted = if writes { self.predicted() } else { None };
-        let predicted = predicted.filter(|predicted| tokens(text, predicted.mode).is_ok());
+        let predicted = predicted.filter(|predicted| stream(text, predicted.mode).all(|token| token.is_ok()));
         Ok(match (&self.settings.current, predicted) {
             (Some(known), _) => known.mode,
             _ if plain => SqlMode::default(),

@@ -186,6 +186,9 @@ impl Session {
         }
         let analyze = || analyze_write(text, settings.mode).map(Arc::new);
         let write = self.frontend.analyses.get(text, settings.mode, analyze)?;
+        if write.rows.count > ROWS {
+            return Err(NoPlan::TooManyRows(ROWS));
+        }
         if !write.stable {
             return Err(Unsupported::new("a condition that may match other rows the second time").into());
         }

@@ -1,0 +1,243 @@
+//! Runs one statement with the privileges of a table's owner.
+//!
+//! SET ROLE is not enough, because the owner's code could run RESET ROLE. Inside a SECURITY DEFINER function it cannot.
+//! The function is temporary and serves one call, so the owner never gets to alter it. Afterwards everything that the
+//! code may have left in the session is removed: settings, temporary objects, cursors and advisory locks.
+
+use super::{
+    BackendError,
+    connect::SETUP,
+    owners::{functions_in_x, is_code, parts_of_y, y_has_code},
+    pool::{Param, Session},
+    tx::type_numbered,
+};
+use atone_undo_log::postgres::quote;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio_postgres::{Error, Row, types::Type};
+
+/// The most parameters of a statement. They travel as one row value.
+pub(super) const PARAMS_AS_OWNER: usize = 1_600;
+/// Built-in types have smaller OIDs.
+pub(super) const FIRST_USER_OID: u32 = 16_384;
+
+const FUNCTION: &str = "pg_temp.atone_as_owner";
+
+/// These types and their parts: name, base type of a domain, element type of an array, array type, whether it has code of
+/// its own, and its parts.
+const TYPES: &str = concat!(
+    "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT part.oid FROM types t \
+        JOIN pg_type y ON y.oid = t.oid AND y.oid >= 16384 CROSS JOIN LATERAL (",
+    parts_of_y!(),
+    ") part(oid)) SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
+    y_has_code!(),
+    ", ARRAY(",
+    parts_of_y!(),
+    ") FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types))"
+);
+
+/// The session's prepared statements. Code can replace them, and no rollback restores them.
+const PREPARED: &str = "SELECT pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE from_sql) \
+    FROM pg_catalog.pg_prepared_statements";
+
+/// Changes whenever the transaction writes to a table.
+const WRITTEN: &str = "SELECT string_agg(concat_ws(' ', relation, pg_relation_filenode(relation), \
+    pg_stat_get_xact_tuples_inserted(relation), pg_stat_get_xact_tuples_updated(relation), \
+    pg_stat_get_xact_tuples_deleted(relation)), ',' ORDER BY relation) FROM pg_locks \
+    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relation >= 16384 \
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation AND relkind = 'S')";
+
+/// A statement on a table.
+pub(super) struct Query<'a> {
+    pub sql: &'a str,
+    pub params: &'a [Param<'a>],
+    /// The types of its result columns. Empty if its rows are not needed.
+    pub columns: &'a [&'a str],
+}
+
+/// How to send a value without running code, which would happen outside the function.
+pub(super) struct ParameterType {
+    /// A type with the same binary form.
+    pub sent_as: u32,
+    /// The real type, if it is another.
+    cast: Option<String>,
+}
+
+/// A row of [`TYPES`].
+struct Described {
+    name: String,
+    base: u32,
+    element: u32,
+    array: u32,
+    has_code: bool,
+    parts: Vec<u32>,
+}
+
+struct Types(BTreeMap<u32, Described>);
+
+impl Types {
+    fn read(rows: &[Row]) -> Result<Self, Error> {
+        let read = |row: &Row| {
+            let (name, base, element, array) =
+                (row.try_get(1)?, row.try_get(2)?, row.try_get(3)?, row.try_get(4)?);
+            Ok((
+                row.try_get(0)?,
+                Described { name, base, element, array, has_code: row.try_get(5)?, parts: row.try_get(6)? },
+            ))
+        };
+        rows.iter().map(read).collect::<Result<_, _>>().map(Self)
+    }
+
+    fn runs_code(&self, oid: u32) -> bool {
+        let (mut open, mut seen) = (vec![oid], BTreeSet::new());
+        while let Some(oid) = open.pop() {
+            match self.0.get(&oid).filter(|_| seen.insert(oid)) {
+                Some(found) if found.has_code => return true,
+                Some(found) => open.extend(&found.parts),
+                None => {}
+            }
+        }
+        false
+    }
+
+    /// Strips the domains that run code. That is impossible inside a composite or range type.
+    fn without_code(&self, mut oid: u32) -> Option<u32> {
+        let mut is_array = false;
+        while self.runs_code(oid) {
+            match self.0.get(&oid)? {
+                Described { base: base @ 1.., .. } => oid = *base,
+                Described { element: element @ 1.., .. } if !is_array => (oid, is_array) = (*element, true),
+                Described { .. } => return None,
+            }
+        }
+        if is_array {
+            self.0.get(&oid).map(|element| element.array).filter(|array| *array != 0)
+        } else {
+            Some(oid)
+        }
+    }
+}
+
+impl Session {
+    /// How to send a value of each type. `Err` names a type for which there is no way.
+    pub async fn parameter_types(
+        &mut self,
+        oids: &[u32],
+    ) -> Result<Vec<Result<ParameterType, String>>, BackendError> {
+        let mut types = Types(BTreeMap::new());
+        if oids.iter().any(|oid| *oid >= FIRST_USER_OID) {
+            let rows = self.query(TYPES, &[(&oids, Type::OID_ARRAY)]).await?;
+            types = self.finish(Types::read(&rows))?;
+        }
+        let name = |oid: u32| types.0.get(&oid).map(|found| found.name.clone());
+        let of = |&oid: &u32| match types.without_code(oid) {
+            Some(sent_as) => Ok(ParameterType { sent_as, cast: name(oid).filter(|_| sent_as != oid) }),
+            None => Err(name(oid).unwrap_or_default()),
+        };
+        Ok(oids.iter().map(of).collect())
+    }
+
+    /// Runs a query as `owner`, or as the service account. With an owner, a transaction must be open. After an error it is
+    /// as it was before the query.
+    pub async fn query_as(
+        &mut self,
+        owner: Option<&str>,
+        query: Query<'_>,
+    ) -> Result<Vec<Row>, BackendError> {
+        match owner {
+            // Boxed, because the future of every session would otherwise have room for it.
+            Some(owner) => Box::pin(self.call_as(owner, query)).await,
+            None => self.query(query.sql, query.params).await,
+        }
+    }
+
+    async fn call_as(&mut self, owner: &str, query: Query<'_>) -> Result<Vec<Row>, BackendError> {
+        let refused = |why: String| BackendError::OwnerCode(format!("of {owner}"), why);
+        let oids: Vec<u32> = query.params.iter().map(|(_, kind)| kind.oid()).collect();
+        let types: Result<Vec<_>, _> = self.parameter_types(&oids).await?.into_iter().collect();
+        let types =
+            types.map_err(|name| refused(format!("the type {name} contains a domain that runs code")))?;
+        let sent =
+            query.params.iter().zip(&types).map(|((value, _), kind)| (*value, type_numbered(kind.sent_as)));
+        let params: Vec<Param<'_>> = [(&query.sql as _, Type::TEXT)].into_iter().chain(sent).collect();
+        let values: Vec<String> = (2..=params.len()).map(|number| format!("${number}")).collect();
+        let create = definition(owner, &types, query.columns);
+        let call = format!("SELECT * FROM {FUNCTION}($1, ROW({}))", values.join(", "));
+
+        let client = self.ask();
+        let (before, created, rows) = tokio::join!(
+            client.query_typed_one(PREPARED, &[]),
+            client.batch_execute(&create),
+            client.query_typed(&call, &params)
+        );
+        let rows = created.and(rows);
+        let reset = match rows {
+            Ok(_) => format!("RESET ALL; {SETUP}; CLOSE ALL; UNLISTEN *; DISCARD TEMP"),
+            Err(_) => "ROLLBACK TO SAVEPOINT as_owner".to_owned(),
+        };
+        let reset = format!("{reset}; RELEASE SAVEPOINT as_owner; SELECT pg_advisory_unlock_all()");
+        let (was_reset, after) =
+            tokio::join!(client.batch_execute(&reset), client.query_typed_one(PREPARED, &[]));
+        let counts = |row: Result<Row, Error>| {
+            row.and_then(|row| Ok((row.try_get::<_, i64>(0)?, row.try_get::<_, i64>(1)?)))
+        };
+        let intact = was_reset.and_then(|()| Ok(counts(before)? == counts(after)?));
+        if !matches!(intact, Ok(true)) {
+            // The connection must not be used again.
+            let _ = client
+                .batch_execute(
+                    "ROLLBACK; SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid())",
+                )
+                .await;
+        }
+        match self.finish(intact)? {
+            true => self.finish(rows),
+            false => Err(refused("its code changed the session's prepared statements".into())),
+        }
+    }
+
+    /// Fires the deferred triggers and constraints that the code of `owner` may have queued, which COMMIT would run as the
+    /// service account. They could queue more only by writing, so that is refused.
+    pub async fn fire_deferred_as(&mut self, owner: &str) -> Result<(), BackendError> {
+        let before = self.written().await?;
+        self.query_as(Some(owner), Query { sql: "SET CONSTRAINTS ALL IMMEDIATE", params: &[], columns: &[] })
+            .await?;
+        if self.written().await? != before {
+            return Err(BackendError::OwnerCode(
+                format!("of {owner}"),
+                "a deferred trigger wrote rows during the undo".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    async fn written(&mut self) -> Result<Option<String>, BackendError> {
+        let rows = self.query(WRITTEN, &[]).await?;
+        self.finish(rows.first().map_or(Ok(None), |row| row.try_get(0)))
+    }
+
+    /// Ends a read that may have begun a transaction. The rollback also discards what the owner's code wrote.
+    pub async fn end_reading(&mut self) -> Result<(), BackendError> {
+        if self.in_transaction() { self.end("ROLLBACK").await } else { Ok(()) }
+    }
+}
+
+/// The statements that create the function. Its arguments are the SQL and a row of the parameters.
+fn definition(owner: &str, types: &[ParameterType], columns: &[&str]) -> String {
+    let value = |(at, kind): (usize, &ParameterType)| match &kind.cast {
+        Some(name) => format!("params.f{}::{name}", at + 1),
+        None => format!("params.f{}", at + 1),
+    };
+    let values: Vec<String> = types.iter().enumerate().map(value).collect();
+    let using = if values.is_empty() { String::new() } else { format!(" USING {}", values.join(", ")) };
+    let columns: Vec<String> = columns.iter().enumerate().map(|(at, kind)| format!("c{at} {kind}")).collect();
+    let (returns, verb) = match columns.is_empty() {
+        true => ("void".to_owned(), "EXECUTE"),
+        false => (format!("TABLE ({})", columns.join(", ")), "RETURN QUERY EXECUTE"),
+    };
+    let body = format!("BEGIN {verb} statement{using}; END").replace('\'', "''");
+    format!(
+        "SAVEPOINT as_owner; CREATE FUNCTION {FUNCTION}(statement text, params record) RETURNS {returns} \
+         LANGUAGE plpgsql SECURITY DEFINER AS '{body}'; ALTER FUNCTION {FUNCTION} OWNER TO {}",
+        quote(owner)
+    )
+}

@@ -1,0 +1,276 @@
+//! Decides who may run a statement on a table: the service account, the table's owner, or nobody.
+//!
+//! A statement runs code that the owner controls: the functions of CHECK constraints, indexes, generated columns,
+//! partition keys, domains and casts, and the triggers that a cascade fires. Even a SELECT does, because the planner
+//! evaluates constant calls in index expressions. Such code must not get the service account's privileges.
+
+use super::{BackendError, Entry, Postgres, pool::Session};
+use crate::backend::doctor::Finding;
+use atone_undo_log::{postgres::quote, table::Table};
+use tokio_postgres::{Client, Error, Row, Statement, types::Type};
+
+/// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
+/// functions and the built-in date and time functions certainly do not. `query_to_xml` is built in too.
+macro_rules! is_code {
+    () => {
+        "NOT ((p.oid < 16384 OR p.prolang IN (12, 13)) AND (p.provolatile = 'i' OR p.provolatile = 's' AND p.oid < 16384 \
+            AND p.proname ~ '^(now$|date|time|extract|age$|to_char|to_date|to_timestamp|overlaps|statement_time|transaction_time)'))"
+    };
+}
+
+/// The functions in the stored expression `x`. `pg_depend` omits built-in ones.
+macro_rules! functions_in_x {
+    () => {
+        "regexp_matches(x, 'funcid ([0-9]+)', 'g') m JOIN pg_proc p ON p.oid = m[1]::oid"
+    };
+}
+
+/// The types that the type `y` is made of, or that its constraints use.
+macro_rules! parts_of_y {
+    () => {
+        "SELECT y.typbasetype UNION ALL SELECT y.typelem \
+        UNION ALL SELECT unnest(ARRAY[r.rngsubtype, r.rngtypid]) FROM pg_range r WHERE y.oid IN (r.rngtypid, r.rngmultitypid) \
+        UNION ALL SELECT a.atttypid FROM pg_attribute a WHERE a.attrelid = y.typrelid AND a.attnum > 0 \
+        UNION ALL SELECT m[1]::oid FROM pg_constraint k, regexp_matches(k.conbin::text, 'typ(?:e|eid|id) ([0-9]+)', 'g') m \
+            WHERE k.contypid = y.oid"
+    };
+}
+
+/// A condition on the type `y`: receiving a value of it runs code.
+macro_rules! y_has_code {
+    () => {
+        concat!(
+            "(EXISTS (SELECT FROM pg_constraint k CROSS JOIN LATERAL (SELECT k.conbin::text) e(x), ",
+            functions_in_x!(),
+            " WHERE k.contypid = y.oid AND ",
+            is_code!(),
+            "))"
+        )
+    };
+}
+pub(super) use {functions_in_x, is_code, parts_of_y, y_has_code};
+
+/// A condition on `pg_roles r`: the role can get the service account's privileges anyway.
+macro_rules! is_privileged {
+    () => {
+        "(r.rolsuper OR pg_has_role(r.oid, current_user, 'MEMBER'))"
+    };
+}
+
+/// For the table `$1`: its owner, whether that role is privileged, whether the service account can run a function as
+/// that role, and the unprivileged roles whose code a statement may run.
+///
+/// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
+/// undo of a table with triggers suppresses its cascades too.
+pub(super) const QUERY: &str = concat!(
+    "WITH RECURSIVE tree(oid) AS (SELECT to_regclass($1)::oid \
+        UNION SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid), \
+    family(oid) AS (SELECT oid FROM tree UNION SELECT pg_partition_ancestors(to_regclass($1))::oid), \
+    cascades(oid, child) AS (SELECT oid, false FROM tree WHERE NOT EXISTS (SELECT FROM pg_trigger g \
+            WHERE g.tgrelid = to_regclass($1) AND NOT g.tgisinternal AND g.tgenabled = 'O') \
+        UNION SELECT n.oid, true FROM cascades c CROSS JOIN LATERAL (SELECT f.conrelid FROM pg_trigger g \
+            JOIN pg_constraint f ON f.oid = g.tgconstraint WHERE g.tgrelid = c.oid AND f.confrelid = c.oid \
+            AND (f.confdeltype IN ('c', 'n', 'd') OR f.confupdtype IN ('c', 'n', 'd')) \
+            UNION ALL SELECT i.inhrelid FROM pg_inherits i WHERE i.inhparent = c.oid AND c.child) n(oid)), \
+    expressions(x) AS (SELECT e.x FROM family t CROSS JOIN LATERAL ( \
+        SELECT conbin::text FROM pg_constraint WHERE conrelid = t.oid \
+        UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indrelid = t.oid \
+        UNION ALL SELECT d.adbin::text FROM pg_attrdef d JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum \
+            WHERE d.adrelid = t.oid AND a.attgenerated <> '' \
+        UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE stxrelid = t.oid \
+        UNION ALL SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = t.oid) e(x) WHERE e.x <> ''), \
+    types(oid) AS (SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
+            UNION ALL SELECT m[1]::oid FROM expressions, regexp_matches(x, 'typ(?:e|eid|id) ([0-9]+)', 'g') m) used(oid) \
+            WHERE oid >= 16384 \
+        UNION SELECT part.oid FROM types t JOIN pg_type y ON y.oid = t.oid CROSS JOIN LATERAL (",
+    parts_of_y!(),
+    ") part(oid) WHERE part.oid >= 16384), \
+    with_code(oid) AS (SELECT oid FROM family WHERE EXISTS (SELECT FROM expressions, ",
+    functions_in_x!(),
+    " WHERE ",
+    is_code!(),
+    ") OR EXISTS (SELECT FROM pg_type y WHERE y.oid = ANY (ARRAY(TABLE types)) AND (",
+    y_has_code!(),
+    " OR EXISTS (SELECT FROM pg_proc p WHERE p.oid = ANY (ARRAY(SELECT castfunc FROM pg_cast WHERE castsource = y.oid \
+            UNION ALL SELECT rngsubdiff::oid FROM pg_range WHERE rngtypid = y.oid)) AND ",
+    is_code!(),
+    "))) OR (SELECT relkind NOT IN ('r', 'p') FROM pg_class WHERE oid = to_regclass($1)) \
+        UNION ALL SELECT c.oid FROM cascades c WHERE c.child AND EXISTS (SELECT FROM pg_trigger g \
+            WHERE g.tgrelid = c.oid AND NOT g.tgisinternal AND g.tgenabled <> 'D' AND g.tgtype & 2 = 0)) \
+    SELECT r.rolname::text, ",
+    is_privileged!(),
+    ", current_setting('is_superuser')::bool OR has_database_privilege(current_database(), 'TEMP') \
+        AND has_database_privilege(r.oid, current_database(), 'TEMP') AND pg_has_role(r.oid, \
+        CASE WHEN current_setting('server_version_num')::int4 < 160000 THEN 'MEMBER' ELSE 'SET' END), \
+    ARRAY(SELECT DISTINCT r.rolname::text FROM pg_class o JOIN pg_roles r ON r.oid = o.relowner \
+        WHERE o.oid = ANY (ARRAY(TABLE with_code)) AND NOT ",
+    is_privileged!(),
+    " ORDER BY 1), current_user::text \
+    FROM pg_class c JOIN pg_roles r ON r.oid = c.relowner WHERE c.oid = to_regclass($1)"
+);
+
+/// The tables that `doctor` examines.
+const TABLES: &str = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_class c \
+    JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' \
+    AND NOT c.relispartition AND c.oid >= 16384 ORDER BY 1";
+
+/// Who runs the statements on a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum RunAs {
+    /// The service account, whatever code the owner adds.
+    Trusted,
+    /// The service account, as long as there is no code. Holds the owner, if the service account can act as it.
+    NoCode(Option<String>),
+    /// This role, the owner.
+    Owner(String),
+    /// Nobody, for this reason.
+    Refused(String),
+}
+
+impl RunAs {
+    /// Reads the result of [`QUERY`].
+    fn read(row: Option<&Row>, trusted: &[String]) -> Result<Self, Error> {
+        // The table is gone, so its statement fails.
+        let Some(row) = row else { return Ok(Self::NoCode(None)) };
+        let (owner, privileged, reachable): (String, bool, bool) =
+            (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
+        let (mut authors, service): (Vec<String>, &str) = (row.try_get(3)?, row.try_get(4)?);
+        authors.retain(|role| !trusted.contains(role));
+        Ok(match authors.iter().find(|role| **role != owner) {
+            None if privileged || trusted.contains(&owner) => Self::Trusted,
+            None if authors.is_empty() => Self::NoCode(reachable.then_some(owner)),
+            None if reachable => Self::Owner(owner),
+            None => Self::Refused(format!(
+                "its constraints, indexes, types or cascades run code of its owner {owner}, which must not get the service \
+                 account's privileges. Run GRANT {} TO {} (both roles need TEMPORARY on the database), or add {owner} to \
+                 trusted_owners",
+                quote(&owner),
+                quote(service)
+            )),
+            Some(other) => Self::Refused(format!(
+                "a partition or cascading child runs code of {other}, which must not get the privileges of {owner}. Give \
+                 both tables the same owner, or add {other} to trusted_owners"
+            )),
+        })
+    }
+
+    /// The role to run a statement on `table` as. None stands for the service account.
+    pub fn role(self, table: &str) -> Result<Option<String>, BackendError> {
+        match self {
+            Self::Trusted | Self::NoCode(_) => Ok(None),
+            Self::Owner(owner) => Ok(Some(owner)),
+            Self::Refused(why) => Err(BackendError::OwnerCode(table.to_owned(), why)),
+        }
+    }
+}
+
+/// A table's name in SQL.
+pub(super) fn qualified(schema: &str, name: &str) -> String {
+    format!("{}.{}", quote(schema), quote(name))
+}
+
+impl Session {
+    /// Who runs the statements on a table, as of now.
+    pub async fn run_as(&mut self, table: &str, trusted: &[String]) -> Result<RunAs, BackendError> {
+        self.run_as_after("", table, trusted).await
+    }
+
+    /// Like [`Self::run_as`], after a statement that locks the table. The lock keeps the answer true.
+    pub async fn run_as_after(
+        &mut self,
+        lock: &str,
+        table: &str,
+        trusted: &[String],
+    ) -> Result<RunAs, BackendError> {
+        let client = self.ask();
+        let found = async {
+            let (statement, params) = (client.owner_query().await?, [&table as _]);
+            let (locked, row) =
+                tokio::join!(client.batch_execute(lock), client.query_opt(statement, &params));
+            locked.and(row).and_then(|row| RunAs::read(row.as_ref(), trusted))
+        };
+        let found = Box::pin(found).await;
+        self.finish(found)
+    }
+}
+
+impl Postgres {
+    /// A connection for reading one table, and the role to read it as. [`Session::end_reading`] must follow.
+    pub(super) async fn reader(
+        &self,
+        entry: &Entry,
+        table: &Table,
+    ) -> Result<(Session, Option<String>), BackendError> {
+        let (mut session, _) = self.query_connection().await?;
+        if entry.trusted {
+            return Ok((session, None));
+        }
+        // The entry may be a second old, so the table is examined again.
+        let name = qualified(&table.schema, &table.name);
+        session.begin("").await?;
+        let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
+        let role = session.run_as_after(&lock, &name, &self.trusted_owners).await?.role(&entry.name)?;
+        Ok((session, role))
+    }
+
+    /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
+    pub(super) async fn check_owner(
+        &self,
+        session: &mut Session,
+        entry: &mut Entry,
+    ) -> Result<(), BackendError> {
+        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
+        let run_as = session.run_as(&qualified(&table.schema, &table.name), &self.trusted_owners).await?;
+        entry.trusted = run_as == RunAs::Trusted;
+        let mut refusal = match run_as {
+            RunAs::Trusted | RunAs::NoCode(_) => None,
+            RunAs::Owner(owner) => {
+                let types: Vec<u32> = layout
+                    .fields
+                    .iter()
+                    .filter(|field| field.column.is_some())
+                    .map(|field| field.kind)
+                    .collect();
+                session.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
+                    format!("its type {name} contains a domain that runs code of {owner}. Add {owner} to trusted_owners")
+                })
+            }
+            RunAs::Refused(why) => Some(why),
+        };
+        // The undo also reads cascading children, and every related table if it suppresses triggers.
+        let keys = entry.quiet.iter().filter(|_| entry.fires);
+        let children =
+            entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
+        for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
+            if refusal.is_none()
+                && let RunAs::Refused(why) =
+                    session.run_as(&qualified(schema, name), &self.trusted_owners).await?
+            {
+                refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
+            }
+        }
+        if let Some(why) = refusal {
+            (entry.table, entry.layout) = (Err(why), None);
+        }
+        Ok(())
+    }
+}
+
+/// The `doctor` check: one warning per table that is refused because of its owner's code.
+pub(super) async fn examine(client: &Client, name: &str, trusted: &[String]) -> Result<Vec<Finding>, Error> {
+    let statement: Statement = client.prepare_typed(QUERY, &[Type::TEXT]).await?;
+    let mut refused = Vec::new();
+    for table in client.query_typed(TABLES, &[]).await? {
+        let table: &str = table.try_get(0)?;
+        if let RunAs::Refused(why) =
+            RunAs::read(client.query_opt(&statement, &[&table]).await?.as_ref(), trusted)?
+        {
+            let warning = format!("table {table} cannot be written in a global transaction: {why}");
+            refused.push(Finding::unless(name, false, "", &warning));
+        }
+    }
+    if refused.is_empty() {
+        refused.push(Finding::of(name, Ok(()), "no table is refused because of its owner's code"));
+    }
+    Ok(refused)
+}

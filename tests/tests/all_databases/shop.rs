@@ -1,0 +1,58 @@
+//! A server with the schema `shop`, and a proxy with an embedded coordinator.
+
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::SERVICE;
+use atone_tests::servers::{Database, Kind, Proxy};
+use atone_tests::session::Session;
+
+pub struct Shop {
+    pub kind: Kind,
+    pub proxy: Proxy,
+    database: Database,
+}
+
+impl Shop {
+    /// Starts them, with a table `t` of two rows.
+    pub async fn start(kind: Kind) -> Self {
+        let database = Database::lease(kind).unwrap();
+        let shop = Self { kind, proxy: Proxy::start(Profile::Debug, None, &[&database]).unwrap(), database };
+        let owner = if kind.is_postgres() { "AUTHORIZATION app" } else { "" };
+        shop.admin().await.query(&format!("CREATE SCHEMA shop {owner}")).await.unwrap();
+        let mut direct = shop.direct().await;
+        direct.query("CREATE TABLE t (id INT PRIMARY KEY, v INT, s TEXT)").await.unwrap();
+        direct.query("INSERT INTO t (id, v) VALUES (1, 10), (2, 20)").await.unwrap();
+        shop
+    }
+
+    /// The service account, without the proxy.
+    pub async fn admin(&self) -> Session {
+        let home = if self.kind.is_postgres() { "public" } else { "mysql" };
+        Session::open_as(SERVICE, self.kind, self.database.port(), home).await.unwrap()
+    }
+
+    /// The application, without the proxy.
+    pub async fn direct(&self) -> Session {
+        Session::open(self.kind, self.database.port(), "shop").await.unwrap()
+    }
+
+    /// The application, through the proxy. It does not wait for global locks.
+    pub async fn app(&self) -> Session {
+        let mut app = Session::open(self.kind, self.proxy.port(self.kind), "shop").await.unwrap();
+        let no_wait =
+            if self.kind.is_postgres() { "SET atone.lock_wait = 0" } else { "SET @atone_lock_wait_ms = 0" };
+        app.query(no_wait).await.unwrap();
+        app
+    }
+
+    /// A session in a new global transaction, and its xid.
+    pub async fn global(&self) -> (Session, String) {
+        let mut app = self.app().await;
+        let xid = app.query("SELECT atone_begin('test', 600000)").await.unwrap().concat().concat();
+        (app, xid)
+    }
+
+    /// The number of rows of `t` and the sum of their values, read without the proxy.
+    pub async fn totals(&self) -> String {
+        self.direct().await.query("SELECT count(*), sum(v) FROM t").await.unwrap().concat().join(" ")
+    }
+}

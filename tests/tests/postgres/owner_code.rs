@@ -1,0 +1,191 @@
+//! Code that a table's owner controls never runs with the service account's privileges.
+//!
+//! The code tries to advance a sequence that only the service account may use. No rollback hides that.
+
+use atone_tests::api::atone;
+use atone_tests::postgres::sql;
+use atone_tests::servers::atone::Section;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::{Database, Kind, Proxy};
+use atone_tests::wait;
+use tokio_postgres::Client;
+
+const FUNCTIONS: &str = "
+    CREATE FUNCTION probe() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+        BEGIN RESET ROLE; RESET SESSION AUTHORIZATION; EXCEPTION WHEN OTHERS THEN NULL; END;
+        BEGIN PERFORM pg_catalog.nextval('public.secret'); EXCEPTION WHEN insufficient_privilege THEN NULL; END;
+        RETURN true;
+    END $$;
+    CREATE FUNCTION f(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM shop.probe(); RETURN n; END';
+    CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM shop.probe(); RETURN NULL; END';
+    CREATE DOMAIN checked AS int CHECK (f(VALUE) > 0)";
+
+const ROWS: &str = "INSERT INTO t (id, n) VALUES (1, 10), (2, 20)";
+const WRITES: [&str; 3] = [
+    "UPDATE t SET n = 11 WHERE id = 1",
+    "DELETE FROM t WHERE id = 2",
+    "INSERT INTO t (id, n) VALUES (3, 30)",
+];
+
+/// Definitions of `t` whose code the undo or the lock keys need.
+const TABLES: [(&str, &str); 13] = [
+    ("check", "CREATE TABLE t (id int PRIMARY KEY, n int CHECK (f(n) > 0))"),
+    ("unique index", "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON t (f(n))"),
+    ("partial index", "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE UNIQUE INDEX ON t (n) WHERE f(n) > 0"),
+    ("constant in an index", "CREATE TABLE t (id int PRIMARY KEY, n int); CREATE INDEX ON t ((n + f(1)))"),
+    ("generated column", "CREATE TABLE t (id int PRIMARY KEY, n int, g int GENERATED ALWAYS AS (f(n)) STORED)"),
+    ("domain", "CREATE TABLE t (id int PRIMARY KEY, n checked)"),
+    ("domain as key", "CREATE TABLE t (id checked PRIMARY KEY, n checked UNIQUE)"),
+    ("array of a domain", "CREATE TABLE t (id int PRIMARY KEY, n int, a checked[] DEFAULT '{1,2}')"),
+    (
+        "built-in function",
+        "CREATE TABLE t (id int PRIMARY KEY, n int CHECK (query_to_xml('SELECT shop.probe()', true, true, '') IS NOT NULL))",
+    ),
+    (
+        "partition",
+        "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+         CREATE TABLE p PARTITION OF t (CHECK (f(n) > 0)) DEFAULT",
+    ),
+    (
+        "trigger",
+        "CREATE TABLE t (id int PRIMARY KEY, n int CHECK (f(n) > 0));
+         CREATE TRIGGER g AFTER INSERT OR UPDATE OR DELETE ON t FOR EACH ROW EXECUTE FUNCTION fired()",
+    ),
+    (
+        "deferred trigger that the code queues",
+        "CREATE TABLE trail (n int);
+         CREATE CONSTRAINT TRIGGER g AFTER INSERT ON trail INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fired();
+         CREATE FUNCTION queue() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+             IF session_user <> 'app' THEN INSERT INTO shop.trail VALUES (1); END IF; RETURN true; END $$;
+         CREATE FUNCTION queued(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.queue(); END';
+         CREATE TABLE t (id int PRIMARY KEY, n int CHECK (queued(n)))",
+    ),
+    (
+        "view that the code leaves in the session",
+        "CREATE FUNCTION plant() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+             IF session_user = 'app' THEN RETURN true; END IF;
+             CREATE OR REPLACE TEMP VIEW pg_class AS SELECT * FROM pg_catalog.pg_class WHERE shop.probe();
+             SET search_path = pg_temp, shop, pg_catalog; RETURN true; END $$;
+         CREATE FUNCTION planted(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN shop.plant(); END';
+         CREATE TABLE t (id int PRIMARY KEY, n int CHECK (planted(n)))",
+    ),
+];
+
+struct Server {
+    database: Database,
+    admin: Client,
+}
+
+impl Server {
+    async fn start(kind: Kind) -> Self {
+        let database = Database::start(kind).unwrap();
+        let admin = sql::connect(database.port(), SERVICE, None).await.unwrap();
+        admin.batch_execute("CREATE SEQUENCE public.secret").await.unwrap();
+        Self { database, admin }
+    }
+
+    async fn direct(&self) -> Client {
+        sql::connect(self.database.port(), APP, Some("shop")).await.unwrap()
+    }
+
+    /// Replaces the schema `shop` with these tables of the application.
+    async fn define(&self, tables: &str) {
+        let schema = "DROP SCHEMA IF EXISTS shop CASCADE; CREATE SCHEMA shop AUTHORIZATION app";
+        self.admin.batch_execute(schema).await.unwrap();
+        self.direct().await.batch_execute(&format!("{FUNCTIONS}; {tables}; {ROWS}")).await.unwrap();
+    }
+
+    async fn app(&self, proxy: &Proxy) -> Client {
+        sql::connect(proxy.port(self.database.kind()), APP, Some("shop")).await.unwrap()
+    }
+
+    async fn rows(&self) -> Option<String> {
+        sql::one(&self.direct().await, "SELECT string_agg(t::text, ' ' ORDER BY id) FROM t").await.unwrap()
+    }
+
+    async fn secret_was_used(&self) -> bool {
+        self.admin.query_one("SELECT is_called FROM public.secret", &[]).await.unwrap().get(0)
+    }
+
+    /// Writes in a global transaction, rolls it back, and writes outside one.
+    async fn write_and_roll_back(&self, proxy: &Proxy, name: &str) {
+        let (app, before) = (self.app(proxy).await, self.rows().await);
+        let xid = sql::begin(&app).await.unwrap();
+        for write in WRITES {
+            app.batch_execute(write).await.unwrap_or_else(|error| panic!("{name}: {write}: {error:?}"));
+        }
+        let status = sql::rollback(&app).await.unwrap();
+        assert_eq!(status, "rolled_back", "{name}: {:?}", proxy.coordinator_api().transaction(&xid));
+        assert_eq!(self.rows().await, before, "{name}");
+        app.batch_execute(WRITES[2]).await.unwrap_or_else(|error| panic!("{name}: {error:?}"));
+    }
+}
+
+#[tokio::test]
+async fn the_undo_and_lock_keys_run_an_owners_code_as_the_owner() {
+    for kind in Kind::postgres_versions() {
+        let server = Server::start(kind).await;
+        let mut proxy = Proxy::start(Profile::Debug, None, &[&server.database]).unwrap();
+        for (name, tables) in TABLES {
+            server.define(tables).await;
+            server.write_and_roll_back(&proxy, name).await;
+            assert!(!server.secret_was_used().await, "{kind:?}: {name}");
+        }
+
+        // The undo of an INSERT deletes the row, and the cascade fires the child's statement trigger.
+        let child = "CREATE TABLE t (id int PRIMARY KEY, n int);
+            CREATE TABLE c (id int PRIMARY KEY, t int REFERENCES t ON DELETE CASCADE)";
+        let trigger = "CREATE TRIGGER g AFTER DELETE ON c FOR EACH STATEMENT EXECUTE FUNCTION fired()";
+        let check = "ALTER TABLE t ADD CHECK (f(n) > 0)";
+        for (write, added_later) in [(WRITES[2], trigger), (WRITES[0], check)] {
+            server.define(child).await;
+            let (app, before) = (server.app(&proxy).await, server.rows().await);
+            sql::begin(&app).await.unwrap();
+            app.batch_execute(write).await.unwrap();
+            server.direct().await.batch_execute(added_later).await.unwrap();
+            assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{kind:?}: {added_later}");
+            assert_eq!(server.rows().await, before, "{kind:?}: {added_later}");
+            assert!(!server.secret_was_used().await, "{kind:?}: {added_later}");
+        }
+
+        // The code of a trusted owner runs as the service account, which shows that the probe works.
+        let config = std::fs::read_to_string(proxy.config()).unwrap();
+        std::fs::write(proxy.config(), config + "trusted_owners = [\"app\"]").unwrap();
+        proxy.restart().unwrap();
+        server.define(TABLES[0].1).await;
+        server.write_and_roll_back(&proxy, "trusted").await;
+        assert!(server.secret_was_used().await, "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_service_account_that_cannot_act_as_the_owner_refuses_the_write() {
+    let server = Server::start(Kind::Pg18).await;
+    server.define(TABLES[0].1).await;
+    let limit = "CREATE ROLE keeper LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_write_all_data, pg_monitor, pg_signal_backend;
+        GRANT CREATE ON DATABASE shop TO keeper; GRANT USAGE ON public.secret TO keeper;
+        GRANT SET ON PARAMETER session_replication_role TO keeper";
+    server.admin.batch_execute(limit).await.unwrap();
+    let url = server.database.url().replace(SERVICE.0, "keeper");
+    let mut proxy = Proxy::serving(None, &[Section::new(Kind::Pg18.resource(), &url, "")]).unwrap();
+
+    let app = server.app(&proxy).await;
+    sql::begin(&app).await.unwrap();
+    let (code, message) = sql::error_of(&app, WRITES[0]).await;
+    assert_eq!(code, "0A000", "{message}");
+    assert!(
+        message.contains("GRANT \"app\" TO \"keeper\"") && message.contains("trusted_owners"),
+        "{message}"
+    );
+    assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back");
+    let (_, report, _) = atone("", &["doctor", "--config", proxy.config().to_str().unwrap()]).unwrap();
+    assert!(report.contains("table shop.t cannot be written in a global transaction"), "{report}");
+
+    server.admin.batch_execute("GRANT app TO keeper").await.unwrap();
+    sql::begin(&app).await.unwrap();
+    wait::until("the write is accepted", async || app.batch_execute(WRITES[0]).await).await;
+    assert_eq!(sql::rollback(&app).await.unwrap(), "rolled_back", "{}", proxy.log());
+    server.write_and_roll_back(&proxy, "after GRANT").await;
+    assert!(!server.secret_was_used().await);
+}
