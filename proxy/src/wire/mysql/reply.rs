@@ -179,9 +179,7 @@ impl Tracker {
 
     fn must_inspect(&self, tag: Option<u8>, length: usize) -> bool {
         match self.state {
-            State::First | State::Single | State::PrepareOk | State::DefinitionsEof { .. } => {
-                length < MAX_PAYLOAD
-            }
+            State::First | State::Single | State::PrepareOk | State::DefinitionsEof { .. } => true,
             State::Rows | State::FieldList => match tag {
                 Some(0xff) => true,
                 Some(0xfe) => self.ends_rows(length),

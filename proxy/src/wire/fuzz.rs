@@ -1,0 +1,122 @@
+//! What the decoders must do with any input. The fuzz targets in `tests/fuzz` and the seeded tests below call these.
+
+use crate::wire::{
+    mysql::{
+        auth::{Legs, Method},
+        capability::DEPRECATE_EOF,
+        changes, command,
+        compression::{Algorithm, Codec},
+        greeting::{self, Answer, Greeting},
+        params,
+        reply::{Expect, OkPacket, Progress, Tracker},
+        scan,
+    },
+    postgres::{Bind, Fault, Parse, Pending, build, message, startup},
+};
+
+/// The MySQL decoders. The first two bytes select a command, capabilities and a parameter count.
+pub fn mysql_wire(input: &[u8]) {
+    let [command, flags, payload @ ..] = input else { return };
+    let (attributes, count) = (flags & 1 != 0, usize::from(flags >> 4));
+    if let Some(greeting) = Greeting::read(payload.to_vec()) {
+        assert!(Greeting::read(greeting.for_client(attributes)).is_some());
+    }
+    let _ = greeting::plugin_of_change_user(payload);
+    if Answer::read(payload).is_some() {
+        greeting::strip_unrelayed(&mut payload.to_vec(), u32::MAX);
+    }
+    // A codec is slow to create.
+    if *command == u8::MAX {
+        let algorithm = if attributes { Algorithm::Zlib } else { Algorithm::Zstd { level: 1 } };
+        let decoded = Codec::new(algorithm).expect("a codec").decode(payload);
+        assert!(decoded.ok().flatten().is_none_or(|(used, _)| used <= payload.len()));
+    }
+    for legs in [Legs::Alike, Legs::PlaintextClient, Legs::PlaintextDatabase { cleartext: attributes }] {
+        let mut method = Method::new(b"caching_sha2_password", &[1; 20]);
+        let _ = (method.on_database(payload, legs), method.on_client(payload, legs));
+    }
+    if let Some(ok) = OkPacket::read(payload) {
+        let _ = (ok.matched(), changes::transaction(payload, &ok));
+        let _ = changes::replaced(payload, &ok, &changes::of(payload, &ok));
+    }
+    let _ = (scan::effect(payload), scan::names_schema(payload), scan::keeps_found(payload, attributes));
+
+    assert!(params::query_text(payload, attributes).is_none_or(|at| at <= payload.len()));
+    let mut types = vec![[*command, 0]; count];
+    let _ = params::with_types(payload, count, attributes, &types);
+    if let Some(values) = params::execute(payload, count, attributes, &mut types, &[]) {
+        assert_eq!(values.len(), count);
+        for value in values {
+            let _ = (value.literal("utf8mb4"), value.count("utf8mb4"), value.key_value("utf8mb4"));
+        }
+    }
+
+    if let Some(expect) = command::expect(command % 32) {
+        let capabilities = if flags & 2 == 0 { 0 } else { DEPRECATE_EOF };
+        let in_pieces = end_of_reply(expect, capabilities, payload, count + 1);
+        assert_eq!(in_pieces, end_of_reply(expect, capabilities, payload, payload.len() + 1));
+    }
+}
+
+/// Where a reply ends if it arrives in pieces of this size.
+fn end_of_reply(expect: Expect, capabilities: u32, bytes: &[u8], piece: usize) -> Option<Progress> {
+    let (mut tracker, mut at) = (Tracker::new(expect, capabilities), 0);
+    for end in (piece..bytes.len()).step_by(piece).chain([bytes.len()]) {
+        match tracker.advance(&bytes[at..end]) {
+            Progress::More(used) => at += used,
+            Progress::End(used) => return Some(Progress::End(at + used)),
+            Progress::File(used) => return Some(Progress::File(at + used)),
+            malformed @ Progress::Malformed(_) => return Some(malformed),
+        }
+    }
+    None
+}
+
+/// The PostgreSQL decoders.
+pub fn postgres_wire(body: &[u8]) {
+    let _ = (message::header(body), Parse::read(body), Fault::read(body), message::row(body));
+    let _ = (message::parameter(body), message::rows_of(message::command_tag(body)));
+    let _ = (startup::read(body), startup::without_channel_binding(body));
+    if let Some(bind) = Bind::read(body) {
+        let _ = (bind.text(0), bind.integer(1));
+        let mut built = Vec::new();
+        build::bind(&mut built, &bind);
+        assert_eq!(Bind::read(&built[5..]), Some(bind));
+    }
+    let mut pending = Pending::default();
+    for byte in body {
+        if byte.is_ascii() { pending.sent(*byte) } else { pending.answered(byte & 0x7f) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    /// Mostly the bytes that lengths, counts and packet tags consist of.
+    fn input() -> impl Strategy<Value = Vec<u8>> {
+        vec(
+            prop_oneof![4 => Just(0), 3 => 1..12_u8, 1 => select(vec![0xfb, 0xfc, 0xfe, 0xff]), 2 => any::<u8>()],
+            0..80,
+        )
+    }
+
+    #[test]
+    fn a_first_packet_of_16_mib_is_malformed_however_it_arrives() {
+        super::mysql_wire(&[0x7a, 0x10, 0xff, 0xff, 0xff, 0x20, 0xff, 0x7a, 0x04]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 3_000, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn mysql_wire(input in input()) {
+            super::mysql_wire(&input);
+        }
+
+        #[test]
+        fn postgres_wire(input in input()) {
+            super::postgres_wire(&input);
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Fuzzes the PostgreSQL lexer and classifiers.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| atone_fuzz::postgres_sql(input));

@@ -1,0 +1,73 @@
+//! What must hold for any input. The fuzz targets in `tests/fuzz` and the seeded tests beside this file call these.
+
+use atone_undo_log::{
+    mysql::{analyze, sql},
+    postgres,
+    record::UndoRecord,
+    token::Token,
+};
+use std::ops::Range;
+
+/// Parts must lie within the text, in order and without overlap.
+fn assert_ordered(text: &[u8], parts: impl IntoIterator<Item = Range<usize>>) {
+    let mut end = 0;
+    for part in parts {
+        assert!(
+            end <= part.start && part.start <= part.end && part.end <= text.len(),
+            "{part:?} after {end}"
+        );
+        end = part.end;
+    }
+}
+
+/// The MySQL lexer and classifiers. The first byte selects the SQL mode.
+pub fn mysql_sql(input: &[u8]) {
+    let Some((flags, text)) = input.split_first() else { return };
+    let mode = sql::SqlMode { ansi_quotes: flags & 1 != 0, no_backslash_escapes: flags & 2 != 0 };
+    assert_ordered(text, sql::tokens(text, mode).iter().flatten().map(Token::span));
+    assert_ordered(text, analyze::split(text, mode).into_iter().flatten());
+    let _ = (analyze::classify(text, mode), analyze::names_in(text, mode), analyze::may_commit(text, mode));
+    let _ = (analyze::locks(text, mode), analyze::taken(text, mode), analyze::upsert(text, mode));
+    let _ = (analyze::may_be_syntax_error(text, mode), sql::in_utf8(text, mode, "utf8mb4"));
+    let (Ok(write), Ok(utf8)) = (analyze::analyze_write(text, mode), str::from_utf8(text)) else { return };
+    for span in [Some(&write.target), write.tail.as_ref(), write.order.as_ref()].into_iter().flatten() {
+        assert!(utf8.get(span.clone()).is_some(), "{span:?}");
+    }
+    assert_eq!(write.rows.iter(text, mode).count(), write.rows.count);
+    for row in write.rows.iter(text, mode) {
+        assert_ordered(text, row.iter().map(|value| value.span.clone()));
+        for value in row.iter() {
+            let _ = analyze::check_insert_key(utf8, mode, &write, value, "id");
+        }
+    }
+    for at in 0..write.values.len() {
+        let _ = analyze::assigns_itself(utf8, mode, &write, at);
+        let _ = analyze::check_update_key(utf8, mode, &write, at);
+    }
+}
+
+/// The PostgreSQL lexer and classifiers. The first byte selects `standard_conforming_strings`.
+pub fn postgres_sql(input: &[u8]) {
+    let Some((flags, text)) = input.split_first() else { return };
+    let standard = flags & 1 == 0;
+    assert_ordered(text, postgres::tokens(text, standard).iter().flatten().map(Token::span));
+    assert_ordered(text, postgres::split(text, standard).into_iter().flatten());
+    let _ =
+        (postgres::classify_either_way(text), postgres::prepares_read(text), postgres::prepared_names(text));
+    let (class, Ok(utf8)) = (postgres::classify(text, standard), str::from_utf8(text)) else { return };
+    let _ = postgres::locks_beside_write(utf8);
+    if let postgres::Class::Write(write) = class {
+        assert!(write.with_returning(utf8, true, None).starts_with(&utf8[..write.end]));
+    }
+}
+
+/// The undo record. The input is also tried as a body under a valid header, since no fuzzer guesses a checksum.
+pub fn undo_record(input: &[u8]) {
+    let Some((version, body)) = input.split_first() else { return };
+    let (length, checksum) = ((body.len() as u32).to_le_bytes(), crc32fast::hash(body).to_le_bytes());
+    for bytes in [input, &[&[version % 4, 0][..], &length, &checksum, body].concat()] {
+        if let Ok(record) = UndoRecord::decode(bytes) {
+            assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+        }
+    }
+}
