@@ -8,7 +8,7 @@
 //! TRANSACTION). pgbench runs too. The only absolute figure is CPU time per transaction.
 //!
 //! Run `cargo bench --bench overhead`. After `--`: `--test` runs everything once and briefly, and `mysql`, `postgres`,
-//! `pgbench` or `hot` (one contended row) selects one part.
+//! `pgbench` or `hot` (one contended row) selects one part. `size` measures large statements instead.
 
 mod cpu;
 mod hot_row;
@@ -19,6 +19,7 @@ mod postgres;
 mod relay;
 mod report;
 mod rounds;
+mod statement_size;
 
 use atone_tests::Result;
 use std::process::ExitCode;
@@ -57,6 +58,9 @@ fn main() -> ExitCode {
 
 /// Runs the selected parts, or all.
 async fn measure(args: &[&str]) -> Result<()> {
+    if args.contains(&"size") {
+        return statement_size::measure().await;
+    }
     let size = if args.contains(&"--test") { Size::SHORT } else { Size::WHOLE };
     let parts = ["mysql", "postgres", "pgbench", "hot"];
     let all = !parts.iter().any(|part| args.contains(part));
