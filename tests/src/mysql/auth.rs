@@ -106,12 +106,23 @@ impl Raw {
     /// Sends COM_CHANGE_USER and returns the last packet of the response, or `None` if the server closed the
     /// connection.
     pub async fn change_user(&mut self, user: (&str, &str), schema: &str) -> Result<Option<Packet>> {
+        self.change_user_padded(user, schema, 0).await
+    }
+
+    /// Like [`Self::change_user`], with this many zero bytes after the request. The server ignores them.
+    pub async fn change_user_padded(
+        &mut self,
+        user: (&str, &str),
+        schema: &str,
+        padding: usize,
+    ) -> Result<Option<Packet>> {
         let native = b"mysql_native_password";
         // A one-byte response matches no challenge, so the server sends an authentication switch with a new one.
         let mut request = vec![0x11];
         request.extend(
             [user.0.as_bytes(), b"\0\x01x", schema.as_bytes(), b"\0", &[UTF8MB4, 0], native, b"\0"].concat(),
         );
+        request.resize(request.len() + padding, 0);
         self.command(&request).await?;
         let last = self.proven(user.1, Vec::new()).await?;
         Ok(last.map(|last| Packet { number: 0, ..last }))

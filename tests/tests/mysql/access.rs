@@ -2,6 +2,7 @@
 //! it would get directly.
 
 use atone_tests::install::run;
+use atone_tests::mysql::raw::{Capabilities, Raw};
 use atone_tests::servers::atone::{Section, doctor};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::certificates::Certificates;
@@ -115,6 +116,12 @@ async fn rules_of_accounts_hold(world: &World) {
         let mut conn = connect(far.port(), APP, false).await.unwrap();
         let change = ChangeUserOpts::new().with_user(Some(user.into())).with_pass(Some("p".into()));
         assert_eq!(sql::errno(&conn.change_user(change).await), if admitted { 0 } else { 1045 }, "{user}");
+    }
+    // Other commands of this size are relayed without being read.
+    for (user, reply) in [("near", 0xff), ("spare", 0x00)] {
+        let mut raw = Raw::connect(far.port(), APP, "", Capabilities::New).await.unwrap();
+        let last = raw.change_user_padded((user, "p"), "", 2 << 20).await.unwrap();
+        assert_eq!(last.map(|packet| packet.kind()), Some(reply), "{user}");
     }
     rules_hold_for_a_client_at_the_listeners_own_address(&mut proxy).await;
     let report = doctor(&[world.section("127.0.0.1", "", "")]).unwrap();
