@@ -44,7 +44,7 @@ pub async fn measure() -> Result<()> {
     println!("| server | statement | CPU per byte, 10 MB against 1 MB | added memory at 1 MB | at 10 MB |");
     println!("|---|---|---|---|---|");
     for (kind, home) in [(Kind::Maria, "mysql"), (Kind::Pg18, "public")] {
-        let database = Database::start(kind)?;
+        let (database, coordinator) = (Database::start(kind)?, Coordinator::start(Profile::Release)?);
         let mut admin = Session::open_as(SERVICE, kind, database.port(), home).await?;
         let owner = if kind.is_postgres() { "AUTHORIZATION app" } else { "" };
         run(&mut admin, &format!("CREATE SCHEMA shop {owner}")).await?;
@@ -53,7 +53,9 @@ pub async fn measure() -> Result<()> {
         for (name, global, shape) in WORKLOADS {
             let mut costs = Vec::new();
             for size in SIZES {
-                costs.push(cost(&database, &mut direct, &statement(shape, size), global).await?);
+                costs.push(
+                    cost((&database, &coordinator), &mut direct, &statement(shape, size), global).await?,
+                );
             }
             let (ratio, small, large) = (costs[1].0 / costs[0].0, costs[0].1 >> 20, costs[1].1 >> 20);
             println!("| {kind:?} | {name} | {ratio:.2} | {small} MiB | {large} MiB |");
@@ -63,8 +65,12 @@ pub async fn measure() -> Result<()> {
 }
 
 /// The CPU seconds for [`TOTAL`] bytes, and the memory that one statement adds to a new proxy.
-async fn cost(database: &Database, direct: &mut Session, sql: &str, global: bool) -> Result<(f64, usize)> {
-    let coordinator = Coordinator::start(Profile::Release)?;
+async fn cost(
+    (database, coordinator): (&Database, &Coordinator),
+    direct: &mut Session,
+    sql: &str,
+    global: bool,
+) -> Result<(f64, usize)> {
     let mut proxy = Proxy::start(Profile::Release, Some(&coordinator.grpc()), &[database])?;
     let mut app = Session::open(database.kind(), proxy.port(database.kind()), "shop").await?;
     let (cpu, idle, mut added) = (Cpu::of(proxy.pid()?)?, proxy.reset_peak_memory()?, None);
