@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `app` | Start, reload, listeners, health, doctor, embedded coordinator |
 //! | `mysql`, `postgres` | Client sessions of one protocol |
+//! | `gateway` | The HTTP gateway that begins and decides transactions |
 //! | `txn` | Binding, control operations, write set, phase one, client errors |
 //! | `resource` | One database as sessions see it |
 //! | `isolation` | Lock check, fences, hot-row queue, deadlock monitor |
@@ -16,6 +17,7 @@
 mod app;
 mod backend;
 mod config;
+mod gateway;
 mod ids;
 mod isolation;
 mod metrics;

@@ -25,9 +25,12 @@ impl Api {
 
     /// The API at this `host:port`.
     pub fn at(address: &str) -> Self {
-        let config = ureq::Agent::config_builder().http_status_as_error(false);
-        let config = config.timeout_global(Some(Duration::from_secs(20))).proxy(None).build();
-        Self { base: format!("http://{address}"), agent: config.into() }
+        Self { base: format!("http://{address}"), agent: agent(Duration::from_secs(20)) }
+    }
+
+    /// The same API, with another timeout for each request.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { agent: agent(timeout), ..self }
     }
 
     /// Its URL.
@@ -50,14 +53,21 @@ impl Api {
 
     /// POST with a JSON body. `Value::Null` sends an empty body.
     pub fn post(&self, path: &str, body: &Value) -> Result<Response> {
+        let (status, text) =
+            self.post_text(path, &if body.is_null() { String::new() } else { body.to_string() })?;
+        Ok((status, parse(path, &text)?))
+    }
+
+    /// POST, with the response as text.
+    pub fn post_text(&self, path: &str, json: &str) -> Result<(u16, String)> {
         let request = self.agent.post(format!("{}{path}", self.base));
-        let response = match body {
-            Value::Null => request.send_empty(),
-            body => request.header("content-type", "application/json").send(body.to_string()),
+        let response = match json {
+            "" => request.send_empty(),
+            json => request.header("content-type", "application/json").send(json),
         };
         let mut response = response.or_fail(path)?;
         let text = response.body_mut().read_to_string().or_fail(path)?;
-        Ok((response.status().as_u16(), parse(path, &text)?))
+        Ok((response.status().as_u16(), text))
     }
 
     /// Begins a global transaction and returns its xid.
@@ -98,6 +108,11 @@ impl Api {
             _ => Err(Failure::new(format!("locks returned {status} {body}"))),
         }
     }
+}
+
+fn agent(timeout: Duration) -> ureq::Agent {
+    let config = ureq::Agent::config_builder().http_status_as_error(false);
+    config.timeout_global(Some(timeout)).proxy(None).build().into()
 }
 
 fn parse(path: &str, text: &str) -> Result<Value> {

@@ -13,7 +13,7 @@ mod mysql;
 pub mod network;
 pub mod pgbouncer;
 mod pool;
-mod ports;
+pub mod ports;
 pub mod postgres;
 pub mod process;
 mod reaper;

@@ -220,7 +220,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "main",
             "lib",
             "app",
-            "mysql postgres",
+            "mysql postgres gateway",
             "txn",
             "resource",
             "isolation",

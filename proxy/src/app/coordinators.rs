@@ -67,6 +67,12 @@ impl Coordinators {
         connection
     }
 
+    /// The client of a tenant, which may have no database here.
+    pub fn client(&mut self, tenant: &str) -> Client {
+        let open = self.open.get(tenant).cloned();
+        open.unwrap_or_else(|| self.join(tenant, Backends::new())).client.clone()
+    }
+
     /// Checks that the coordinator would accept these databases, because one refused database makes it refuse
     /// the whole connection. A name that is already served is not checked: only the switch itself can tell.
     pub async fn accept(&self, tenant: &str, backends: &Backends) -> Result<(), String> {

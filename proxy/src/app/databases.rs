@@ -329,6 +329,11 @@ impl Databases {
             self.waiting.insert(one.config.name.clone(), (one.clone(), Arc::downgrade(&listener)));
             one.start(listener, self.shared.arrivals.clone());
         }
+        self.publish(coordinators);
+    }
+
+    /// Shows the current databases and coordinator connections to the HTTP endpoints.
+    pub fn publish(&self, coordinators: &Coordinators) {
         self.shared.status_view.send_replace(Status {
             coordinators: coordinators.open.values().map(|connection| connection.client.clone()).collect(),
             backends: self

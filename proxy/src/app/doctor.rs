@@ -4,7 +4,7 @@
 use super::{embedded, listener::Listeners};
 use crate::{
     backend::{Finding, examine, examine_accounts},
-    config::Config,
+    config::{Config, Gateway},
 };
 use atone_protocol::client::{Probed, probe};
 use std::{net::SocketAddr, time::Duration};
@@ -37,6 +37,9 @@ pub async fn run(config: Result<Config, String>) -> bool {
                     Err(error) => found.push(Finding::Fail(error)),
                 }
             }
+            for gateway in &config.gateways {
+                found.push(upstream(gateway).await);
+            }
             found.extend(coordinators(&config).await);
             found
         }
@@ -62,6 +65,9 @@ async fn ports(config: &Config) -> Vec<Finding> {
         let key = format!("database '{}': listen", database.name);
         wanted.push((key, database.listen, reports(&database.listen.to_string())));
     }
+    for gateway in &config.gateways {
+        wanted.push(("gateway: listen".to_owned(), gateway.listen, reports(&gateway.listen.to_string())));
+    }
     let mut found = Vec::new();
     for (key, address, ours) in wanted {
         found.push(match TcpListener::bind(address).await {
@@ -73,6 +79,17 @@ async fn ports(config: &Config) -> Vec<Finding> {
         });
     }
     found
+}
+
+/// An application that is down is no fault of the proxy: it may start later.
+async fn upstream(gateway: &Gateway) -> Finding {
+    let address = gateway.upstream.address();
+    let what = format!("gateway {}: upstream {address}", gateway.listen);
+    match tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&address)).await {
+        Ok(Ok(_)) => Finding::Pass(format!("{what} accepts connections")),
+        Ok(Err(error)) => Finding::Note(format!("{what}: {error}; start the application")),
+        Err(_) => Finding::Note(format!("{what} does not answer")),
+    }
 }
 
 /// The health page of a running proxy, if there is one.

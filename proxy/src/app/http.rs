@@ -3,7 +3,11 @@
 use super::waiting::WaitingDatabase;
 use crate::{
     backend::Backend,
-    metrics::{database, sessions::SessionCounter},
+    metrics::{
+        database,
+        gateway::{self, GatewayMetrics},
+        sessions::SessionCounter,
+    },
     tasks,
 };
 use atone_protocol::{
@@ -39,6 +43,7 @@ pub struct Status {
 pub struct HttpState {
     pub status_view: watch::Receiver<Status>,
     pub metrics: Arc<SessionCounter>,
+    pub gateways: Vec<(SocketAddr, Arc<GatewayMetrics>)>,
     /// Cancelled when shutdown begins.
     pub shutdown: CancellationToken,
 }
@@ -81,6 +86,8 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         databases: Vec<String>,
         /// The listening address of each database.
         listening: BTreeMap<String, SocketAddr>,
+        /// The listening address of each gateway.
+        gateways: Vec<SocketAddr>,
         /// The identity of each database's primary.
         primaries: BTreeMap<String, String>,
         /// Databases whose address leads to an unacceptable server, with the reason.
@@ -125,6 +132,7 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         coordinator_trouble,
         databases,
         listening,
+        gateways: page.gateways.iter().map(|(address, _)| *address).collect(),
         primaries,
         refused,
         waiting,
@@ -165,5 +173,6 @@ async fn scrape(State(page): State<HttpState>) -> impl IntoResponse {
         status_view.waiting.iter().map(|database| (database.config.name.as_str(), &database.metrics));
     let all: Vec<_> = served.chain(waiting).collect();
     database::render(&mut scrape, &all);
+    gateway::render(&mut scrape, &page.gateways);
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], scrape.encode())
 }

@@ -4,6 +4,7 @@ mod coordinators;
 mod databases;
 pub mod doctor;
 mod embedded;
+mod gateways;
 mod http;
 mod listener;
 mod monitor;
@@ -14,6 +15,7 @@ use crate::{config::Config, metrics::sessions::SessionCounter, phase_two::Rollba
 use coordinators::{Coordinators, until};
 use databases::{Databases, SharedState};
 use embedded::Embedded;
+use gateways::Gateways;
 use listener::Listeners;
 use signals::{Request, Signals};
 use std::{
@@ -21,7 +23,7 @@ use std::{
     io::{self, Write},
     net::SocketAddr,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::{
     net::TcpListener,
@@ -61,12 +63,21 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let mut coordinators =
         Coordinators { addresses, tls: certificate, rollback_signals, stop: stop.clone(), open };
     served.change(change, &mut coordinators);
+    let gateways = Gateways::start(&config, &mut coordinators).await?;
+    served.publish(&coordinators);
     let listener = bind(config.http, "http").await?;
     let http = address(&listener)?;
     let listener = listener.into_std().map_err(|e| format!("http {http}: {e}"))?;
-    let page = http::HttpState { status_view: page, metrics: metrics.clone(), shutdown: accepting.clone() };
+    let ending = CancellationToken::new();
+    let page = http::HttpState {
+        status_view: page,
+        metrics: metrics.clone(),
+        gateways: gateways.all.clone(),
+        shutdown: ending.clone(),
+    };
     tasks::spawn("http", until(stop.clone(), http::serve(listener, page)));
-    print_line(&format!("atone-proxy ready{} http={http}", served.addresses(&config.databases)?))
+    let addresses = served.addresses(&config.databases)? + &gateways.addresses();
+    print_line(&format!("atone-proxy ready{addresses} http={http}"))
         .map_err(|e| format!("standard output: {e}"))?;
 
     let failed = loop {
@@ -89,8 +100,12 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let shutdown = async {
         let limit = Duration::from_secs(config.drain_timeout_s);
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
+        let deadline = Instant::now() + limit;
+        ending.cancel();
+        // The gateways' requests still need their databases.
+        gateways.drain(limit).await;
         accepting.cancel();
-        if !metrics.wait_for_sessions(limit).await {
+        if !metrics.wait_for_sessions(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(
                 sessions = metrics.open(),
                 "drain timeout: the databases will roll back the open transactions"

@@ -3,6 +3,7 @@
 mod address;
 mod database;
 mod flags;
+mod gateway;
 mod server_tls;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ mod url;
 pub use address::Networks;
 pub use database::{Access, Account, Database, Dialect};
 pub use flags::Flags;
+pub use gateway::Gateway;
 pub use server_tls::{ServerTls, SslMode};
 
 use atone_protocol::tls::{Files, Tls as Certificate};
@@ -59,6 +61,9 @@ pub struct Config {
     /// The databases.
     #[serde(default, rename = "database")]
     pub databases: Vec<Database>,
+    /// The HTTP gateways.
+    #[serde(default, rename = "gateway")]
+    pub gateways: Vec<Gateway>,
     /// TLS towards clients.
     #[serde(default)]
     pub tls: Tls,
@@ -145,7 +150,7 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 11] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 12] = [
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),
             ("http", &self.http, &new.http),
@@ -157,12 +162,14 @@ impl Config {
             ("max_rows", &self.max_rows, &new.max_rows),
             ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
             ("[tls]", &self.tls, &new.tls),
+            ("[[gateway]]", &self.gateways, &new.gateways),
         ];
         keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key).collect()
     }
 
     fn check(&self) -> Result<(), String> {
-        if self.databases.is_empty() {
+        // A gateway can run alone, with the coordinators of other proxies.
+        if self.databases.is_empty() && (self.gateways.is_empty() || self.coordinators.is_empty()) {
             return Err("no [[database]]: add one with name, listen and url".into());
         }
         if self.lock_wait_timeout_ms > 3000 {
@@ -196,6 +203,17 @@ impl Config {
             database.check()?;
             database.account()?;
             database.tenant(None)?;
+        }
+        for gateway in &self.gateways {
+            gateway.check()?;
+            let listen = gateway.listen;
+            if listen.port() != 0 && !addresses.insert(listen) {
+                return Err(format!("gateway {listen}: listen is taken by a database or another gateway"));
+            }
+            // Only here is it known that no other proxy serves the tenant.
+            if self.coordinators.is_empty() && self.databases.iter().all(|one| one.tenant != gateway.tenant) {
+                return Err(format!("gateway {listen}: tenant: must be that of a [[database]]"));
+            }
         }
         Ok(())
     }

@@ -32,10 +32,14 @@ pub enum DoctorError {
 pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
     let failed = |why: String| DoctorError::File { file: file.to_owned(), why };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
-    // Only a proxy's file has databases. Report just the parser's message: the quoted line could hold a
+    // Only a proxy's file has databases or gateways. Report just the parser's message: the quoted line could hold a
     // password.
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| failed(e.message().to_owned()))?;
-    let name = if table.contains_key("database") { "atone-proxy" } else { "atone-tc" };
+    let name = if table.contains_key("database") || table.contains_key("gateway") {
+        "atone-proxy"
+    } else {
+        "atone-tc"
+    };
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| name.into());
     let status = Command::new(&program).arg("--check").arg("--config").arg(file).status();

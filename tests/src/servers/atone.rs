@@ -298,7 +298,16 @@ impl Proxy {
 
     /// Starts a debug proxy with these `[[database]]` sections.
     pub fn serving(coordinator: Option<&Coordinator>, databases: &[Section]) -> Result<Self> {
-        Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, "")
+        Self::serving_with(coordinator, databases, "")
+    }
+
+    /// The same, with this text appended to its configuration.
+    pub fn serving_with(
+        coordinator: Option<&Coordinator>,
+        databases: &[Section],
+        more: &str,
+    ) -> Result<Self> {
+        Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, more)
     }
 
     fn launch(

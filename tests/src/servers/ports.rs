@@ -43,7 +43,7 @@ impl Ports {
 }
 
 /// A port that has no listener, and that no other test process will choose.
-pub(super) fn free() -> u16 {
+pub fn free() -> u16 {
     static PORTS: Mutex<Ports> = Mutex::new(Ports::new());
     PORTS.lock().unwrap_or_else(PoisonError::into_inner).next()
 }

@@ -1,0 +1,54 @@
+//! Starts the HTTP gateways, and drains them at shutdown.
+
+use super::{
+    address, bind,
+    coordinators::{Coordinators, keep_running},
+};
+use crate::{
+    config::Config,
+    gateway::{self, Gateway},
+    metrics::gateway::GatewayMetrics,
+};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// The running gateways.
+#[derive(Default)]
+pub struct Gateways {
+    /// The listening address and the metrics of each.
+    pub all: Vec<(SocketAddr, Arc<GatewayMetrics>)>,
+    closing: CancellationToken,
+    work: TaskTracker,
+}
+
+impl Gateways {
+    pub async fn start(config: &Config, coordinators: &mut Coordinators) -> Result<Self, String> {
+        let mut running = Self::default();
+        for section in &config.gateways {
+            let listener = Arc::new(bind(section.listen, "gateway: listen").await?);
+            let client = coordinators.client(&section.tenant(coordinators.tls.as_deref())?);
+            let metrics = Arc::new(GatewayMetrics::default());
+            running.all.push((address(&listener)?, metrics.clone()));
+            let one = Arc::new(Gateway::new(section.clone(), client, metrics, running.work.clone()));
+            let closing = running.closing.clone();
+            keep_running("gateway listener", &running.closing, move || {
+                gateway::serve(one.clone(), listener.clone(), closing.clone())
+            });
+        }
+        Ok(running)
+    }
+
+    /// ` gateway=address` for each.
+    pub fn addresses(&self) -> String {
+        self.all.iter().map(|(address, _)| format!(" gateway={address}")).collect()
+    }
+
+    /// Stops accepting, and waits for the current requests.
+    pub async fn drain(&self, limit: Duration) {
+        self.closing.cancel();
+        self.work.close();
+        if tokio::time::timeout(limit, self.work.wait()).await.is_err() {
+            tracing::warn!("drain timeout: the gateway's undecided transactions will time out");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The request headers that carry an xid: `Atone-Xid`, and the W3C `tracestate` and `baggage`.
+
+use atone_protocol::Xid;
+use hyper::{
+    HeaderMap,
+    header::{HeaderName, HeaderValue},
+};
+use percent_encoding::percent_decode;
+
+pub const XID: HeaderName = HeaderName::from_static("atone-xid");
+/// CGI and WSGI servers give this header the same variable as `Atone-Xid`.
+const XID_WITH_UNDERSCORE: HeaderName = HeaderName::from_static("atone_xid");
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
+const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
+/// The limits of W3C Trace Context. An SDK may drop all of a `tracestate` that exceeds one.
+const MAX_MEMBERS: usize = 32;
+const MAX_TRACESTATE: usize = 512;
+
+/// Removes every xid from the headers, and returns them as they were sent.
+pub fn take_xids(headers: &mut HeaderMap) -> Vec<String> {
+    let mut found = Vec::new();
+    for name in [XID, XID_WITH_UNDERSCORE] {
+        found.extend(headers.get_all(&name).iter().map(|value| decoded(value.as_bytes())));
+        headers.remove(name);
+    }
+    for (name, key) in [(TRACESTATE, "atone"), (BAGGAGE, "atone.xid")] {
+        // The proxy decodes an SQL comment before it splits it, so an encoded comma could hide a member.
+        let xids = |member: &[u8]| -> Vec<String> {
+            let text = decoded(member);
+            let pairs = text.split(',').filter_map(|pair| pair.split(';').next()?.split_once('='));
+            let ours =
+                pairs.filter(|(name, _)| name.trim_matches([' ', '\t', '+']).eq_ignore_ascii_case(key));
+            ours.map(|(_, xid)| xid.trim().to_owned()).collect()
+        };
+        let (ours, others): (Vec<_>, Vec<_>) = members(headers, &name).partition(|one| !xids(one).is_empty());
+        if !ours.is_empty() {
+            found.extend(ours.into_iter().flat_map(xids));
+            let others = others.join(&b',');
+            set(headers, name, &others);
+        }
+    }
+    found
+}
+
+/// The xid that all of these carriers name, if there is any.
+pub fn single_xid(sent: &[String]) -> Result<Option<Xid>, String> {
+    let xids: Vec<Xid> =
+        sent.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(|error| format!("{error}"))?;
+    if xids.windows(2).any(|pair| pair[0] != pair[1]) {
+        return Err("the request's headers carry different xids".into());
+    }
+    Ok(xids.first().copied())
+}
+
+/// Adds an xid to headers that have none. OpenTelemetry passes `tracestate` on only under a valid `traceparent`,
+/// and some SDKs write SQL comments only for sampled spans.
+pub fn put_xid(headers: &mut HeaderMap, xid: Xid) {
+    let mut state = format!("atone={xid}");
+    let parent = sampled_parent(headers).unwrap_or_else(|| {
+        // A `tracestate` belongs to its `traceparent`.
+        headers.remove(TRACESTATE);
+        format!("00-{:032x}-{:016x}-01", rand::random::<u128>().max(1), rand::random::<u64>().max(1))
+    });
+    let mut keys = vec!["atone"];
+    for (key, value) in members(headers, &TRACESTATE).filter_map(valid_member) {
+        let fits = keys.len() < MAX_MEMBERS && state.len() + key.len() + value.len() + 2 <= MAX_TRACESTATE;
+        if fits && !keys.contains(&key) {
+            keys.push(key);
+            state += &format!(",{key}={value}");
+        }
+    }
+    set(headers, TRACESTATE, state.as_bytes());
+    set(headers, TRACEPARENT, parent.as_bytes());
+    set(headers, XID, xid.to_string().as_bytes());
+}
+
+/// The request's `traceparent` in version 00 and with the sampled flag, if it has a valid one.
+fn sampled_parent(headers: &HeaderMap) -> Option<String> {
+    let [value] = headers.get_all(TRACEPARENT).iter().collect::<Vec<_>>()[..] else { return None };
+    let fields: Vec<&str> = value.to_str().ok()?.split('-').collect();
+    let [version, trace, span, flags, ref more @ ..] = fields[..] else { return None };
+    let hex = |text: &str, length| {
+        text.len() == length && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let id = |text: &str, length| hex(text, length) && text.bytes().any(|byte| byte != b'0');
+    let known = hex(version, 2) && version != "ff" && (version != "00" || more.is_empty());
+    let flags = u8::from_str_radix(flags, 16).ok().filter(|_| hex(flags, 2))?;
+    (known && id(trace, 32) && id(span, 16)).then(|| format!("00-{trace}-{span}-{:02x}", flags | 1))
+}
+
+/// The key and value of a `tracestate` member that every SDK accepts. One invalid member would make an SDK drop
+/// the xid too, and a `*` could end the SQL comment that it is copied into.
+fn valid_member(member: &[u8]) -> Option<(&str, &str)> {
+    let (key, value) = std::str::from_utf8(member).ok()?.split_once('=')?;
+    let word = |text: &str, longest| {
+        let plain = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-' | b'/'));
+        plain && text.len() <= longest && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+    };
+    let name =
+        |text: &str, longest| word(text, longest) && text.starts_with(|c: char| c.is_ascii_lowercase());
+    let key_is_valid =
+        key.split_once('@').map_or(name(key, 256), |(tenant, vendor)| word(tenant, 241) && name(vendor, 13));
+    let printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte) && !b"=*".contains(&byte));
+    (key_is_valid && printable && (1..=256).contains(&value.len())).then_some((key, value))
+}
+
+fn members<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h [u8]> + use<'h> {
+    let members =
+        headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    members.map(<[u8]>::trim_ascii).filter(|member| !member.is_empty())
+}
+
+fn decoded(bytes: &[u8]) -> String {
+    percent_decode(bytes).decode_utf8_lossy().into_owned()
+}
+
+fn set(headers: &mut HeaderMap, name: HeaderName, value: &[u8]) {
+    match HeaderValue::from_bytes(value) {
+        Ok(value) if !value.is_empty() => headers.insert(name, value),
+        _ => headers.remove(name),
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: &str = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+    const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7";
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn every_carrier_is_removed_and_other_members_stay() {
+        let mut sent = headers(&[
+            ("atone-xid", "1"),
+            ("atone_xid", "2"),
+            ("tracestate", "a=b, atone=3"),
+            ("tracestate", "c=d,e=f%2Catone%3D4"),
+            ("baggage", "atone%2Exid = 5;p=q"),
+        ]);
+        assert_eq!(take_xids(&mut sent), ["1", "2", "3", "4", "5"]);
+        assert_eq!(sent, headers(&[("tracestate", "a=b,c=d")]));
+    }
+
+    #[test]
+    fn trusted_carriers_must_agree() {
+        let xids = |texts: &[&str]| single_xid(&texts.iter().map(ToString::to_string).collect::<Vec<_>>());
+        assert_eq!(xids(&[]), Ok(None));
+        assert_eq!(xids(&[ONE, ONE]), Ok(ONE.parse().ok()));
+        assert!(xids(&[ONE, &ONE.replace('V', "W")]).unwrap_err().contains("different"));
+        assert!(xids(&["x"]).unwrap_err().contains("not an xid"));
+    }
+
+    #[test]
+    fn a_trace_is_continued_as_sampled_and_keeps_its_valid_state() {
+        let mut sent =
+            headers(&[("traceparent", &format!("{TRACE}-00")), ("tracestate", "a=1,Bad=2,a=3,t@v=4,c=*/")]);
+        put_xid(&mut sent, ONE.parse().unwrap());
+        assert_eq!(sent["traceparent"], format!("{TRACE}-01"));
+        assert_eq!(sent["tracestate"], format!("atone={ONE},a=1,t@v=4"));
+        assert_eq!(sent["atone-xid"], ONE);
+    }
+
+    #[test]
+    fn a_full_tracestate_makes_room() {
+        let full = (0..32).map(|n| format!("k{n}=v")).collect::<Vec<_>>().join(",");
+        let mut sent = headers(&[("traceparent", &format!("{TRACE}-01")), ("tracestate", &full)]);
+        put_xid(&mut sent, ONE.parse().unwrap());
+        assert_eq!(members(&sent, &TRACESTATE).count(), MAX_MEMBERS);
+    }
+
+    #[test]
+    fn an_invalid_traceparent_is_replaced() {
+        for parent in ["", "00-0-0-01", &format!("{TRACE}-01-x"), &format!("{}-01", TRACE.to_uppercase())] {
+            let mut sent = headers(&[("traceparent", parent), ("tracestate", "a=1")]);
+            put_xid(&mut sent, ONE.parse().unwrap());
+            assert!(sampled_parent(&sent).is_some_and(|made| sent["traceparent"] == made), "{parent}");
+            assert_eq!(sent["tracestate"], format!("atone={ONE}"));
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The metrics of the HTTP gateways.
+
+use atone_protocol::metrics::{Counter, Latency, Scrape, labels};
+use std::{net::SocketAddr, sync::Arc};
+
+/// What became of a request.
+#[derive(Debug, Clone, Copy)]
+pub enum Outcome {
+    Forwarded,
+    Joined,
+    Committed,
+    RolledBack,
+    UpstreamFailed,
+    CommitRefused,
+    NotBegun,
+    Unknown,
+}
+
+/// The label of each [`Outcome`], in its order.
+const OUTCOMES: [&str; 8] = [
+    "forwarded",
+    "joined",
+    "committed",
+    "rolled_back",
+    "upstream_failed",
+    "commit_refused",
+    "not_begun",
+    "unknown",
+];
+
+/// The metrics of one gateway.
+#[derive(Default)]
+pub struct GatewayMetrics {
+    requests: [Counter; OUTCOMES.len()],
+    /// From begin to the decision.
+    pub transactions: Latency,
+}
+
+impl GatewayMetrics {
+    pub fn count(&self, outcome: Outcome) {
+        self.requests[outcome as usize].inc();
+    }
+}
+
+/// Adds the gateways' metrics to a scrape.
+pub fn render(scrape: &mut Scrape, gateways: &[(SocketAddr, Arc<GatewayMetrics>)]) {
+    let requests = gateways.iter().flat_map(|(address, metrics)| {
+        OUTCOMES.iter().zip(&metrics.requests).map(move |(outcome, count)| {
+            (labels(&[("gateway", &address.to_string()), ("outcome", outcome)]), count.get())
+        })
+    });
+    scrape.counters("atone_proxy_gateway_requests_total", "HTTP requests to a gateway, by outcome", requests);
+    scrape.histograms(
+        "atone_proxy_gateway_seconds",
+        "Duration of a gateway's requests that run in a global transaction",
+        gateways
+            .iter()
+            .map(|(address, one)| (labels(&[("gateway", &address.to_string())]), &one.transactions)),
+    );
+}
