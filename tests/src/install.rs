@@ -6,6 +6,7 @@
 pub mod apt;
 mod debian;
 pub mod drivers;
+pub mod examples;
 mod servers;
 
 pub use servers::{Installation, pgbouncer, release, server};

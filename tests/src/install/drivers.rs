@@ -48,7 +48,7 @@ fn python_program(language: &str, what: &str, file: &str) -> Result<Command> {
 }
 
 /// Debian packages `venv` separately, so install it if the first attempt fails.
-fn make_venv(python: &Path, dir: &Path) -> Result<()> {
+pub(super) fn make_venv(python: &Path, dir: &Path) -> Result<()> {
     let make = || run(Command::new(python).args(["-m", "venv"]).arg(dir)).map(drop);
     make().or_else(|_| {
         super::apt::install(&["python3-venv"])?;

@@ -10,6 +10,8 @@ mod drivers_mysql;
 mod drivers_postgres;
 mod embedded;
 mod everyday;
+mod examples;
+mod gateway;
 mod harness;
 mod late_database;
 mod managed;

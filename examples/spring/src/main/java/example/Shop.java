@@ -1,0 +1,54 @@
+package example;
+
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.LockModeType;
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.http.HttpStatus;
+import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestParam;
+import org.springframework.web.bind.annotation.ResponseStatus;
+import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.server.ResponseStatusException;
+
+/** A ticket shop in Spring Boot and JPA, on PostgreSQL. */
+@SpringBootApplication
+@RestController
+public class Shop {
+  private final EntityManager entities;
+  private final TransactionTemplate local;
+
+  Shop(EntityManager entities, TransactionTemplate local) {
+    this.entities = entities;
+    this.local = local;
+  }
+
+  @PostMapping("/bookings")
+  @ResponseStatus(HttpStatus.CREATED)
+  void book(@RequestParam int seat, @RequestParam(defaultValue = "") String card) {
+    local.executeWithoutResult(status -> take(seat));
+    local.executeWithoutResult(status -> entities.persist(new Ticket(seat)));
+    if (card.equals("declined")) {
+      throw new ResponseStatusException(HttpStatus.PAYMENT_REQUIRED, "the card was declined");
+    }
+  }
+
+  @PostMapping("/visits")
+  @ResponseStatus(HttpStatus.CREATED)
+  void visit(@RequestParam int seat) {
+    local.executeWithoutResult(status -> entities.persist(new Visit(seat)));
+  }
+
+  private void take(int number) {
+    Seat seat = entities.find(Seat.class, number, LockModeType.PESSIMISTIC_WRITE);
+    if (seat == null || seat.taken) {
+      throw new ResponseStatusException(HttpStatus.CONFLICT, "the seat is taken");
+    }
+    seat.taken = true;
+  }
+
+  public static void main(String[] args) {
+    SpringApplication.run(Shop.class, args);
+  }
+}
