@@ -2,6 +2,7 @@
 
 use crate::{
     backend::{Backend, Reach},
+    config::WriteRules,
     isolation::{
         deadlock::DeadlockMonitor, fence::FenceSite, hot_rows::HotRowQueues, lock_check::LockCheck,
         read_committed::UndoMarks,
@@ -24,6 +25,7 @@ pub struct Resource {
     pub max_rows: usize,
     /// Writes outside global transactions are checked for global locks.
     pub checks_writes: bool,
+    pub rules: WriteRules,
     /// The default wait for global locks.
     pub lock_wait: Duration,
     /// Undo marks for `read_committed`.

@@ -232,7 +232,15 @@ const LAYERS: [(&str, &[&str]); 3] = [
     ),
     (
         "undo-log/src",
-        &["lib", "reverse", "display", "mysql postgres", "record", "table", "control token unsupported"],
+        &[
+            "lib",
+            "reverse",
+            "carrier display",
+            "mysql postgres",
+            "record",
+            "table",
+            "control token unsupported",
+        ],
     ),
 ];
 

@@ -16,7 +16,13 @@ impl Control {
     pub fn column_name(&self) -> &str {
         self.column.as_deref().unwrap_or(match self.function {
             Function::Commit | Function::Rollback => "status",
-            Function::Begin | Function::Xid | Function::Join | Function::Leave | Function::SetXid => "xid",
+            Function::Begin
+            | Function::Create
+            | Function::Xid
+            | Function::Join
+            | Function::JoinLocal
+            | Function::Leave
+            | Function::SetXid => "xid",
         })
     }
 }
@@ -26,10 +32,14 @@ impl Control {
 pub enum Function {
     /// `atone_begin([name[, timeout_ms]])`
     Begin,
+    /// `atone_create([name[, timeout_ms]])`
+    Create,
     /// `atone_xid()`
     Xid,
     /// `atone_join(xid)`
     Join,
+    /// `atone_join_local(xid)`
+    JoinLocal,
     /// `atone_leave()`
     Leave,
     /// `atone_commit([xid])`
@@ -45,6 +55,8 @@ impl Function {
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         let functions = [
             ("atone_begin", Self::Begin),
+            ("atone_create", Self::Create),
+            ("atone_join_local", Self::JoinLocal),
             ("atone_xid", Self::Xid),
             ("atone_join", Self::Join),
             ("atone_leave", Self::Leave),
@@ -58,9 +70,9 @@ impl Function {
     /// Whether it accepts this number of arguments.
     pub(crate) fn accepts(self, arguments: usize) -> bool {
         match self {
-            Self::Begin => arguments <= 2,
+            Self::Begin | Self::Create => arguments <= 2,
             Self::Xid | Self::Leave => arguments == 0,
-            Self::Join | Self::SetXid => arguments == 1,
+            Self::Join | Self::JoinLocal | Self::SetXid => arguments == 1,
             Self::Commit | Self::Rollback => arguments <= 1,
         }
     }

@@ -3,6 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`mysql`], [`postgres`] | Lexer, statement analysis, image queries and reverse SQL of one dialect |
+//! | [`carrier`] | The xid in a statement's comments, attributes or settings |
 //! | [`table`] | Tables, keys and row images, for both dialects |
 //! | [`record`] | The undo record and its stored format |
 //! | [`reverse`] | The dirty-write check and the order of the reverse statements |
@@ -10,6 +11,7 @@
 //!
 //! The crate has no I/O, clock, randomness or async code. It knows rows, but no transactions.
 
+pub mod carrier;
 pub mod control;
 pub mod display;
 pub mod mysql;

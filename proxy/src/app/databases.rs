@@ -363,6 +363,7 @@ impl Databases {
 
             max_rows: shared.max_rows,
             checks_writes: ready.config.checks_writes(),
+            rules: ready.config.write_rules(),
             lock_wait: shared.lock_wait,
             marks: UndoMarks::default(),
             monitor: monitor.clone(),

@@ -1,7 +1,7 @@
 //! A `[[database]]` section, and the server and service account that it names.
 
 use super::{
-    Networks, ServerTls, address,
+    Networks, ServerTls, WriteRules, address,
     url::{Environment, Key, Url},
 };
 use atone_protocol::tls::{Peer, Tls as Certificate};
@@ -28,6 +28,12 @@ pub struct Database {
     pub password_env: Option<String>,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
+    /// Accounts whose writes outside global transactions are refused.
+    #[serde(default)]
+    require_xid: Vec<String>,
+    /// Tables that are never locked or undone.
+    #[serde(default)]
+    exclude_tables: Vec<String>,
     /// Its sessions see only the global transactions of this tenant.
     pub tenant: Option<String>,
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
@@ -68,6 +74,8 @@ pub enum LocalWrites {
     Guard,
     /// They are relayed without a check.
     Pass,
+    /// They fail. DDL and locking reads are checked as with `Guard`.
+    Refuse,
 }
 
 /// The rules for a database's clients.
@@ -177,7 +185,16 @@ impl Database {
         if self.allow_from.as_ref().is_some_and(Networks::is_empty) {
             return wrong("allow_from is empty and would refuse every client; remove it to allow all");
         }
-        Ok(())
+        self.write_rules().check().or_else(|what| wrong(&what))
+    }
+
+    /// Which writes need a global transaction, and which tables stay outside all of them.
+    pub fn write_rules(&self) -> WriteRules {
+        WriteRules {
+            refuse_all: self.local_writes == Some(LocalWrites::Refuse),
+            accounts: self.require_xid.clone(),
+            excluded: self.exclude_tables.clone(),
+        }
     }
 
     /// Whether writes outside global transactions are checked for global locks.

@@ -8,12 +8,14 @@ mod server_tls;
 #[cfg(test)]
 mod tests;
 mod url;
+mod write_rules;
 
 pub use address::Networks;
 pub use database::{Access, Account, Database, Dialect};
 pub use flags::Flags;
 pub use gateway::Gateway;
 pub use server_tls::{ServerTls, SslMode};
+pub use write_rules::WriteRules;
 
 use atone_protocol::tls::{Files, Tls as Certificate};
 use serde::Deserialize;

@@ -5,7 +5,7 @@ use super::{Command, End, QueryResult, Session, server::one_row};
 use crate::{
     txn::{
         Binding, ClientError,
-        control::{self, ALREADY_OPEN, ControlError, ControlSession},
+        control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
     },
     wire::mysql::{
         capability::DEPRECATE_EOF,
@@ -167,14 +167,23 @@ impl ControlSession for Session {
         self.branch.is_some()
     }
 
+    fn in_local_transaction(&self) -> bool {
+        !self.state.autocommits()
+    }
+
+    async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
+        // An ERR packet has no status flags, and the error may have ended the transaction.
+        if let Some(code) = self.state.unverified_error.take() {
+            self.refresh_status(code).await.map_err(ControlError::End)?;
+        }
+        if self.in_local_transaction() && (self.joining.written || !self.local_writes.entries().is_empty()) {
+            return Err(ClientError::misuse(ALREADY_WRITTEN).into());
+        }
+        Ok(())
+    }
+
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
-        // An ERR packet has no status flags, and without autocommit the failed statement may have opened a transaction.
-        if self.state.unverified_error.take().is_some() || !self.state.autocommit() {
-            self.refresh_status(0).await.map_err(ControlError::End)?;
-        }
-        if self.state.in_transaction() {
-            return Err(ClientError::misuse(ALREADY_OPEN).into());
-        }
+        self.check_unwritten().await?;
         if self.state.tables_locked {
             let message = "cannot begin or join under LOCK TABLES, which the proxy's BEGIN would release; UNLOCK TABLES first";
             return Err(ClientError::misuse(message).into());

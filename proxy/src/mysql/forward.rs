@@ -79,7 +79,7 @@ impl Session {
         }
         if !self.binding.is_bound() {
             // The status is queried when it next matters.
-            self.state.unverified_error = self.resource.checks_writes.then_some(code);
+            self.state.unverified_error = Some(code);
             return Ok(());
         }
         self.refresh_status(code).await

@@ -30,6 +30,9 @@ const PREPARED_BEFORE: &str =
 
 impl Session {
     pub async fn dispatch_global(&mut self, command: Command) -> Result<(), End> {
+        if self.joining.excluded_write {
+            return self.relay_excluded(command).await;
+        }
         match command.code() {
             command::QUERY => match self.text_at(&command) {
                 Some(at) => {
@@ -91,7 +94,7 @@ impl Session {
         if let Some(why) = self.state.aborted.clone() {
             return self.statement_when_aborted(class, command, &why).await;
         }
-        if text::mentions_atone(&text) {
+        if self.tags.names_atone && text::mentions_atone(&text) {
             if let Err(failure) = self.inspect_settings(&text) {
                 return self.fail(&failure).await;
             }
@@ -315,6 +318,7 @@ impl Session {
             local: &mut local,
             backend: &resource.backend,
             coordinator: &resource.coordinator,
+            rules: &resource.rules,
             primary: &primary,
             xid,
             lock_wait,

@@ -14,7 +14,7 @@ use crate::{
     txn::{ClientError, ErrorKind},
     wire::mysql::{
         auth::Method,
-        capability::NOT_RELAYED,
+        capability::{NOT_RELAYED, QUERY_ATTRIBUTES},
         greeting::{Answer, Greeting, set_tls, strip_unrelayed},
         packet::frames,
     },
@@ -32,6 +32,8 @@ pub struct Connected {
     pub database: Packets,
     /// The client's handshake response.
     pub answer: Answer,
+    /// The client sends query attributes, whether or not the server has them.
+    pub attributes: bool,
     pub method: Method,
     pub status: u16,
     /// The server's connection id.
@@ -82,6 +84,7 @@ pub async fn authenticate(
     if answer.schema.as_ref().is_some_and(|s| s.eq_ignore_ascii_case(b"atone")) {
         return refuse(client, ClientError::reserved_schema()).await;
     }
+    let attributes = answer.capabilities & QUERY_ATTRIBUTES != 0;
     // Some clients set flags that were not offered. The server uses the intersection.
     answer.capabilities &= greeting.capabilities() & !NOT_RELAYED;
     let mut own = reply.payload.to_vec();
@@ -116,7 +119,7 @@ pub async fn authenticate(
                 client.compress(algorithm)?;
             }
             let number = greeting.connection.into();
-            Ok(Some(Connected { client, database, answer, method, status, number }))
+            Ok(Some(Connected { client, database, answer, attributes, method, status, number }))
         }
         AuthOutcome::Refused | AuthOutcome::Failed => Ok(None),
     }

@@ -15,6 +15,7 @@ mod global;
 mod handshake;
 mod interrupt;
 mod isolation;
+mod joining;
 mod multi_statement;
 mod prepared;
 mod relay;
@@ -26,6 +27,7 @@ mod session_settings;
 mod settings;
 mod settings_cache;
 mod state;
+mod tags;
 mod tracking;
 mod unavailable;
 

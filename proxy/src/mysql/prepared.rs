@@ -1,11 +1,21 @@
 //! The session's prepared statements: their text, parameter types and long data.
 
 use super::{Command, End, Session, session_settings::Epochs};
-use crate::wire::mysql::{
-    capability, command, packet,
-    params::{self, Param, ParamType},
+use crate::{
+    txn::ClientError,
+    wire::mysql::{
+        capability, command, packet,
+        params::{self, Param, ParamType},
+    },
 };
-use atone_undo_log::control::Control;
+use atone_undo_log::{
+    carrier::Carried,
+    control::Control,
+    mysql::{
+        analyze::split,
+        sql::{SqlMode, is_unconditional},
+    },
+};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
@@ -31,6 +41,7 @@ struct Prepared {
     text: Bytes,
     params: u16,
     control: Option<Control>,
+    carried: Carried,
     types: Vec<ParamType>,
     /// The server has not seen `types`, because the execution that sent them was refused.
     types_unsent: bool,
@@ -52,6 +63,7 @@ impl Statements {
                 text,
                 params,
                 control,
+                carried: Carried::default(),
                 types: Vec::new(),
                 types_unsent: false,
                 long,
@@ -59,6 +71,24 @@ impl Statements {
                 reading,
             },
         );
+    }
+
+    /// Records what a prepared statement's text carries.
+    pub fn carries(&mut self, id: u32, carried: Carried) {
+        if let Some(prepared) = self.known.get_mut(&id) {
+            prepared.carried = carried;
+        }
+    }
+
+    /// What the text of an executed statement carries.
+    pub fn carried(&self, payload: &[u8]) -> Carried {
+        let known = params::statement_id(payload).and_then(|id| self.known.get(&id));
+        known.map(|prepared| prepared.carried.clone()).unwrap_or_default()
+    }
+
+    /// For each parameter of an execution, whether it was sent as long data.
+    pub fn long_parameters(&self, payload: &[u8]) -> Option<Vec<bool>> {
+        Some(self.known.get(&params::statement_id(payload)?)?.long.iter().map(Option::is_some).collect())
     }
 
     /// The proxy refused a COM_STMT_PREPARE, so there is no last statement.
@@ -107,6 +137,10 @@ impl Statements {
         let id = if id == Some(u32::MAX) { self.last } else { id };
         if let Some(prepared) = id.and_then(|id| self.known.get_mut(&id)) {
             prepared.too_long = true;
+            let at = payload.get(5..7).map(|at| usize::from(u16::from_le_bytes([at[0], at[1]])));
+            if let Some(slot) = at.and_then(|at| prepared.long.get_mut(at)) {
+                slot.get_or_insert_default();
+            }
         }
     }
 
@@ -119,10 +153,11 @@ impl Statements {
         let Some(slot) = prepared.long.get_mut(usize::from(u16::from_le_bytes([at[0], at[1]]))) else {
             return;
         };
+        let kept = slot.get_or_insert_default();
         if total + data.len() > LONG_DATA_LIMIT {
             prepared.too_long = true;
         } else {
-            slot.get_or_insert_default().extend_from_slice(data);
+            kept.extend_from_slice(data);
             self.long_data += data.len();
         }
     }
@@ -197,7 +232,27 @@ impl Statements {
     }
 }
 
+/// One statement without the comments before and after it.
+pub fn without_outer_comments(text: Bytes, mode: SqlMode) -> Bytes {
+    match split(&text, mode).as_deref() {
+        Ok([one]) if is_unconditional(&text, mode) => text.slice(one.clone()),
+        _ => text,
+    }
+}
+
 impl Session {
+    /// Refuses a statement before it is dispatched.
+    pub async fn refuse_command(&mut self, command: &Command, failure: &ClientError) -> Result<(), End> {
+        self.fail(failure).await?;
+        if command.code() != command::STMT_EXECUTE {
+            return Ok(());
+        }
+        let (payload, ahead) = (&command.payload, self.statements.sent_ahead(&command.payload));
+        self.statements.note_types(payload, self.server.capabilities & capability::QUERY_ATTRIBUTES != 0);
+        self.statements.forget_long_data(payload);
+        self.finish_execution(payload, false, ahead).await
+    }
+
     /// Runs an execution that the proxy may refuse. The server must end up as if it had seen it: knowing the
     /// parameter types, which clients send only once, and without the long data.
     pub async fn dispatch_execution(&mut self, mut command: Command) -> Result<(), End> {
@@ -210,8 +265,12 @@ impl Session {
         let ahead = self.statements.sent_ahead(&payload);
         self.server.executed = false;
         self.dispatch_by_binding(command).await?;
-        let sent = self.server.executed;
-        self.statements.executed(&payload, sent);
+        self.finish_execution(&payload, self.server.executed, ahead).await
+    }
+
+    /// `sent`: the execution reached the server. `ahead`: it had long data.
+    async fn finish_execution(&mut self, payload: &[u8], sent: bool, ahead: bool) -> Result<(), End> {
+        self.statements.executed(payload, sent);
         if !sent && ahead {
             let reset = [&[command::STMT_RESET], &payload[1..5]].concat();
             self.server.run_raw(&packet::frames(&reset, 0).0).await?;

@@ -72,6 +72,7 @@ impl Session {
         (self.statements, self.state.tables_locked, self.diagnostics.saved) =
             (Statements::default(), false, None);
         self.local_writes.clear();
+        self.joining.written = false;
 
         self.server.server_multi = None;
     }

@@ -10,10 +10,12 @@ use super::{
         local_writes::{Large, WriteSet},
         read_committed, skip_locked,
     },
-    prepared::Statements,
+    joining::Joining,
+    prepared::{Statements, without_outer_comments},
     server::ServerConnection,
     session_settings::SessionSettings,
     state::ProtocolState,
+    tags::{LargeCommand, Tags},
 };
 use crate::{
     net::Packets,
@@ -57,6 +59,10 @@ pub struct Command {
 }
 
 impl Command {
+    pub fn new(payload: Vec<u8>) -> Self {
+        Self { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() }
+    }
+
     pub fn code(&self) -> u8 {
         self.payload.first().copied().unwrap_or_default()
     }
@@ -73,6 +79,8 @@ pub struct Session {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub binding: Binding,
+    pub tags: Tags,
+    pub joining: Joining,
     /// In a global transaction: what the open local transaction has written.
     pub branch: Option<Branch>,
     /// Outside a global transaction: what the open local transaction has written.
@@ -84,7 +92,7 @@ pub struct Session {
 
 impl Session {
     pub fn new(frontend: Arc<Frontend>, connected: Connected) -> Self {
-        let Connected { client, database, answer, method, status, number } = connected;
+        let Connected { client, database, answer, attributes, method, status, number } = connected;
         let resource = frontend.resource.clone();
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
         Self {
@@ -95,6 +103,8 @@ impl Session {
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             binding: Binding::new(resource.clone(), number),
+            tags: Tags::new(attributes, answer.capabilities & capability::QUERY_ATTRIBUTES != 0),
+            joining: Joining::default(),
             branch: None,
             local_writes: WriteSet::default(),
             transaction_start: skip_locked::TransactionStart::default(),
@@ -127,30 +137,57 @@ impl Session {
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
         self.wait_for_command(stop).await?;
         let Some((length, _)) = packet::header(self.client.arrived()) else { return Ok(()) };
+        self.settings.take_effect();
+        let mut limit = STATEMENT_LIMIT;
         if length >= WHOLE_COMMAND
             && !self.binding.is_bound()
             && !self.reads.enabled
             && !self.changes_user().await?
         {
             self.transaction_start.forget();
-            match self.classify_large(length).await? {
-                Large::Passed => return self.relay_large(length).await,
-                Large::Guarded => return self.run_large_checked(length).await,
-                Large::Fenced => return Box::pin(self.fence_large(length)).await,
-                Large::Held => {}
+            match Box::pin(self.inspect_large()).await? {
+                LargeCommand::Refused => return Ok(()),
+                // It is buffered already.
+                LargeCommand::Inspected => limit = usize::MAX,
+                LargeCommand::Untagged => {
+                    if Box::pin(self.stream_large(length)).await? {
+                        return Ok(());
+                    }
+                }
             }
         }
-        if length >= packet::MAX_PAYLOAD {
-            let payload = self.client.packet(STATEMENT_LIMIT).await?.payload;
+        let command = if length >= packet::MAX_PAYLOAD {
+            let payload = self.client.packet(limit).await?.payload;
             let (frames, answer) = packet::frames(&payload, 0);
             self.state.reply_sequence = answer;
-            return self.dispatch(Command { frames: frames.into(), payload }).await;
+            Command { frames: frames.into(), payload }
+        } else {
+            self.state.reply_sequence = 1;
+            self.client.fill_to(packet::HEADER + length).await?;
+            let frames = self.client.take(packet::HEADER + length);
+            Command { payload: frames.slice(packet::HEADER..), frames }
+        };
+        let command =
+            if self.frontend.mysql.is_mariadb() { self.statements.numbered(command) } else { command };
+        let command = self.read_tags(command).await?;
+        self.dispatch(command).await
+    }
+
+    /// Runs a large untagged command without analysing it. Returns false if it must be analysed instead.
+    async fn stream_large(&mut self, length: usize) -> Result<bool, End> {
+        let large = self.classify_large(length).await?;
+        let is_statement = self.client.arrived()[packet::HEADER] != command::STMT_SEND_LONG_DATA;
+        if !matches!(large, Large::Held) {
+            self.blank_attributes();
         }
-        self.state.reply_sequence = 1;
-        self.client.fill_to(packet::HEADER + length).await?;
-        let frames = self.client.take(packet::HEADER + length);
-        let payload = frames.slice(packet::HEADER..);
-        self.dispatch(Command { frames, payload }).await
+        match large {
+            Large::Passed => self.relay_large(length).await?,
+            Large::Guarded => self.run_large_checked(length).await?,
+            Large::Fenced => self.fence_large(length).await?,
+            Large::Held => return Ok(false),
+        }
+        self.joining.written |= is_statement && !self.state.autocommits();
+        Ok(true)
     }
 
     /// Whether the arriving command is COM_CHANGE_USER. It is never streamed, because its account must be checked.
@@ -188,8 +225,6 @@ impl Session {
 
     pub async fn dispatch(&mut self, command: Command) -> Result<(), End> {
         self.settings.take_effect();
-        let command =
-            if self.frontend.mysql.is_mariadb() { self.statements.numbered(command) } else { command };
         self.statements.note(&command.payload);
         self.note_command(&command);
         match command.code() {
@@ -222,13 +257,18 @@ impl Session {
             },
             None => command,
         };
-        self.reads.enabled |= self.sets_before_others(&command);
-        match self.reads.enabled {
-            true => self.dispatch_checking_reads(command).await?,
-            false => {
-                self.note_mark();
-                self.dispatch_plain(command).await?;
+        self.reads.enabled |= self.tags.names_atone && self.sets_before_others(&command);
+        match self.before_statement(&command).await? {
+            Ok(activity) => {
+                if self.reads.enabled {
+                    self.dispatch_checking_reads(command).await?;
+                } else {
+                    self.note_mark();
+                    self.dispatch_plain(command).await?;
+                }
+                self.after_statement(activity);
             }
+            Err(failure) => self.refuse_command(&command, &failure).await?,
         }
         if let Some(found) = self.server.found {
             self.diagnostics.save_found_rows(found);
@@ -257,12 +297,15 @@ impl Session {
     /// Outside a global transaction: handles control statements, the schema `atone` and local writes, and
     /// relays the rest.
     async fn dispatch_local(&mut self, mut command: Command) -> Result<(), End> {
+        if self.joining.excluded_write {
+            return self.relay_excluded(command).await;
+        }
         let mut effect = scan::Effect::None;
         match command.code() {
             command::QUERY => {
                 let Some(at) = self.text_at(&command) else { return self.relay(command).await.map(drop) };
                 let text = command.payload.slice(at..);
-                if text::mentions_atone(&text) {
+                if self.tags.names_atone && text::mentions_atone(&text) {
                     if let Err(failure) = self.inspect_settings(&text) {
                         return self.fail(&failure).await;
                     }
@@ -335,7 +378,8 @@ impl Session {
         let text = command.payload.slice(1..);
         let mut sent = command;
         let mut control = None;
-        if text::mentions_atone(&text) {
+        let carried = self.carried_by(&text).await?;
+        if carried.names_atone {
             if let Err(failure) = self.inspect_settings(&text) {
                 self.statements.refused();
                 return self.fail(&failure).await;
@@ -356,7 +400,14 @@ impl Session {
         }
         let relayed = self.relay(sent).await?;
         if let Some((id, params)) = relayed.outcome.prepared {
+            // Statements that differ only in their tags share one analysis.
+            let text = if carried.tags.is_empty() {
+                text
+            } else {
+                without_outer_comments(text, self.settings.mode())
+            };
             self.statements.prepared(id, params, text, control.and_then(Result::ok), self.settings.epochs());
+            self.statements.carries(id, carried);
         }
         Ok(())
     }

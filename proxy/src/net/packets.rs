@@ -132,6 +132,11 @@ impl Packets {
         Ok(())
     }
 
+    /// Overwrites buffered bytes.
+    pub fn overwrite(&mut self, range: std::ops::Range<usize>, byte: u8) {
+        self.buffer[range].fill(byte);
+    }
+
     /// Consumes buffered bytes.
     pub fn take(&mut self, length: usize) -> Bytes {
         self.buffer.split_to(length).freeze()

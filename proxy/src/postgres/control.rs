@@ -1,11 +1,11 @@
 //! Control statements on PostgreSQL. The result is one `text` column, which is the same in text and binary
 //! format.
 
-use super::{End, IDLE, Session, prepared::Prepared};
+use super::{End, Session, prepared::Prepared};
 use crate::{
     txn::{
         Binding, ClientError,
-        control::{self, ALREADY_OPEN, ControlError, ControlSession, WRITTEN},
+        control::{self, ALREADY_WRITTEN, ControlError, ControlSession, WRITTEN},
     },
     wire::postgres::{Bind, build},
 };
@@ -118,22 +118,6 @@ impl Session {
         }
         Ok(())
     }
-
-    /// Checks that the protocol state allows entering a global transaction.
-    fn may_enter(&self) -> Result<(), ClientError> {
-        if let Err(why) = &self.settings.fit {
-            return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")));
-        }
-        if self.state.unsynced {
-            let what =
-                "statements before it in the same pipeline are part of a local transaction; send Sync first";
-            return Err(ClientError::misuse(what));
-        }
-        if self.state.block || self.state.status != IDLE {
-            return Err(ClientError::misuse(ALREADY_OPEN));
-        }
-        Ok(())
-    }
 }
 
 impl ControlSession for Session {
@@ -151,14 +135,33 @@ impl ControlSession for Session {
         self.writes.has_changes()
     }
 
+    fn in_local_transaction(&self) -> bool {
+        self.state.block
+    }
+
+    async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
+        if self.writes.may_have_written() {
+            self.check_counters().await.map_err(ControlError::End)?;
+        }
+        let open = self.state.block || self.state.awaits_sync();
+        if self.has_written() || open && (self.targets.defines || self.joining.has_unchecked_write()) {
+            return Err(ClientError::misuse(ALREADY_WRITTEN).into());
+        }
+        Ok(())
+    }
+
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
-        self.may_enter()?;
-        // A connection never changes its server, so this is queried once.
+        if let Err(why) = &self.settings.fit {
+            return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")).into());
+        }
+        if self.state.failed() {
+            let message = "cannot begin or join: this local transaction has failed; ROLLBACK first";
+            return Err(ClientError::misuse(message).into());
+        }
+        self.check_unwritten().await?;
         if self.server.identity.is_empty() {
-            let ran = self.query_alone(self.resource.backend.identity()).await.map_err(ControlError::End)?;
-            let identity = ran.kept.into_iter().flatten().flatten().flatten().next();
-            let answer = String::from_utf8_lossy(&identity.unwrap_or_default()).into_owned();
-            self.server.identity = Box::pin(self.resource.backend.name_of_server(&answer)).await;
+            self.server.identity =
+                Box::pin(self.resource.backend.name_of_server(&self.server.reported_identity)).await;
         }
         Ok(control::confirm_primary(&self.resource, &self.server.identity).await?)
     }

@@ -99,7 +99,14 @@ async fn finish(
                 let status = message.body().first().copied().unwrap_or(b'I');
                 let given = match super::settings::fit(frontend.resource.backend.database(), &startup).is_ok()
                 {
-                    true => initial_settings::ask(&mut database, &mut client).await?,
+                    true => {
+                        initial_settings::ask(
+                            &mut database,
+                            &mut client,
+                            frontend.resource.backend.identity(),
+                        )
+                        .await?
+                    }
                     false => InitialSettings::default(),
                 };
                 client.write(&message.frame).await?;

@@ -1,4 +1,5 @@
-//! A new session's `atone` settings. The server does not report custom settings, so they are queried once.
+//! A new session's `atone` settings and its server's identity. The server reports neither, so they are queried once.
+//! A session may join a global transaction in the middle of a pipeline, where it could not ask for the identity.
 
 use super::{
     handshake::{MESSAGE_LIMIT, framed},
@@ -21,15 +22,27 @@ pub struct InitialSettings {
     pub isolated: bool,
     /// `atone.lock_wait`, if it is set.
     pub lock_wait: Option<Duration>,
+    /// The result of the identity query; empty if it failed.
+    pub identity: String,
 }
 
 /// Queries them after the first ReadyForQuery.
-pub async fn ask(database: &mut Packets, client: &mut Packets) -> io::Result<InitialSettings> {
-    database.write(&framed(b'Q', QUERY)).await?;
-    let mut given = InitialSettings { isolated: true, lock_wait: None };
+pub async fn ask(
+    database: &mut Packets,
+    client: &mut Packets,
+    identity: &str,
+) -> io::Result<InitialSettings> {
+    let identity = framed(b'Q', &[identity.as_bytes(), b"\0"].concat());
+    database.write(&[framed(b'Q', QUERY), identity].concat()).await?;
+    let mut given = InitialSettings { isolated: true, ..InitialSettings::default() };
+    let mut second = false;
     loop {
         let message = database.message(MESSAGE_LIMIT).await?;
         match message.tag {
+            b'D' if second => {
+                let value = row(message.body()).and_then(|values| *values.first()?);
+                given.identity = String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
+            }
             b'D' => {
                 let values = row(message.body()).unwrap_or_default();
                 let text = |at: usize| std::str::from_utf8((*values.get(at)?)?).ok();
@@ -38,7 +51,8 @@ pub async fn ask(database: &mut Packets, client: &mut Packets) -> io::Result<Ini
                 given.lock_wait = lock_wait::read("atone.lock_wait", text(1)).unwrap_or_default();
             }
             b'S' => client.write(&message.frame).await?,
-            b'Z' => return Ok(given),
+            b'Z' if second => return Ok(given),
+            b'Z' => second = true,
             _ => {}
         }
     }

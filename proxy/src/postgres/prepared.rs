@@ -1,7 +1,8 @@
 //! One statement and its classification.
 
 use super::scan::{counts, first_word};
-use crate::wire::text::mentions;
+use crate::wire::text::{mentions, mentions_atone};
+use atone_undo_log::carrier::{self, Carried};
 use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way, locks_beside_write};
 use std::sync::{
     OnceLock,
@@ -30,6 +31,7 @@ pub struct Prepared {
     pub types: Vec<u32>,
     strings: Strings,
     class: OnceLock<Class>,
+    carried: OnceLock<Carried>,
     locks_beside: OnceLock<bool>,
     /// Its [`Hidden`] side effects, as of its last execution.
     writes: AtomicBool,
@@ -45,6 +47,7 @@ impl Prepared {
             types,
             strings,
             class: OnceLock::new(),
+            carried: OnceLock::new(),
             locks_beside: OnceLock::new(),
             writes: false.into(),
             locks: false.into(),
@@ -65,6 +68,11 @@ impl Prepared {
     /// Whether it is UTF-8, so that it can be rewritten.
     pub fn is_utf8(&self) -> bool {
         self.raw.is_none()
+    }
+
+    /// The xid tags and settings in its text.
+    pub fn carried(&self) -> &Carried {
+        self.carried.get_or_init(|| carried_by(self.text.as_bytes(), self.strings != Strings::Escaped))
     }
 
     /// Sets its hidden side effects.
@@ -118,6 +126,14 @@ impl Prepared {
             Strings::Escaped => classify(text, false),
             Strings::Unknown => classify_either_way(text),
         })
+    }
+}
+
+/// What a text carries. Most are not even lexed.
+pub fn carried_by(text: &[u8], standard: bool) -> Carried {
+    match mentions_atone(text) || mentions(text, b"set_config") {
+        true => carrier::in_postgres(text, standard),
+        false => Carried::default(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 
-use super::{End, IDLE, Session, invalid, scan, statements};
+use super::{End, IDLE, Session, invalid, joining::Relaying, scan, statements};
 use crate::{
     net::{Event, duplex},
     wire::postgres::{
@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// Larger messages are not inspected while relaying.
+/// Larger statements and parameters are intercepted, which buffers them.
 const SCAN_LIMIT: usize = 1 << 20;
 
 /// Progress of the byte relay. Each pair is (client to server, server to client).
@@ -88,39 +88,40 @@ impl Session {
                 self.relay.passing.0 = length;
                 continue;
             }
-            if self.settings.checks_writes && (tag == b'F' || tag == b'Q' && self.goes_on()) {
+            let follows = self.settings.checks_writes || self.binding.is_local();
+            if follows && (tag == b'F' || tag == b'Q' && self.goes_on()) {
                 return Ok(true);
             }
-            if matches!(tag, b'Q' | b'P' | b'B') && length <= SCAN_LIMIT {
+            if matches!(tag, b'Q' | b'P' | b'B') {
+                if length > SCAN_LIMIT {
+                    return Ok(true);
+                }
                 let Some(message) = arrived.get(..length) else {
                     self.client.want(self.relay.free.0 + length);
                     return Ok(false);
                 };
                 let body = &message[HEADER..];
-                if self.statements.is_ours(tag, body)
-                    || self.settings.checks_writes
-                        && (self.statements.may_write(tag, body) || self.may_have_side_effects(tag, body))
-                {
+                let intercepted = match self.settings.checks_writes {
+                    true => self.statements.may_write(tag, body) || self.may_have_side_effects(tag, body),
+                    // A tagged write later in the pipeline must know whether a block is open.
+                    false => self.statements.moves_block(tag, body),
+                };
+                if intercepted {
                     return Ok(true);
+                }
+                match self.relaying(tag, body) {
+                    Relaying::Intercept => return Ok(true),
+                    Relaying::Pass(Some(xid)) => self.binding.record_tag(xid),
+                    Relaying::Pass(None) => {}
+                }
+                if self.writes_unchecked(tag, body) {
+                    self.joining.wrote(self.relay.pending.readies());
                 }
                 self.statements.note(tag, body);
                 if self.statements.changes_names(tag, body) {
                     self.targets.forget(body);
                 }
                 self.targets.defines |= tag != b'B' && statements::may_define(body);
-            } else if self.settings.checks_writes && matches!(tag, b'Q' | b'P' | b'B') {
-                // A message this large is probably a write, or binds one.
-                return Ok(true);
-            } else if matches!(tag, b'Q' | b'P') {
-                let Some(name) = arrived[HEADER..].split_inclusive(|b| *b == 0).next() else {
-                    self.client.want(self.relay.free.0 + HEADER + 1);
-                    return Ok(false);
-                };
-                if tag == b'P' && !name.ends_with(&[0]) && arrived.len() < length {
-                    self.client.want(self.relay.free.0 + arrived.len() + 1);
-                    return Ok(false);
-                }
-                self.statements.note_oversized(tag, name.strip_suffix(&[0]).unwrap_or(name));
             }
             match tag {
                 b'P' => self.statements.parse_sent(),
@@ -176,7 +177,9 @@ impl Session {
                 if tag == b'Z' {
                     self.state.status = body.first().copied().unwrap_or(IDLE);
                     self.defined();
+                    self.joining.ready(self.state.status);
                     if self.state.status == IDLE {
+                        self.binding.forget_tag();
                         self.targets.ended();
                         self.statements.end_of_transaction();
                     }

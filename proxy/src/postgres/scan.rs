@@ -149,9 +149,13 @@ pub fn sets_savepoint(text: &str) -> bool {
 
 /// Whether it may change the client encoding.
 pub fn recodes(text: &str) -> bool {
-    let sets = first_word(text.as_bytes()).eq_ignore_ascii_case(b"SET");
-    let text = text.to_ascii_uppercase();
-    text.contains("CLIENT_ENCODING") || sets && text.contains("NAMES")
+    let upper = text.to_ascii_uppercase();
+    upper.contains("CLIENT_ENCODING") || sets(text) && upper.contains("NAMES")
+}
+
+/// Whether it is a SET.
+pub fn sets(text: &str) -> bool {
+    first_word(text.as_bytes()).eq_ignore_ascii_case(b"SET")
 }
 
 /// Whether it declares a cursor.
@@ -181,7 +185,9 @@ fn keeps_names(text: &[u8]) -> bool {
 /// Whether it is an application's custom setting, such as `app.user`, which has no effect on the server.
 fn is_own(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"._".contains(b);
-    name.contains(&b'.') && name.iter().all(plain) && !crate::wire::text::mentions_atone(name)
+    let is_setting_of_proxy =
+        crate::wire::text::mentions_atone(name) && !name.eq_ignore_ascii_case(b"atone.xid");
+    name.contains(&b'.') && name.iter().all(plain) && !is_setting_of_proxy
 }
 
 /// Whether `set_config` is called for anything but a custom setting.

@@ -11,13 +11,15 @@ pub struct ServerConnection {
     pub id: u64,
     /// The server's identity. It is empty until the session first enters a global transaction.
     pub identity: Arc<str>,
+    /// The result of the identity query, from the start of the session.
+    pub reported_identity: String,
     pub cancellable: Cancellable,
     names_used: u64,
 }
 
 impl ServerConnection {
-    pub fn new(packets: Packets, id: u64, cancellable: Cancellable) -> Self {
-        Self { packets, id, identity: "".into(), cancellable, names_used: 0 }
+    pub fn new(packets: Packets, id: u64, cancellable: Cancellable, reported_identity: String) -> Self {
+        Self { packets, id, identity: "".into(), reported_identity, cancellable, names_used: 0 }
     }
 
     /// A new name for one of the proxy's own statements or portals.

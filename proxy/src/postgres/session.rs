@@ -5,6 +5,7 @@ use super::{
     capture::write_set::WriteSet,
     handshake::Connected,
     isolation::{fenced, read_committed, skip_locked, targets::Targets},
+    joining::Joining,
     pipeline::Pipeline,
     relay::Relay,
     reply::Reply,
@@ -47,6 +48,7 @@ pub struct Session {
     pub settings: SessionSettings,
     pub statements: Statements,
     pub binding: Binding,
+    pub joining: Joining,
     pub relay: Relay,
     pub pipeline: Pipeline,
     pub reply: Reply,
@@ -64,13 +66,16 @@ impl Session {
         let resource = frontend.resource.clone();
         let id = key.first_chunk::<4>().map_or(0, |id| u32::from_be_bytes(*id).into());
         let fit = fit(resource.backend.database(), &startup);
+        let account = startup.get("user").unwrap_or_default().to_owned();
+        let requires_xid = resource.rules.requires_xid(&account);
         let mut session = Self {
             client,
-            server: ServerConnection::new(database, id, frontend.cancels.enter(key)),
+            server: ServerConnection::new(database, id, frontend.cancels.enter(key), given.identity),
             state: ProtocolState::new(status),
-            settings: SessionSettings::new(fit, resource.checks_writes, given.lock_wait),
+            settings: SessionSettings::new(fit, resource.checks_writes || requires_xid, given.lock_wait),
             statements: Statements::default(),
             binding: Binding::new(resource.clone(), id),
+            joining: Joining::default(),
             relay: Relay::default(),
             pipeline: Pipeline::of_client(),
             reply: Reply::default(),
@@ -81,7 +86,7 @@ impl Session {
             reads: read_committed::Reads::new(&startup, given.isolated),
             resource,
         };
-        session.settings.account = startup.get("user").unwrap_or_default().to_owned();
+        (session.settings.account, session.settings.requires_xid) = (account, requires_xid);
         session.reported(parameters);
         session
     }

@@ -15,6 +15,8 @@ pub struct SessionSettings {
     pub fit: Result<(), String>,
     /// Its local writes are checked for global locks.
     pub checks_writes: bool,
+    /// They are refused instead.
+    pub requires_xid: bool,
     /// The last value seen of `atone.lock_wait`.
     pub lock_wait: Option<Duration>,
 }
@@ -26,6 +28,7 @@ impl SessionSettings {
             account: String::new(),
             parameters: BTreeMap::new(),
             checks_writes: checks_writes && fit.is_ok(),
+            requires_xid: false,
             fit,
             lock_wait,
         }

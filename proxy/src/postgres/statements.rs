@@ -96,17 +96,18 @@ pub struct Statements {
 }
 
 impl Statements {
-    /// Whether a message mentions `atone` or binds a control statement.
-    pub fn is_ours(&self, tag: u8, body: &[u8]) -> bool {
+    /// Whether a Bind is for a control statement, or mentions `atone`. A setting's name may be a parameter.
+    pub fn binds_control(&self, body: &[u8]) -> bool {
+        let control = || fields(body).nth(1).is_some_and(|statement| self.controls.contains(statement));
+        !self.controls.is_empty() && control() || mentions_atone(body)
+    }
+
+    /// Whether a Parse or Bind is for a statement that begins or ends a block.
+    pub fn moves_block(&self, tag: u8, body: &[u8]) -> bool {
+        let field = fields(body).nth(1).unwrap_or_default();
         match tag {
-            b'Q' | b'P' => mentions_atone(body),
-            b'B' => {
-                let statement = || fields(body).nth(1);
-                let control = !self.controls.is_empty()
-                    && statement().is_some_and(|statement| self.controls.contains(statement));
-                // A setting's name may be a parameter.
-                control || mentions_atone(body)
-            }
+            b'P' => moves_block(field),
+            b'B' => self.text(field).is_some_and(moves_block),
             _ => false,
         }
     }
@@ -154,17 +155,6 @@ impl Statements {
         {
             let strings = if self.unsure { Strings::Unknown } else { Strings::Standard };
             self.prepare(parse, strings);
-        }
-    }
-
-    /// Records a message that is too large to inspect. `name` is the statement of a Parse.
-    pub fn note_oversized(&mut self, tag: u8, name: &[u8]) {
-        (self.incomplete, self.lost) = (true, self.lost || self.names_in_use);
-        if tag == b'P' {
-            self.close(b'S', name);
-        } else {
-            // It may have prepared any name with SQL's PREPARE.
-            self.prepared.clear();
         }
     }
 

@@ -1,4 +1,4 @@
-//! A session's binding to a global transaction.
+//! The binding of a session, or of its open local transaction, to a global transaction.
 
 use super::ClientError;
 use crate::{
@@ -18,10 +18,22 @@ pub struct Binding {
     /// The database's id of the session's connection.
     connection: u64,
     bound: Option<Bound>,
+    /// The xid of the open local transaction's tags, while it has only read and the session is not bound.
+    tag: Option<Xid>,
+}
+
+/// How long a binding lasts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Until the session leaves, decides the transaction, or is reset.
+    Session,
+    /// Until the open local transaction ends.
+    LocalTransaction,
 }
 
 struct Bound {
     xid: Xid,
+    scope: Scope,
     /// This session began the transaction and has committed no branch of it, so nobody can be waiting for it.
     fresh: bool,
     /// Its place among the writers of a hot row.
@@ -34,7 +46,7 @@ struct Bound {
 
 impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
-        Self { resource, connection, bound: None }
+        Self { resource, connection, bound: None, tag: None }
     }
 
     pub fn resource(&self) -> &Arc<Resource> {
@@ -49,12 +61,60 @@ impl Binding {
         self.bound.is_some()
     }
 
+    /// The xid that the session is bound to, or that its local transaction is tagged with.
+    pub fn joined(&self) -> Option<Xid> {
+        self.xid().or(self.tag)
+    }
+
+    /// Whether the open local transaction has joined, but not the session.
+    pub fn is_local(&self) -> bool {
+        self.tag.is_some() || self.bound.as_ref().is_some_and(|bound| bound.scope == Scope::LocalTransaction)
+    }
+
+    /// Fails if another global transaction has been joined.
+    pub(super) fn check_same(&self, wanted: Xid) -> Result<(), ClientError> {
+        let Some(joined) = self.joined().filter(|joined| *joined != wanted) else { return Ok(()) };
+        let (who, advice) = match self.is_local() {
+            true => ("local transaction", "COMMIT or ROLLBACK"),
+            false => ("session", "SELECT atone_leave()"),
+        };
+        Err(ClientError::misuse(format!(
+            "this {who} is in global transaction {joined} and cannot join {wanted}; {advice} first"
+        )))
+    }
+
+    /// Records the tag of a statement that only reads.
+    pub fn record_tag(&mut self, xid: Xid) {
+        self.tag = Some(xid);
+    }
+
+    /// Drops a recorded tag. A binding stays.
+    pub fn forget_tag(&mut self) {
+        self.tag = None;
+    }
+
+    /// The local transaction has ended, and so has a binding with its scope.
+    pub fn end_local_transaction(&mut self) {
+        if self.is_local() {
+            self.unbind();
+        }
+    }
+
+    /// Lets the current binding outlast the local transaction.
+    pub(super) fn extend_to_session(&mut self) {
+        if let Some(bound) = &mut self.bound {
+            bound.scope = Scope::Session;
+        }
+    }
+
     /// Binds the session. `began`: it created the transaction itself.
-    pub(super) fn bind(&mut self, xid: Xid, began: bool) {
+    pub(super) fn bind(&mut self, xid: Xid, began: bool, scope: Scope) {
+        self.tag = None;
         let _registration = self.resource.monitor.enter(self.connection, xid);
         let rollback = self.resource.rollback_signals.subscribe(xid);
         self.bound = Some(Bound {
             xid,
+            scope,
             fresh: began,
             turn: None,
             first_write_pending: false,
@@ -65,7 +125,7 @@ impl Binding {
 
     /// Unbinds the session. The global transaction continues.
     pub fn unbind(&mut self) -> Option<Xid> {
-        self.bound.take().map(|bound| bound.xid)
+        self.bound.take().map(|bound| bound.xid).or(self.tag.take())
     }
 
     /// Waits until the global transaction is rolling back or gone. An idle local transaction must then release its row locks.

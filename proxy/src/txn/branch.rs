@@ -127,6 +127,21 @@ impl Branch {
         self.tables.get(table)?.table.as_ref().ok()
     }
 
+    /// Drops the changes to some tables, so that they are neither locked nor undone. Savepoints become invalid.
+    pub fn exclude(&mut self, excluded: impl Fn(&str) -> bool) {
+        let tables = &self.tables;
+        self.changes.retain(|change| {
+            let (Change::Updated(table, _)
+            | Change::Deleted(table, _)
+            | Change::Moved(table, ..)
+            | Change::Inserted(table, _)
+            | Change::Resolved(table, _)
+            | Change::Locked { table, .. }
+            | Change::Left { table, .. }) = change;
+            !excluded(&tables[*table].name)
+        });
+    }
+
     /// The number of row changes. A row counts each time it is changed.
     pub fn rows(&self) -> usize {
         let count = |c: &Change| match c {

@@ -1,6 +1,6 @@
-//! Control operations: begin, join, leave, commit and rollback, for both protocols.
+//! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
-use super::{Binding, ClientError};
+use super::{Binding, ClientError, Scope};
 use crate::{ids, resource::Resource};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid};
 use atone_undo_log::control::Function;
@@ -13,9 +13,10 @@ const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
 /// Why a session with uncommitted writes cannot leave or commit its global transaction.
 pub const WRITTEN: &str = "the local transaction has uncommitted writes; COMMIT or ROLLBACK it first";
-/// Why a session cannot begin or join in the middle of a local transaction.
-pub const ALREADY_OPEN: &str =
-    "cannot begin or join: a local transaction is open; COMMIT or ROLLBACK it first";
+/// Why a local transaction cannot begin or join a global one any more.
+pub const ALREADY_WRITTEN: &str = "cannot begin or join: this local transaction has already written without an xid; COMMIT or ROLLBACK it first";
+/// Why a statement that would bind only itself is refused.
+pub const NOT_OPEN: &str = "cannot join for one local transaction: none is open; send BEGIN first";
 
 /// Why a control operation failed.
 pub enum ControlError<End> {
@@ -44,6 +45,12 @@ pub trait ControlSession {
     /// Whether the open local transaction has captured writes.
     fn has_written(&self) -> bool;
 
+    /// Whether the next statement belongs to the same local transaction as this one.
+    fn in_local_transaction(&self) -> bool;
+
+    /// Checks that the open local transaction, if any, has not written outside a global transaction.
+    fn check_unwritten(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
+
     /// Checks that the session may enter a global transaction now.
     fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
@@ -59,10 +66,15 @@ pub async fn execute<S: ControlSession>(
 ) -> Result<Option<String>, ControlError<S::End>> {
     let argument = |at: usize| arguments.get(at).and_then(Option::as_deref);
     let xid = match function {
-        Function::Xid => session.binding().xid(),
+        Function::Xid => session.binding().joined(),
+        Function::Create => Some(create(session.binding(), argument(0), argument(1)).await?),
         Function::Begin => Some(begin(session, argument(0), argument(1)).await?),
         Function::SetXid if argument(0).is_none_or(str::is_empty) => leave(session)?,
-        Function::Join | Function::SetXid => Some(join(session, argument(0)).await?),
+        Function::Join | Function::SetXid => Some(join(session, argument(0), Scope::Session).await?),
+        Function::JoinLocal if !session.in_local_transaction() => {
+            return Err(ClientError::misuse(NOT_OPEN).into());
+        }
+        Function::JoinLocal => Some(join(session, argument(0), Scope::LocalTransaction).await?),
         Function::Leave => leave(session)?,
         Function::Commit | Function::Rollback => {
             let status = decide(session, argument(0), function == Function::Commit).await?;
@@ -86,36 +98,44 @@ async fn begin<S: ControlSession>(
     name: Option<&str>,
     timeout: Option<&str>,
 ) -> Result<Xid, ControlError<S::End>> {
-    if let Some(bound) = session.binding().xid() {
+    if let Some(bound) = session.binding().joined() {
         let message =
             format!("this session is already in global transaction {bound}; SELECT atone_leave() first");
         return Err(ClientError::misuse(message).into());
     }
     session.prepare_to_enter().await?;
-    let (binding, timeout, xid) = (session.binding(), parse_timeout(timeout)?, ids::xid());
+    let xid = create(session.binding(), name, timeout).await?;
+    session.binding().bind(xid, true, Scope::Session);
+    Ok(xid)
+}
+
+/// Begins a global transaction and binds nothing.
+async fn create(binding: &Binding, name: Option<&str>, timeout: Option<&str>) -> Result<Xid, ClientError> {
+    let (timeout, xid) = (parse_timeout(timeout)?, ids::xid());
     let begun = binding.resource().coordinator.begin(xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| ClientError::call(xid, &error))?;
-    binding.bind(xid, true);
     Ok(xid)
 }
 
 /// A finished or unknown xid is refused here for a quick error. Register would refuse it again.
-async fn join<S: ControlSession>(session: &mut S, xid: Option<&str>) -> Result<Xid, ControlError<S::End>> {
-    if let Some(bound) = session.binding().xid() {
-        let wanted = parse_xid(xid)?;
-        if wanted == bound {
-            return Ok(bound);
+async fn join<S: ControlSession>(
+    session: &mut S,
+    xid: Option<&str>,
+    scope: Scope,
+) -> Result<Xid, ControlError<S::End>> {
+    let (binding, xid) = (session.binding(), parse_xid(xid)?);
+    binding.check_same(xid)?;
+    if binding.is_bound() {
+        if scope == Scope::Session {
+            binding.extend_to_session();
         }
-        let message = format!(
-            "this session is in global transaction {bound} and cannot join {wanted}; SELECT atone_leave() first"
-        );
-        return Err(ClientError::misuse(message).into());
+        return Ok(xid);
     }
     session.prepare_to_enter().await?;
-    let (binding, xid) = (session.binding(), parse_xid(xid)?);
+    let binding = session.binding();
     let error = match binding.resource().coordinator.status(xid).await {
         Ok(Some((TxStatus::Active, _))) => {
-            binding.bind(xid, false);
+            binding.bind(xid, false, scope);
             return Ok(xid);
         }
         Ok(Some((status, reason))) => CallError::Refused(Refusal::Finished { status, reason }),
@@ -137,7 +157,7 @@ async fn decide<S: ControlSession>(
     xid: Option<&str>,
     commit: bool,
 ) -> Result<TxStatus, ControlError<S::End>> {
-    let bound = session.binding().xid();
+    let bound = session.binding().joined();
     let xid = match xid {
         Some(_) => parse_xid(xid)?,
         None => bound.ok_or_else(|| {
@@ -145,7 +165,7 @@ async fn decide<S: ControlSession>(
         })?,
     };
     let own = bound == Some(xid);
-    if own && session.has_written() {
+    if own && session.binding().is_bound() && session.has_written() {
         if commit {
             return Err(ClientError::misuse(WRITTEN).into());
         }

@@ -124,6 +124,15 @@ impl ClientError {
         Self::new(ErrorKind::InvalidState, message)
     }
 
+    /// A write without an xid, where `local_writes = "refuse"` or `require_xid` applies.
+    pub fn xid_required(table: Option<&str>) -> Self {
+        let to = table.map(|table| format!(" to {table}")).unwrap_or_default();
+        Self::misuse(format!(
+            "the write{to} has no xid, and this account may write only in a global transaction; tag the statement with \
+             /*atone_xid='…'*/"
+        ))
+    }
+
     pub fn invalid_value(message: &str) -> Self {
         Self::new(ErrorKind::InvalidValue, message)
     }

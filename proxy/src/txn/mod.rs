@@ -8,9 +8,10 @@ mod error;
 mod locks;
 mod outcome;
 mod phase_one;
+pub mod tag;
 mod undo_record;
 
-pub use binding::Binding;
+pub use binding::{Binding, Scope};
 pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, size};
 pub use error::{ClientError, ErrorKind};
 pub use phase_one::{CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne, ServerError, UndoRows};

@@ -6,6 +6,7 @@
 use super::{AfterImages, branch::Branch, undo_record::record};
 use crate::{
     backend::{Backend, BackendError},
+    config::WriteRules,
     isolation::{lock_check::CheckError, locks::Locks},
     metrics::database::BranchOutcome,
     phase_two::{Probe, Signer, resolve},
@@ -145,6 +146,7 @@ pub struct PhaseOne<'a, L> {
     pub local: &'a mut L,
     pub backend: &'a Backend,
     pub coordinator: &'a Client,
+    pub rules: &'a WriteRules,
     /// The identity of the server that the session is connected to.
     pub primary: &'a str,
     pub xid: Xid,
@@ -170,6 +172,7 @@ impl<L: Local> PhaseOne<'_, L> {
             self.local.roll_back_local_transaction().await;
             return Err(CommitError::NotPrimary);
         }
+        branch.exclude(|table| self.rules.excludes(table));
         let (id, key) = (branch.id, crate::ids::undo_key());
         let mut registered = false;
         match self.prepare(&mut branch, key, &mut registered).await {

@@ -2,6 +2,7 @@
 
 use crate::wire::{
     mysql::{
+        attributes,
         auth::{Legs, Method},
         capability::DEPRECATE_EOF,
         changes, command,
@@ -43,6 +44,13 @@ pub fn mysql_wire(input: &[u8]) {
 
     assert!(params::query_text(payload, attributes).is_none_or(|at| at <= payload.len()));
     let mut types = vec![[*command, 0]; count];
+    let long = vec![false; count];
+    assert!(
+        attributes::of_query(payload)
+            .is_none_or(|(_, at)| attributes::query_without(payload, at).len() <= payload.len())
+    );
+    let _ = attributes::of_execution(payload, &long);
+    assert!(attributes::execution_without(payload, &long).is_none_or(|plain| plain.len() <= payload.len()));
     let _ = params::with_types(payload, count, attributes, &types);
     if let Some(values) = params::execute(payload, count, attributes, &mut types, &[]) {
         assert_eq!(values.len(), count);

@@ -23,3 +23,13 @@ pub fn fields(body: &[u8]) -> impl Iterator<Item = &[u8]> {
 pub fn mentions_atone(text: &[u8]) -> bool {
     mentions(text, b"atone")
 }
+
+/// A quick test for an xid tag in any of its forms, with false positives.
+pub fn may_carry_xid(text: &[u8]) -> bool {
+    places(text, b"atone").any(|at| {
+        let follows = |word: &&[u8]| {
+            text[at + 5..].get(..word.len()).is_some_and(|here| here.eq_ignore_ascii_case(word))
+        };
+        [&b"_xid"[..], b".xid", b"=", b"%"].iter().any(follows)
+    })
+}

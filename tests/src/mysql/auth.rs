@@ -13,8 +13,9 @@ const SESSION_TRACK: u64 = 1 << 23;
 const DEPRECATE_EOF: u64 = 1 << 24;
 const ATTRIBUTES: u64 = 1 << 27;
 
-/// Not compared: the proxy negotiates TLS separately with each side, and does not offer optional metadata.
-const PER_SIDE: u64 = 1 << 11 | 1 << 25;
+/// Not compared: the proxy negotiates TLS separately with each side, does not offer optional metadata, and offers query
+/// attributes for MariaDB too.
+const PER_SIDE: u64 = 1 << 11 | 1 << 25 | ATTRIBUTES;
 
 /// utf8mb4, in a collation that both servers have.
 const UTF8MB4: u8 = 45;

@@ -324,6 +324,14 @@ impl Proxy {
         Ok(Self(service, listeners))
     }
 
+    /// Restarts a proxy that embeds its coordinator, with other sections for the same databases.
+    pub fn reconfigure(&mut self, databases: &[Section]) -> Result<()> {
+        let config = self.config();
+        let text = toml(&self.0.dir, None, databases, &self.1);
+        std::fs::write(&config, text).or_fail(config.display())?;
+        self.restart()
+    }
+
     /// Its listening port for this kind of database.
     pub fn port(&self, kind: Kind) -> u16 {
         self.port_of(kind.resource())

@@ -1,6 +1,6 @@
-//! Runs PgBouncer in front of a PostgreSQL server.
+//! Runs PgBouncer in front of a PostgreSQL server or a proxy.
 
-use super::database::{Database, SERVICE};
+use super::database::{APP, SERVICE};
 use super::ports;
 use super::process::Process;
 use super::temp_dir::TempDir;
@@ -8,7 +8,7 @@ use crate::{Context, Result, install};
 use std::net::TcpStream;
 use std::process::Command;
 
-/// A running PgBouncer that admits the service account.
+/// A running PgBouncer that admits the service account and the application.
 pub struct PgBouncer {
     _process: Process,
     port: u16,
@@ -16,15 +16,16 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts one with these further lines in its `[pgbouncer]` section.
-    pub fn start(database: &Database, settings: &str) -> Result<Self> {
+    /// Starts one in front of `target`, with these further lines in its `[pgbouncer]` section.
+    pub fn start(target: u16, settings: &str) -> Result<Self> {
         let (dir, port) = (TempDir::new("pgbouncer")?, ports::free());
         let (users, config) = (dir.join("users"), dir.join("pgbouncer.ini"));
-        std::fs::write(&users, format!("\"{}\" \"{}\"\n", SERVICE.0, SERVICE.1)).or_fail(users.display())?;
+        let accounts = [SERVICE, APP].map(|(user, password)| format!("\"{user}\" \"{password}\"\n"));
+        std::fs::write(&users, accounts.concat()).or_fail(users.display())?;
         let text = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
              unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n{settings}\n",
-            database.port(),
+            target,
             users.display()
         );
         std::fs::write(&config, text).or_fail(config.display())?;

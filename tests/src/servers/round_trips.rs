@@ -77,6 +77,11 @@ impl RoundTripCounter {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
+    /// The count of the connection with this index.
+    pub fn of_connection(&self, connection: usize) -> usize {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)[connection].load(SeqCst)
+    }
+
     /// The highest count among the connections from this index on.
     pub fn most_since(&self, connection: usize) -> usize {
         let known = self.connections.lock().unwrap_or_else(PoisonError::into_inner);

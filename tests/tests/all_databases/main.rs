@@ -8,4 +8,5 @@ mod large_statements;
 mod rights;
 mod shop;
 mod supported_sql;
+mod tags;
 mod unusual_keys;

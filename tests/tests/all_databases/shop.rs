@@ -1,5 +1,6 @@
 //! A server with the schema `shop`, and a proxy with an embedded coordinator.
 
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::SERVICE;
 use atone_tests::servers::{Database, Kind, Proxy};
@@ -22,6 +23,21 @@ impl Shop {
         direct.query("CREATE TABLE t (id INT PRIMARY KEY, v INT, s TEXT)").await.unwrap();
         direct.query("INSERT INTO t (id, v) VALUES (1, 10), (2, 20)").await.unwrap();
         shop
+    }
+
+    /// Restarts the proxy with these further keys in its `[[database]]` section.
+    pub fn restart_with(&mut self, keys: &str) {
+        self.restart_at(self.database.port(), keys);
+    }
+
+    /// Like [`Self::restart_with`], and the proxy reaches the server at this port.
+    pub fn restart_at(&mut self, port: u16, keys: &str) {
+        let section = Section::new(self.kind.resource(), &Database::url_at(self.kind, port), keys);
+        self.proxy.reconfigure(&[section]).unwrap();
+    }
+
+    pub fn database(&self) -> &Database {
+        &self.database
     }
 
     /// The service account, without the proxy.

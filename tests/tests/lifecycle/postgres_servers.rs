@@ -44,12 +44,12 @@ async fn a_pooler_that_shares_connections_is_named() {
     for settings in
         ["pool_mode = transaction", "pool_mode = statement\nserver_round_robin = 1\nmin_pool_size = 2"]
     {
-        let pooler = PgBouncer::start(&database, settings).unwrap();
+        let pooler = PgBouncer::start(database.port(), settings).unwrap();
         doctor(&through(&pooler)).has("FAIL", "connection pooler");
         assert!(start_error(&through(&pooler)).contains("connection pooler"));
     }
     assert_eq!(run(&mut admin(&database).await, HAS_SCHEMA).await, "0");
-    doctor(&through(&PgBouncer::start(&database, "pool_mode = session").unwrap())).passes();
+    doctor(&through(&PgBouncer::start(database.port(), "pool_mode = session").unwrap())).passes();
 }
 
 #[tokio::test]

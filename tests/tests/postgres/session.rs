@@ -93,9 +93,10 @@ async fn misuse() {
         raw.query("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
         for statement in ["SELECT atone_begin()", "SELECT atone_join('01M7YPFQ5J46B9MY962QP1RJMY')"] {
             let mut other = schema.raw(true).await.unwrap();
-            other.query("BEGIN; SELECT 1").await.unwrap();
+            other.query("BEGIN; INSERT INTO t (id) VALUES (77)").await.unwrap();
             let (state, message) = error_of(&mut other, statement).await;
-            assert_eq!(state, "55000", "{kind:?}: {statement} inside an open transaction: {message}");
+            assert_eq!(state, "55000", "{kind:?}: {statement} after a write: {message}");
+            other.query("ROLLBACK").await.unwrap();
         }
         raw.query("ROLLBACK").await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();

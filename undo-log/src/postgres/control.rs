@@ -17,8 +17,10 @@ impl Tokens<'_> {
             && let Some(at) = (1..self.tokens.len().min(4))
                 .find(|at| self.name(*at).is_some_and(|n| n == "atone") && self.is_punct(at + 1, b'.'))
         {
-            // The server stores these settings, and the proxy reads them when needed.
-            let kept = self.name(at + 2).is_some_and(|name| name == "lock_wait" || name == "isolation");
+            // The server stores these settings, and the proxy reads them when needed. SET LOCAL of the xid is a tag.
+            let kept = self.name(at + 2).is_some_and(|name| {
+                name == "lock_wait" || name == "isolation" || name == "xid" && self.is(1, "LOCAL")
+            });
             return (!kept).then(|| self.set(at));
         }
         let at = (0..self.tokens.len()).find(|at| named(*at).is_some() && self.is_punct(at + 1, b'('))?;
@@ -31,11 +33,6 @@ impl Tokens<'_> {
         if self.name(at + 2).as_deref() != Some("xid") {
             return Err(Unsupported::control(
                 "an atone.* setting other than atone.xid, atone.lock_wait and atone.isolation",
-            ));
-        }
-        if self.is(1, "LOCAL") {
-            return Err(Unsupported::control(
-                "SET LOCAL atone.xid (use SET, and leave with SET atone.xid = '')",
             ));
         }
         let argument = match &self.tokens[at + 3..] {

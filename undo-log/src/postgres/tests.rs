@@ -237,7 +237,6 @@ fn own_functions() {
         "SELECT 1, atone_begin()",
         "SELECT * FROM atone_begin()",
         "SELECT atone_join()",
-        "SET LOCAL atone.xid = 'a'",
         "SET atone.xid = 'a', 'b'",
         "SET atone.other = 1",
         "INSERT INTO t VALUES (atone_begin())",

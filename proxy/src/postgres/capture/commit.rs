@@ -154,6 +154,7 @@ impl Session {
             local: &mut local_commit,
             backend: &resource.backend,
             coordinator: &resource.coordinator,
+            rules: &resource.rules,
             primary: &primary,
             xid,
             lock_wait,

@@ -205,6 +205,9 @@ impl Session {
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
         let entry = backend.entry(uncaptured.oid).await.map_err(|e| ClientError::backend(&e))?;
         let entry = entry.ok_or_else(|| refused(NOT_KEPT))?;
+        if resource.rules.excludes(&entry.name) {
+            return Ok(());
+        }
         protectable(&entry).map_err(|why| refused(&why))?;
         let branch = self.writes.open_branch();
         branch.written.insert(uncaptured.oid, entry.name.clone());
@@ -218,6 +221,11 @@ impl Session {
         if self.state.skipping {
             // A preceding query failed, so the server skips everything up to the Sync.
             return Ok(());
+        }
+        let may_commit = *how == Counted::Procedure && !self.state.block && !self.state.text_block;
+        if may_commit && self.settings.requires_xid && !self.binding.is_bound() {
+            // Its writes would be counted only after it has committed them.
+            return self.refuse(&ClientError::xid_required(None)).await;
         }
         let refused = match how {
             _ if self.checks_local_writes() => None,

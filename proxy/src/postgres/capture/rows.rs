@@ -23,6 +23,11 @@ impl Session {
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
         let entry = backend.entry(meant).await.map_err(|e| ClientError::backend(&e))?;
         let entry = entry.ok_or_else(|| ClientError::table(&format!("number {meant}"), NOT_KEPT))?;
+        if resource.rules.excludes(&entry.name) {
+            rows.iter().for_each(|row| self.writes.counters.captured(row.found, 1));
+            self.writes.counters.rely();
+            return Ok(());
+        }
         let table = protectable(&entry).map_err(|why| ClientError::table(&entry.name, &why))?;
         let layout =
             entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;

@@ -267,8 +267,8 @@ impl Session {
         Ok(())
     }
 
-    /// A table's catalog entry. `None`: it is temporary or new in this transaction, so no other session can
-    /// use it. Fails for the undo table, however the statement reached it.
+    /// A written table's catalog entry. `None`: it is excluded, temporary or new in this transaction, so it has no
+    /// global locks. Fails if the session may not write it, however the statement reached it.
     async fn shared_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
         let resource = self.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(None) };
@@ -279,7 +279,10 @@ impl Session {
         if let (Some(branch), None) = (&mut self.writes.branch, &entry) {
             branch.takes_tables |= branch.links;
         }
-        Ok(entry)
+        match entry.filter(|entry| !resource.rules.excludes(&entry.name)) {
+            Some(entry) if self.settings.requires_xid => Err(ClientError::xid_required(Some(&entry.name))),
+            entry => Ok(entry),
+        }
     }
 
     /// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.

@@ -62,7 +62,7 @@ impl Session {
         for oid in meant.iter().chain(overflow.keys()) {
             // An unknown table is temporary, or new in this transaction.
             let entry = backend.entry(*oid).await.map_err(|e| ClientError::backend(&e))?;
-            let Some(entry) = entry else { continue };
+            let Some(entry) = entry.filter(|entry| !resource.rules.excludes(&entry.name)) else { continue };
             let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, overflow.contains_key(oid))
             else {
                 tables.insert(entry.name.clone());

@@ -189,7 +189,7 @@ impl Session {
     /// the message was refused.
     pub async fn inspect_settings(&mut self, message: &Message) -> Result<bool, End> {
         let (tag, body) = (message.tag, message.body());
-        if matches!(tag, b'Q' | b'P') && mentions_atone(body) {
+        if matches!(tag, b'Q' | b'P') && mentions_atone(body) && self.carried(tag, body).names_atone {
             self.reads.enabled |= names_setting(body);
             let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
             // Where writes are captured, the counters reveal one to the undo table.

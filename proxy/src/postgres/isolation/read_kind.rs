@@ -28,12 +28,6 @@ pub fn begins_block(text: &[u8]) -> bool {
 pub fn set(text: &[u8]) -> Option<Result<Option<Duration>, String>> {
     let all = tokens(text, true).ok()?;
     let word = |at: usize, word: &str| all.get(at).is_some_and(|t| t.is_word(text, word));
-    let is_xid = |at: usize| all.get(at).is_some_and(|t| t.text(text).eq_ignore_ascii_case(b"'atone.xid'"));
-    if (0..all.len()).any(|at| word(at, "set_config") && is_xid(at + 2)) {
-        return Some(Err(
-            "set_config('atone.xid', …) does not bind the session; use SELECT atone_join('…')".into()
-        ));
-    }
     let at = 1 + usize::from(word(1, "LOCAL") || word(1, "SESSION"));
     if !(word(0, "SET") || word(0, "RESET")) || !word(at, "atone") {
         return None;
@@ -185,6 +179,5 @@ mod tests {
         assert_eq!(set(b"SET SESSION atone.lock_wait TO '2s'"), ms(2000));
         assert_eq!(set(b"RESET atone.lock_wait"), Some(Ok(None)));
         assert!(set(b"SET atone.lock_wait = '1 hour'").unwrap().is_err());
-        assert!(set(b"SELECT set_config('atone.xid', $1, false)").unwrap().is_err());
     }
 }

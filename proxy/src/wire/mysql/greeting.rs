@@ -3,7 +3,8 @@
 
 use super::{
     capability::{
-        COMPRESS, CONNECT_WITH_DB, MARIADB_RELAYED, NOT_OFFERED, NOT_RELAYED, PROTOCOL_41, SSL, ZSTD,
+        COMPRESS, CONNECT_WITH_DB, MARIADB_RELAYED, NOT_OFFERED, NOT_RELAYED, PROTOCOL_41, QUERY_ATTRIBUTES,
+        SSL, ZSTD,
     },
     compression::Algorithm,
     packet::Reader,
@@ -62,9 +63,9 @@ impl Greeting {
     }
 
     /// The greeting for the client. It omits capabilities that are not relayed, and offers TLS if the proxy
-    /// has a certificate.
+    /// has a certificate. Query attributes are always offered, because they can carry an xid.
     pub fn for_client(&self, tls: bool) -> Vec<u8> {
-        let mut flags = self.capabilities() & !NOT_OFFERED & !SSL;
+        let mut flags = self.capabilities() & !NOT_OFFERED & !SSL | QUERY_ATTRIBUTES;
         if tls {
             flags |= SSL;
         }
@@ -156,7 +157,7 @@ pub fn plugin_of_change_user(payload: &[u8]) -> Option<&[u8]> {
 pub fn strip_unrelayed(answer: &mut Vec<u8>, offered: u32) -> Option<Algorithm> {
     let flags = answer.first_chunk_mut::<4>()?;
     let asked = u32::from_le_bytes(*flags);
-    *flags = (asked & !NOT_RELAYED).to_le_bytes();
+    *flags = (asked & !NOT_RELAYED & (offered | !QUERY_ATTRIBUTES)).to_le_bytes();
     // The level is the last field.
     let zstd =
         (asked & offered & ZSTD != 0).then(|| answer.pop()).flatten().map(|level| Algorithm::Zstd { level });

@@ -43,6 +43,11 @@ impl Pending {
         self.sent.iter().filter(|tag| matches!(**tag, b'P' | b'C')).count()
     }
 
+    /// The number of ReadyForQuery messages that are outstanding.
+    pub fn readies(&self) -> usize {
+        self.sent.iter().filter(|tag| matches!(**tag, b'Q' | b'F' | b'S')).count()
+    }
+
     /// The client sent a message.
     pub fn sent(&mut self, tag: u8) {
         self.skipping &= tag != b'S';

@@ -61,7 +61,7 @@ impl Session {
 
     /// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
     /// sequence id.
-    async fn await_whole(&mut self) -> Result<(usize, u8), End> {
+    pub async fn await_whole(&mut self) -> Result<(usize, u8), End> {
         let mut bytes = 0;
         while bytes <= MAX_LENGTH {
             self.client.fill_to(bytes + HEADER).await?;

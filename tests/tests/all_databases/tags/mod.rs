@@ -1,0 +1,82 @@
+//! An xid that travels with the statement binds one local transaction, and never the connection.
+
+mod attributes;
+mod carriers;
+mod pipelines;
+mod pools;
+mod round_trips;
+mod rules;
+
+use crate::shop::Shop;
+use atone_tests::servers::Kind;
+use atone_tests::session::Session;
+
+/// `local_writes = "pass"` tracks nothing outside global transactions, so it takes other paths.
+const MODES: [&str; 2] = ["", "local_writes = \"pass\""];
+
+#[tokio::test]
+async fn on_mysql() {
+    on(Kind::MySql).await;
+}
+
+#[tokio::test]
+async fn on_mariadb() {
+    on(Kind::Maria).await;
+}
+
+#[tokio::test]
+async fn on_postgres() {
+    for kind in Kind::postgres_versions() {
+        on(kind).await;
+    }
+}
+
+async fn on(kind: Kind) {
+    let mut shop = Shop::start(kind).await;
+    for keys in MODES {
+        shop.restart_with(keys);
+        carriers::check(&shop).await;
+        match kind.is_postgres() {
+            true => pipelines::check(&shop).await,
+            false => attributes::check(&shop).await,
+        }
+    }
+    rules::check(&mut shop).await;
+    round_trips::check(&mut shop).await;
+}
+
+/// Runs statements that must succeed.
+async fn run(session: &mut Session, statements: &[&str]) {
+    for sql in statements {
+        session.query(sql).await.unwrap_or_else(|error| panic!("{sql:.200}: {error:?}"));
+    }
+}
+
+/// Begins a global transaction without binding the session.
+async fn create(session: &mut Session) -> String {
+    session.query("SELECT atone_create('test', 600000)").await.unwrap().concat().concat()
+}
+
+fn tag(xid: &str) -> String {
+    format!("/*atone_xid='{xid}'*/")
+}
+
+fn insert(id: usize) -> String {
+    format!("INSERT INTO t (id, v) VALUES ({id}, 0)")
+}
+
+/// Rolls back, and returns the ids of the inserted rows that remain. It deletes them for the next check.
+async fn survivors(shop: &Shop, xid: &str) -> String {
+    let status = shop.app().await.query(&format!("SELECT atone_rollback('{xid}')")).await;
+    assert_eq!(status.unwrap(), [["rolled_back"]]);
+    let mut direct = shop.direct().await;
+    let ids = direct.query("SELECT id FROM t WHERE id > 2 ORDER BY id").await.unwrap().concat().join(" ");
+    direct.query("DELETE FROM t WHERE id > 2").await.unwrap();
+    ids
+}
+
+/// Asserts that a statement fails because of the session's state, with these words.
+async fn misuse(session: &mut Session, sql: &str, words: &str) {
+    let (code, message) = session.query(sql).await.expect_err(sql);
+    assert!(["1568", "55000"].contains(&code.as_str()) && message.contains(words), "{sql}: {code} {message}");
+}

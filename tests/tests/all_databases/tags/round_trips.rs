@@ -1,0 +1,30 @@
+//! A tag adds no round trip to the database.
+
+use super::{create, run, tag};
+use crate::shop::Shop;
+use atone_tests::servers::RoundTripCounter;
+
+pub async fn check(shop: &mut Shop) {
+    let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+    shop.restart_at(counter.port(), "");
+    let shop = &*shop;
+    let xid = create(&mut shop.app().await).await;
+    let trips = async |expected: usize, first: &str, round: &[&str]| {
+        RoundTripCounter::in_a_round(expected, async |rounds| {
+            let since = counter.connections();
+            let mut app = shop.app().await;
+            run(&mut app, &[first]).await;
+            for _ in 0..rounds {
+                run(&mut app, round).await;
+            }
+            counter.of_connection(since)
+        })
+        .await
+    };
+    let read = format!("SELECT count(*) FROM t {}", tag(&xid));
+    assert_eq!(trips(1, "SELECT 1", &[&read]).await, 1);
+    assert_eq!(trips(3, "SELECT 1", &["BEGIN", &read, "COMMIT"]).await, 3);
+    let write = "UPDATE t SET v = v + 1 WHERE id = 1";
+    let bound = trips(0, &format!("SELECT atone_join('{xid}')"), &[write]).await;
+    assert_eq!(trips(bound, "SELECT 1", &[&format!("{write} {}", tag(&xid))]).await, bound);
+}

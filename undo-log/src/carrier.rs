@@ -1,0 +1,324 @@
+//! Reads the xid that a statement carries: in a comment, in a MySQL query attribute, or in a transaction-local
+//! PostgreSQL setting.
+//!
+//! Comments are found with the dialect's lexer, so text inside a string literal is never taken for a tag. The values
+//! are returned as text, and the caller validates them.
+
+use crate::{
+    control::Argument,
+    mysql::{self, sql::SqlMode},
+    postgres,
+    token::{Kind, LexError, Token},
+};
+
+/// The key whose value is the xid itself.
+const XID: &[u8] = b"atone_xid";
+/// The keys whose value is a W3C list, each with the list member that holds the xid.
+const LISTS: [(&[u8], &str); 2] = [(b"tracestate", "atone"), (b"baggage", "atone.xid")];
+/// The PostgreSQL setting.
+const SETTING: &str = "atone.xid";
+
+/// What one SQL text carries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Carried {
+    /// The xids in its comments.
+    pub tags: Vec<String>,
+    /// Its assignments that may be to `atone.xid`.
+    pub settings: Vec<Setting>,
+    /// `atone` occurs outside comments too.
+    pub names_atone: bool,
+}
+
+/// `SET LOCAL atone.xid = value`, or `set_config(name, value, local)`. `None` stands for an expression.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Setting {
+    /// Its offset in the text.
+    pub at: usize,
+    name: Argument,
+    value: Option<Argument>,
+    local: Option<Argument>,
+}
+
+impl Setting {
+    /// The xid that it assigns, if any. `parameter` returns the statement's parameters as text.
+    pub fn xid(&self, parameter: impl Fn(usize) -> Option<String>) -> Result<Option<String>, &'static str> {
+        let text = |argument: &Argument| match argument {
+            Argument::Text(text) => Some(text.clone()),
+            Argument::Null => None,
+            Argument::Param(at) => parameter(*at),
+        };
+        if !text(&self.name).is_some_and(|name| name.eq_ignore_ascii_case(SETTING)) {
+            return Ok(None);
+        }
+        // The last one is `true` in binary format.
+        let is_true =
+            |text: String| ["true", "t", "on", "yes", "1", "\u{1}"].contains(&&*text.to_ascii_lowercase());
+        if !self.local.as_ref().and_then(text).is_some_and(is_true) {
+            return Err(
+                "set_config('atone.xid', …) needs true as its third argument; to bind the session, use \
+                 SELECT atone_join('…')",
+            );
+        }
+        let value = self.value.as_ref().ok_or("the value of atone.xid must be a literal or a parameter")?;
+        Ok(text(value).filter(|value| !value.is_empty()))
+    }
+}
+
+/// Reads a MySQL or MariaDB text.
+pub fn in_mysql(sql: &[u8], mode: SqlMode) -> Carried {
+    in_comments(sql, mysql::sql::stream(sql, mode))
+}
+
+/// Reads a PostgreSQL text. `standard` is `standard_conforming_strings`.
+pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
+    let mut carried = in_comments(sql, postgres::stream(sql, standard));
+    if carried.names_atone || find(sql, b"set_config").is_some() {
+        let tokens = postgres::tokens(sql, standard).unwrap_or_default();
+        let at = |at: usize| set_local(sql, &tokens, at).or_else(|| set_config(sql, &tokens[at..]));
+        carried.settings = (0..tokens.len()).filter_map(at).collect();
+    }
+    carried
+}
+
+/// The xids in one MySQL query attribute.
+pub fn in_attribute(name: &[u8], value: &[u8]) -> Vec<String> {
+    let value = String::from_utf8_lossy(value);
+    if name.eq_ignore_ascii_case(XID) {
+        return vec![value.into_owned()];
+    }
+    let Some((_, wanted)) = LISTS.iter().find(|(key, _)| name.eq_ignore_ascii_case(key)) else {
+        return Vec::new();
+    };
+    let member = |member: &str| {
+        let (key, value) = member.split_once('=')?;
+        // A baggage value may be followed by properties.
+        let value = value.split(';').next().unwrap_or_default();
+        (key.trim() == *wanted).then(|| value.trim().to_owned())
+    };
+    value.split(',').filter_map(member).collect()
+}
+
+/// Only whitespace and comments lie between tokens.
+fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>) -> Carried {
+    let (mut carried, mut end) = (Carried::default(), 0);
+    for token in tokens {
+        let Ok(token) = token else {
+            // The server may lex it differently. A tag at the very end must not be lost.
+            let rest = sql.trim_ascii_end();
+            let rest = rest.strip_suffix(b";").unwrap_or(rest).strip_suffix(b"*/").unwrap_or_default();
+            let start = rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len());
+            read_pairs(&rest[start..], &mut carried.tags);
+            return Carried { names_atone: true, ..carried };
+        };
+        read_pairs(&sql[end..token.start], &mut carried.tags);
+        carried.names_atone = carried.names_atone || find(token.text(sql), b"atone").is_some();
+        end = token.end;
+    }
+    read_pairs(&sql[end..], &mut carried.tags);
+    carried
+}
+
+/// Reads sqlcommenter's `key='value'` pairs. A key opens its comment or follows a comma.
+fn read_pairs(comments: &[u8], tags: &mut Vec<String>) {
+    if find(comments, b"atone").is_none() {
+        return;
+    }
+    for key in [XID, LISTS[0].0, LISTS[1].0] {
+        let mut from = 0;
+        while let Some(at) = find(&comments[from..], key).map(|at| from + at) {
+            from = at + key.len();
+            let before = comments[..at].trim_ascii_end();
+            let opens = [&b"/*"[..], b"--", b"#", b","].iter().any(|sign| before.ends_with(sign));
+            if let (true, [b'=' | b':', rest @ ..]) = (opens, comments[from..].trim_ascii_start()) {
+                tags.extend(in_attribute(key, &percent_decoded(value(rest.trim_ascii_start()))));
+            }
+        }
+    }
+}
+
+/// The value at the start of `text`, without its quotes.
+fn value(text: &[u8]) -> &[u8] {
+    let ends_bare = |byte: &u8| matches!(byte, b',' | b'*') || byte.is_ascii_whitespace();
+    let first = match text {
+        [quote @ (b'\'' | b'"'), rest @ ..] => rest.split(|byte| byte == quote).next(),
+        _ => text.split(ends_bare).next(),
+    };
+    first.unwrap_or_default()
+}
+
+/// Python's commenter doubles each `%`, and its drivers undo that only if the statement has parameters.
+fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    let mut decoded = Vec::with_capacity(text.len());
+    loop {
+        text = match text {
+            [] => return decoded,
+            [b'%', b'%', ..] => &text[1..],
+            [b'%', high, low, rest @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                decoded.extend(digit(*high).zip(digit(*low)).map(|(high, low)| (high << 4 | low) as u8));
+                rest
+            }
+            [byte, rest @ ..] => {
+                decoded.push(*byte);
+                rest
+            }
+        };
+    }
+}
+
+fn find(text: &[u8], word: &[u8]) -> Option<usize> {
+    text.windows(word.len()).position(|here| here.eq_ignore_ascii_case(word))
+}
+
+/// `SET LOCAL atone.xid = value`, if a statement starts with it at this token.
+fn set_local(sql: &[u8], tokens: &[Token], at: usize) -> Option<Setting> {
+    let starts = at == 0 || tokens[at - 1].is_punct(sql, b';');
+    let [set, local, rest @ ..] = &tokens[at..] else { return None };
+    if !(starts && set.is_word(sql, "SET") && local.is_word(sql, "LOCAL")) {
+        return None;
+    }
+    let rest = rest.split(|token| token.is_punct(sql, b';')).next()?;
+    let sign = rest.iter().position(|token| token.is_punct(sql, b'=') || token.is_word(sql, "TO"))?;
+    let name = rest[..sign].iter().flat_map(|token| token.text(sql)).filter(|byte| **byte != b'"');
+    let is_ours = name.map(u8::to_ascii_lowercase).eq(SETTING.bytes());
+    is_ours.then(|| Setting {
+        at: set.start,
+        name: Argument::Text(SETTING.into()),
+        value: argument(sql, &rest[sign + 1..]),
+        local: Some(Argument::Text("true".into())),
+    })
+}
+
+/// A call of `set_config` at the start of `tokens`, unless it certainly names another setting.
+fn set_config(sql: &[u8], tokens: &[Token]) -> Option<Setting> {
+    let [call, open, rest @ ..] = tokens else { return None };
+    if !(call.is_word(sql, "set_config") && open.is_punct(sql, b'(')) {
+        return None;
+    }
+    let mut depth = 0_i32;
+    let mut arguments = rest.split(|token| {
+        depth += i32::from(token.is_punct(sql, b'(')) - i32::from(token.is_punct(sql, b')'));
+        depth < 0 || depth == 0 && token.is_punct(sql, b',')
+    });
+    let mut next = || argument(sql, arguments.next()?);
+    let name = next().filter(|name| match name {
+        Argument::Text(name) => name.eq_ignore_ascii_case(SETTING),
+        Argument::Param(_) => true,
+        Argument::Null => false,
+    })?;
+    Some(Setting { at: call.start, name, value: next(), local: next() })
+}
+
+/// A literal or parameter, optionally in parentheses or with a cast.
+fn argument(sql: &[u8], mut tokens: &[Token]) -> Option<Argument> {
+    while let [open, inner @ .., close] = tokens
+        && open.is_punct(sql, b'(')
+        && close.is_punct(sql, b')')
+    {
+        tokens = inner;
+    }
+    let (token, cast) = tokens.split_first()?;
+    let in_cast =
+        |token: &Token| token.kind == Kind::Word || token.is_punct(sql, b':') || token.is_punct(sql, b'.');
+    if cast.first().is_some_and(|first| !first.is_punct(sql, b':')) || !cast.iter().all(in_cast) {
+        return None;
+    }
+    let text = std::str::from_utf8(token.text(sql)).ok()?;
+    match token.kind {
+        Kind::String => Some(Argument::Text(text.strip_prefix('\'')?.strip_suffix('\'')?.to_owned())),
+        Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
+        Kind::Word if token.is_word(sql, "NULL") || token.is_word(sql, "DEFAULT") => Some(Argument::Null),
+        Kind::Word if token.is_word(sql, "TRUE") || token.is_word(sql, "FALSE") => {
+            Some(Argument::Text(text.into()))
+        }
+        Kind::Word | Kind::Quoted | Kind::Number | Kind::Variable | Kind::Punct => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tags(sql: &str) -> Vec<String> {
+        let (mysql, postgres) =
+            (in_mysql(sql.as_bytes(), SqlMode::default()), in_postgres(sql.as_bytes(), true));
+        assert_eq!(mysql, postgres, "{sql}");
+        mysql.tags
+    }
+
+    #[test]
+    fn every_comment_form_is_read() {
+        for sql in [
+            "/*atone_xid='X1'*/ UPDATE t SET a = 1",
+            "UPDATE t SET a = 1 /* ATONE_XID = 'X1' */;",
+            "UPDATE t SET a = 1; -- atone_xid=X1",
+            "BEGIN; /* name: x */ /*app='a',atone_xid=\"X1\"*/ UPDATE t SET a = 1; COMMIT",
+            "SELECT 1 /*application:shop,atone_xid:X1*/",
+            "SELECT 1 /*db_driver='psycopg2%3A2.9',traceparent='00-ab-cd-01',tracestate='atone%3DX1'*/",
+            "SELECT 1 /*traceparent='00-ab-cd-01', tracestate='dd%3Ds%3A1%2C%20atone%3DX1%2Cx%3Dy'*/",
+            "SELECT 1 /*route='/a/b',tracestate='rojo%%3D1%%2Catone%%3DX1'*/",
+            "SELECT 1 /*baggage='user%3D7%2Catone.xid%3DX1%3Bp%3Dq'*/",
+            "SELECT 'it is not closed /*tracestate='atone=X1'*/",
+        ] {
+            assert_eq!(tags(sql), ["X1"], "{sql}");
+        }
+        assert_eq!(tags("/*atone_xid=''*/ SELECT 1 /*tracestate='atone%3DB'*/"), ["", "B"]);
+    }
+
+    #[test]
+    fn other_text_is_no_tag() {
+        for sql in [
+            "INSERT INTO t VALUES ('/*atone_xid=''X1''*/')",
+            "SELECT \"/*atone_xid='X1'*/\"",
+            "SELECT 1 /* see atone_xid='X1' */",
+            "SELECT 1 /*route='/a%3Fatone_xid%3DX1'*/",
+            "SELECT 1 /*traceparent='00-atone-cd-01',tracestate='xatone%3DX1',baggage='atone%3DX1'*/",
+        ] {
+            assert_eq!(tags(sql), [""; 0], "{sql}");
+        }
+        let escaped = b"SELECT 'a\\' /*atone_xid=X1*/ '";
+        assert!(in_mysql(escaped, SqlMode::default()).tags.is_empty());
+        assert!(in_postgres(b"SELECT $a$ /*atone_xid=X1*/ $a$", true).tags.is_empty());
+    }
+
+    #[test]
+    fn a_tag_does_not_count_as_a_mention() {
+        let names = |sql: &str| in_mysql(sql.as_bytes(), SqlMode::default()).names_atone;
+        assert!(!names("SELECT 1 /*atone_xid='X1'*/") && names("SELECT Atone_xid() /*atone_xid='X1'*/"));
+    }
+
+    #[test]
+    fn attributes_are_not_percent_decoded() {
+        assert_eq!(in_attribute(b"atone_xid", b"X%31"), ["X%31"]);
+        assert_eq!(in_attribute(b"tracestate", b"a=b, atone=X1"), ["X1"]);
+        assert_eq!(in_attribute(b"baggage", b"atone.xid = X1;p"), ["X1"]);
+        assert_eq!(in_attribute(b"traceparent", b"atone=X1"), [""; 0]);
+    }
+
+    #[test]
+    fn settings_are_read_with_their_parameters() {
+        let xids = |sql: &str| -> Vec<_> {
+            let parameter = |at: usize| ["atone.xid", "X1", "\u{1}"].get(at).map(|text| (*text).to_owned());
+            let settings = in_postgres(sql.as_bytes(), true).settings;
+            settings.iter().filter_map(|setting| setting.xid(parameter).transpose()).collect()
+        };
+        for sql in [
+            "SET LOCAL atone.xid = 'X1'",
+            "BEGIN; set local \"atone.xid\" TO 'X1'; SELECT 1",
+            "SELECT set_config('a.b', f(1, 2), true), pg_catalog.set_config('atone.xid', $2::text, TRUE)",
+            "SELECT set_config($1, ($2), $3)",
+        ] {
+            assert_eq!(xids(sql), [Ok("X1".to_owned())], "{sql}");
+        }
+        for sql in ["SET LOCAL atone.xid = ''", "SET atone.xid = 'X1'", "SELECT set_config($2, $1, true)"] {
+            assert_eq!(xids(sql), [], "{sql}");
+        }
+        for sql in [
+            "SELECT set_config('atone.xid', 'X1', false)",
+            "SELECT set_config('atone.xid', 'X' || '1', true)",
+            "SET LOCAL atone.xid = x1",
+        ] {
+            assert!(matches!(xids(sql)[..], [Err(_)]), "{sql}");
+        }
+    }
+}
