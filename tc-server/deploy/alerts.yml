@@ -1,0 +1,73 @@
+# Prometheus alert rules for one Atone cluster. Add this file to rule_files.
+groups:
+  - name: atone
+    rules:
+      - alert: AtoneRollbackBlocked
+        expr: sum(atone_transactions_blocked) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} rollbacks are blocked and hold their locks."
+          description: "Run atone health, then atone tx show and atone tx resolve."
+      - alert: AtoneNoLeader
+        expr: absent(atone_raft_leader == 1)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The coordinator cluster has no leader, so writes fail."
+          description: "Run atone cluster status, and start the missing nodes."
+      - alert: AtoneNodeBehind
+        expr: atone_raft_behind > 1000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.node }} is {{ $value }} log entries behind."
+          description: "Check that it runs, and check its disk."
+      - alert: AtoneProxyWithoutCoordinator
+        expr: atone_proxy_coordinator_connected == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Proxy {{ $labels.instance }} has no coordinator."
+          description: "Its /v1/health has the reason."
+      - alert: AtoneDatabaseUnreachable
+        expr: atone_proxy_database_reached == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Proxy {{ $labels.instance }} cannot reach {{ $labels.database }}."
+          description: "Run atone doctor with its configuration."
+      - alert: AtoneTransactionNotFinishing
+        expr: max by (database) (atone_proxy_undo_age_seconds) > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "An undo record on {{ $labels.database }} has outlived the longest timeout."
+          description: "Run atone tx list --status rolling_back, and atone tx show for the reason."
+      - alert: AtoneTransactionsTimeOut
+        expr: max(rate(atone_transactions_timed_out_total[5m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Applications keep leaving transactions undecided."
+          description: "Run atone tx list --status rolled_back for their names and accounts."
+      - alert: AtoneLongLockWaits
+        expr: histogram_quantile(0.9, sum by (le) (rate(atone_lock_wait_seconds_bucket[5m]))) > 0.25
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A tenth of the lock waits last over 250 ms."
+          description: "Run atone top for the hottest rows, and atone locks tree."
+      - alert: AtoneProxyPanicked
+        expr: increase(atone_proxy_panics_total[15m]) > 0 or (atone_proxy_panics_total > 0 unless atone_proxy_panics_total offset 15m)
+        labels: { severity: warning }
+        annotations:
+          summary: "A {{ $labels.task }} task of proxy {{ $labels.instance }} has panicked."
+          description: "This is a bug. Report it with the proxy's log."
+      - alert: AtoneCertificateExpires
+        expr: atone_certificate_expires_seconds - time() < 14 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate of node {{ $labels.instance }} expires within two weeks."
+          description: "Renew it with atone certs. The node reloads it by itself."
