@@ -1,9 +1,14 @@
-//! The HTTP API for operators and monitoring. The CLI can do only what this API can.
+//! The HTTP API for operators and monitoring. The CLI and the console can do only what this API can.
 
 mod access;
+mod activity;
 mod audit;
 mod branches;
 mod cluster;
+mod console;
+mod filter;
+mod forward;
+mod health;
 mod metrics;
 mod show;
 mod transactions;
@@ -13,7 +18,6 @@ use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::LeaderRef;
 use crate::security::Security;
-use access::Principal;
 use atone_protocol::{Refusal, TxStatus, Xid, messages::Answer};
 pub(crate) use audit::Begun;
 use axum::extract::{Request, State as Shared};
@@ -22,6 +26,7 @@ use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
+pub(crate) use forward::serve as serve_forwarded;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -138,14 +143,20 @@ pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
         .route("/v1/transactions/{xid}/branches/{branch}/rows", get(branches::rows))
         .route("/v1/transactions/{xid}/branches/{branch}/resolve", post(branches::resolve))
         .route("/v1/locks", get(transactions::locks))
+        .route("/v1/waits", get(activity::waits))
+        .route("/v1/sessions", get(activity::sessions))
+        .route("/v1/sessions/{resource}/{connection}/kill", post(activity::kill))
+        .route("/v1/overview", get(activity::overview))
         .route("/v1/cluster/nodes", post(cluster::add))
         .route("/v1/cluster/nodes/{node}/remove", post(cluster::remove))
         .route("/v1/cluster/leader", post(cluster::transfer))
         .route_layer(from_fn_with_state(Arc::clone(&admin), redirect_to_leader));
     Router::new()
         .merge(led)
-        .route("/v1/health", get(health))
-        .route("/v1/health/alive", get(alive))
+        .merge(console::routes())
+        .route("/v1/whoami", get(access::whoami))
+        .route("/v1/health", get(health::health))
+        .route("/v1/health/alive", get(health::alive))
         .route("/v1/cluster", get(cluster::show))
         .route("/v1/cluster/init", post(cluster::init))
         .route("/v1/audit", get(audit::list))
@@ -169,6 +180,11 @@ async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request
         }
         let me = admin.cluster.identity().map(|me| me.node);
         let other = admin.cluster.node().and_then(|node| node.leader()).filter(|(node, _)| Some(*node) != me);
+        if let Some((node, address)) =
+            other.as_ref().filter(|_| request.headers().contains_key(forward::FORWARD))
+        {
+            return forward::to_node(&admin, (*node, address), request).await.into_response();
+        }
         let error = match admin.cluster.leader_http().await {
             Ok(http) if http != admin.cluster.addresses().http => return to(&http, request.uri()),
             // Both nodes have the same HTTP address, so each listens on loopback only.
@@ -197,36 +213,6 @@ fn to(http: &str, page: &Uri) -> Response {
     Redirect::temporary(&format!("{scheme}{http}{page}")).into_response()
 }
 
-/// Liveness: the process responds. [`health`] reports readiness.
-async fn alive() -> Json<Value> {
-    Json(json!({ "status": "alive" }))
-}
-
-/// Readiness: this node is the leader or knows it.
-async fn health(Shared(admin): Shared<SharedAdmin>, principal: Principal) -> Response {
-    let me = admin.cluster.identity().map(|me| me.node);
-    let leads = admin.cluster.node().and_then(|node| node.leader());
-    // A node that has lost the majority may still consider itself the leader.
-    let leads = leads.filter(|(node, _)| Some(*node) != me || admin.cluster.leader().is_some());
-    let (code, status) = match (admin.cluster.identity(), &leads) {
-        (None, _) => (StatusCode::SERVICE_UNAVAILABLE, "waiting for a cluster"),
-        (Some(_), None) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
-        (Some(_), Some(_)) => (StatusCode::OK, "ready"),
-    };
-    let mut body = json!({
-        "status": status,
-        "node_id": admin.cluster.identity().map(|me| me.node),
-        "leader": leads.map(|(node, _)| node),
-    });
-    // The health check needs no token, but database names do.
-    if principal.may_view() {
-        let proxies = admin.cluster.leader().map(|leader| leader.proxies()).unwrap_or_default();
-        let proxy = |(name, resources)| json!({ "name": name, "resources": resources });
-        body["proxies"] = proxies.into_iter().map(proxy).collect();
-    }
-    (code, Json(body)).into_response()
-}
-
 /// Parses a query string. Unknown and repeated parameters are errors.
 fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, String>, ApiError> {
     let uri: Uri = format!("/?{}", query.unwrap_or_default()).parse().map_err(ApiError::bad)?;
@@ -235,10 +221,9 @@ fn parameters(query: Option<String>, known: &[&str]) -> Result<BTreeMap<String, 
     let mut found = BTreeMap::new();
     for (key, value) in pairs {
         if !known.contains(&key.as_str()) {
-            return Err(ApiError::bad(format!(
-                "unknown parameter '{key}'; expected one of {}",
-                known.join(", ")
-            )));
+            let expected =
+                if known.is_empty() { "none".to_owned() } else { format!("one of {}", known.join(", ")) };
+            return Err(ApiError::bad(format!("unknown parameter '{key}'; expected {expected}")));
         }
         if found.insert(key.clone(), value).is_some() {
             return Err(ApiError::bad(format!("duplicate parameter '{key}'")));

@@ -1,5 +1,6 @@
 //! The `atone` command: parses arguments, calls the HTTP API and prints the result.
 
+mod activity;
 mod certs;
 mod cluster;
 mod doctor;
@@ -8,17 +9,20 @@ mod http;
 mod rows;
 mod table;
 mod token;
+mod top;
 mod trust;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde_json::{Value, json};
+use std::io::IsTerminal;
+use std::time::Duration;
 
 /// Inspect and manage Atone's global transactions, locks and coordinator cluster.
 #[derive(Debug, Parser)]
 #[command(
     name = "atone",
     version,
-    after_help = "Examples:\n  atone tx list --status active\n  atone tx show 01K…\n  atone locks list --table shop.item --key 42\n  atone tx rollback 01K… --reason 'stuck since noon'\n  atone tx resolve 01K… --branch 8f… --restore --reason 'the import was wrong'\n  atone audit --limit 20\n  atone cluster status\n\nWhere the coordinator asks for a token, it is the text of --token-file, or of the variable ATONE_TOKEN."
+    after_help = "Examples:\n  atone top\n  atone locks tree\n  atone tx list --status active\n  atone tx show 01K…\n  atone locks list --table shop.item --key 42\n  atone tx rollback 01K… --reason 'stuck since noon'\n  atone tx resolve 01K… --branch 8f… --restore --reason 'the import was wrong'\n  atone audit --limit 20\n  atone cluster status\n\nWhere the coordinator asks for a token, it is the text of --token-file, or of the variable ATONE_TOKEN."
 )]
 pub struct Arguments {
     /// The coordinator's HTTP address. For a cluster, any node, or several separated by commas.
@@ -58,6 +62,13 @@ enum Work {
         #[arg(long, value_name = "FILE")]
         config: std::path::PathBuf,
     },
+    /// Print a completion script for a shell.
+    ///
+    /// For bash, add this to ~/.bashrc: source <(atone completions bash)
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 /// The commands that call a coordinator.
@@ -66,15 +77,27 @@ enum Command {
     /// List, inspect and decide global transactions.
     #[command(subcommand)]
     Tx(Tx),
-    /// List global locks.
+    /// List global locks, and show who waits for them.
     #[command(subcommand)]
-    Locks(Locks),
+    Locks(activity::Locks),
+    /// List and end the proxies' client sessions.
+    #[command(subcommand)]
+    Sessions(activity::Sessions),
+    /// Watch rates, the oldest transactions, the hottest rows and blocked rollbacks.
+    Top {
+        /// The time between updates, such as 500ms or 5s.
+        #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+        interval: Duration,
+        /// Print one screen and exit. This is the default when the output is not a terminal.
+        #[arg(long)]
+        once: bool,
+    },
     /// Manage the coordinator cluster.
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    /// Show whether the coordinator is ready, and which proxies are connected.
+    /// Show the cluster's readiness, nodes, proxies and blocked rollbacks.
     Health,
-    /// Show this node's audit log, newest first.
+    /// Show the audit logs of all nodes, newest first.
     ///
     /// Each event is on disk before its action starts: in `audit.log` in the data directory, or in
     /// `requests.log` for applications that manage their own transactions over HTTP. An event without an
@@ -99,6 +122,18 @@ enum Tx {
         /// Only this status: active, committed, rolling_back, blocked or rolled_back.
         #[arg(long)]
         status: Option<String>,
+        /// Only those whose name contains this text, in any case.
+        #[arg(long)]
+        name: Option<String>,
+        /// Only those that this database account began or wrote in.
+        #[arg(long)]
+        account: Option<String>,
+        /// Only those begun at least this long ago, such as 30s, 5m or 1h.
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        older_than: Option<Duration>,
+        /// Only those begun at most this long ago.
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        newer_than: Option<Duration>,
         /// Maximum number of transactions.
         #[arg(long, default_value_t = 100)]
         limit: u32,
@@ -139,7 +174,7 @@ enum Tx {
         #[command(flatten)]
         who: Who,
     },
-    /// Roll back a global transaction, or retry a blocked rollback.
+    /// Roll back a global transaction, or retry a blocked rollback. Exits with 3 if it is blocked.
     Rollback {
         /// The transaction.
         xid: String,
@@ -170,6 +205,13 @@ enum Tx {
         #[command(flatten)]
         who: Who,
     },
+}
+
+/// Parses a positive time. A number alone is seconds.
+fn duration(text: &str) -> Result<Duration, String> {
+    let parsed = text.parse().or_else(|_| format!("{text}s").parse()).ok();
+    let positive = parsed.filter(jiff::SignedDuration::is_positive).map(jiff::SignedDuration::unsigned_abs);
+    positive.ok_or_else(|| "expected a time such as 500ms, 30s, 5m or 1h".to_owned())
 }
 
 /// The operator's name.
@@ -219,25 +261,6 @@ impl How {
     }
 }
 
-#[derive(Debug, Subcommand)]
-enum Locks {
-    /// List held global locks and their holders.
-    List {
-        /// Only in this database (the name in the proxy's configuration).
-        #[arg(long)]
-        database: Option<String>,
-        /// Only in this table, `schema.table` or `table`.
-        #[arg(long)]
-        table: Option<String>,
-        /// Only this key, as it is shown.
-        #[arg(long)]
-        key: Option<String>,
-        /// Only locks of this transaction.
-        #[arg(long)]
-        xid: Option<String>,
-    },
-}
-
 /// An API response and the function that formats it.
 type Shown = (Value, fn(&Value) -> String);
 
@@ -260,24 +283,66 @@ pub enum CommandError {
     Doctor(#[from] doctor::DoctorError),
 }
 
-/// Runs a command and returns its output.
-pub fn run(arguments: &Arguments) -> Result<String, CommandError> {
-    match &arguments.command {
-        Work::Ask(command) => Ok(ask(arguments, command)?),
-        Work::Certs(command) => Ok(certs::run(command)?),
-        Work::Token(command) => Ok(token::run(command)?),
-        Work::Doctor { config } => Ok(doctor::run(config)?),
+/// What a command has to say.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// The text for standard output.
+    pub text: String,
+    /// Its rollback is blocked, which the exit code must show.
+    pub blocked: bool,
+}
+
+impl From<String> for Output {
+    fn from(text: String) -> Self {
+        Self { text, blocked: false }
     }
 }
 
-fn ask(arguments: &Arguments, command: &Command) -> Result<String, http::CallError> {
+/// Runs a command and returns its output.
+pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
+    match &arguments.command {
+        Work::Ask(command) => Ok(ask(arguments, command)?),
+        Work::Certs(command) => Ok(certs::run(command)?.into()),
+        Work::Token(command) => Ok(token::run(command)?.into()),
+        Work::Doctor { config } => Ok(doctor::run(config)?.into()),
+        Work::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut Arguments::command(), "atone", &mut script);
+            Ok(String::from_utf8_lossy(&script).into_owned().into())
+        }
+    }
+}
+
+fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallError> {
     let server = http::Server::new(&arguments.server, &arguments.trust)?;
     let (answer, show): Shown = match command {
         Command::Cluster(command) => command.run(&server)?,
-        Command::Health => (server.get("/v1/health", &[])?, table::health),
-        Command::Tx(Tx::List { status, limit }) => {
+        Command::Health => {
+            let mut answer = server.get("/v1/health", &[])?;
+            // Unlike the health page, this needs a token.
+            if let Ok(mut cluster) = server.get("/v1/cluster", &[]) {
+                answer["nodes"] = cluster["nodes"].take();
+            }
+            (answer, table::health)
+        }
+        Command::Top { interval, once } => {
+            if !once && !arguments.json && std::io::stdout().is_terminal() {
+                return top::watch(&server, *interval).map(|()| Output::default());
+            }
+            (server.get("/v1/overview", &[])?, top::screen)
+        }
+        Command::Tx(Tx::List { status, name, account, older_than, newer_than, limit }) => {
             let limit = limit.to_string();
-            let query = [("status", status.as_deref()), ("limit", Some(limit.as_str()))];
+            let [older, newer] =
+                [older_than, newer_than].map(|age| age.map(|age| age.as_millis().to_string()));
+            let query = [
+                ("status", status.as_deref()),
+                ("name", name.as_deref()),
+                ("account", account.as_deref()),
+                ("older_than_ms", older.as_deref()),
+                ("newer_than_ms", newer.as_deref()),
+                ("limit", Some(limit.as_str())),
+            ];
             (server.get("/v1/transactions", &query)?, table::transactions)
         }
         Command::Audit { xid, forced, limit } => {
@@ -317,17 +382,11 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<String, http::CallErr
             let page = path(xid, &format!("branches/{}/resolve", http::segment(branch)));
             (server.post(&page, &body)?, table::resolved)
         }
-        Command::Locks(Locks::List { database, table, key, xid }) => {
-            let query = [
-                ("database", database.as_deref()),
-                ("table", table.as_deref()),
-                ("key", key.as_deref()),
-                ("xid", xid.as_deref()),
-            ];
-            (server.get("/v1/locks", &query)?, table::locks)
-        }
+        Command::Locks(command) => command.run(&server)?,
+        Command::Sessions(command) => command.run(&server)?,
     };
-    Ok(if arguments.json { format!("{answer:#}\n") } else { show(&answer) })
+    let blocked = matches!(command, Command::Tx(Tx::Rollback { .. })) && answer["status"] == "blocked";
+    Ok(Output { text: if arguments.json { format!("{answer:#}\n") } else { show(&answer) }, blocked })
 }
 
 #[cfg(test)]
@@ -337,6 +396,16 @@ mod tests {
     #[test]
     fn the_arguments_are_well_formed() {
         super::Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn a_time_has_a_unit_or_is_seconds() {
+        let milliseconds = |text| super::duration(text).map(|time| time.as_millis()).ok();
+        let times = ["500ms", "30", "1.5s", "5m", "1h 30m", "0", "-1s", "soon"].map(milliseconds);
+        assert_eq!(
+            times,
+            [Some(500), Some(30_000), Some(1_500), Some(300_000), Some(5_400_000), None, None, None]
+        );
     }
 
     #[test]

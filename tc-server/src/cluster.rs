@@ -9,7 +9,7 @@ mod runs;
 
 use crate::config::Config;
 use crate::drain::Spawner;
-use crate::leader::{Inbox, Leader, LeaderRef};
+use crate::leader::{Finished, Inbox, Leader, LeaderRef};
 use crate::raft::Environment;
 use crate::raft::{
     Acknowledged, Directory, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError, PeerMessage,
@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 /// How often the leader sends the acknowledged log indexes.
 const BROADCAST_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,6 +101,11 @@ impl Cluster {
     /// Where others reach this node.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
+    }
+
+    /// Sends each transaction that finishes while this node leads to `queue`.
+    pub fn export_to(&self, queue: mpsc::Sender<Finished>) {
+        self.inbox.export_to(queue);
     }
 
     /// Waits until this node leads.
@@ -202,6 +207,8 @@ impl Cluster {
             while_leading(&spawner, "conclude", &leader, async move { driven.propose_reports().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
+            let driven = Arc::clone(&leader);
+            while_leading(&spawner, "observe", &leader, async move { driven.observe().await });
             let driven = Arc::clone(&leader);
             // If a node is not ready, the first proxy that needs the new format tries again.
             while_leading(&spawner, "upgrade", &leader, async move { drop(driven.upgrade().await) });

@@ -28,6 +28,8 @@ pub struct Config {
     pub tokens_file: Option<PathBuf>,
     /// Allows addresses other than loopback without TLS and tokens.
     pub insecure: bool,
+    /// The export of traces. It is off without this section.
+    pub otlp: Option<Otlp>,
     /// The coordinator is embedded in a proxy, its only gRPC client, which connects over loopback without
     /// TLS. Not a configuration key.
     #[serde(skip)]
@@ -35,6 +37,28 @@ pub struct Config {
     /// Bytes of log after which a snapshot is taken. Not a configuration key; tests lower it.
     #[serde(skip)]
     pub snapshot_after: u64,
+}
+
+/// The `[otlp]` section.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Otlp {
+    /// The URL of an OTLP/HTTP receiver.
+    pub endpoint: String,
+    /// The traces' `service.name`.
+    #[serde(default = "default_service_name")]
+    pub service_name: String,
+    /// The share of transactions without a `traceparent` that are exported.
+    #[serde(default = "default_sample_ratio")]
+    pub sample_ratio: f64,
+}
+
+fn default_service_name() -> String {
+    "atone".to_owned()
+}
+
+fn default_sample_ratio() -> f64 {
+    1.0
 }
 
 impl Default for Config {
@@ -49,6 +73,7 @@ impl Default for Config {
             tls: None,
             tokens_file: None,
             insecure: false,
+            otlp: None,
             embedded: false,
             snapshot_after: 16 << 20,
         }
@@ -67,8 +92,8 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is invalid.
-    #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure and \
-         [tls]", path.display())]
+    #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure, \
+         [tls] and [otlp]", path.display())]
     Parse {
         /// The file.
         path: PathBuf,

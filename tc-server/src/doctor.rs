@@ -4,9 +4,15 @@
 use crate::config::Config;
 use crate::raft::{Directory, DirectoryError};
 use crate::security::Security;
+use crate::traces::Exporter;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use ureq::tls::TlsConfig;
+
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The message of a check that passed or failed.
 pub type Finding = Result<String, String>;
@@ -37,8 +43,40 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     }
     // The gRPC address of an embedded coordinator is not configurable.
     found.extend((!config.embedded).then(|| grpc.map(|(_, text)| text)));
+    if let Some(Err(why)) = config.otlp.as_ref().map(Exporter::new) {
+        found.push(Err(format!("[{}otlp] {why}", config.prefix())));
+    }
+    let blocked =
+        http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
+    found.extend(blocked.map(blocked_rollbacks));
     found.extend([http.map(|(_, text)| text), directory(&config.data_dir, used)]);
     found
+}
+
+/// The result of the check for blocked rollbacks.
+pub fn blocked_rollbacks(count: u64) -> Finding {
+    match count {
+        0 => Ok("no rollback is blocked".to_owned()),
+        _ => Err(format!(
+            "blocked rollbacks hold their locks until they are resolved ({count} now); see atone health"
+        )),
+    }
+}
+
+/// Asks the running coordinator. `None` if it does not answer.
+fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
+    if http.ip().is_unspecified() {
+        http.set_ip(if http.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    // The request goes to this machine and holds no secret, and the certificate need not name this address.
+    let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
+    let trust = TlsConfig::builder().unversioned_rustls_crypto_provider(provider).disable_verification(true);
+    let agent =
+        ureq::Agent::config_builder().proxy(None).http_status_as_error(false).tls_config(trust.build());
+    let agent = agent.timeout_global(Some(HEALTH_TIMEOUT)).build().new_agent();
+    let scheme = if tls { "https" } else { "http" };
+    let mut response = agent.get(format!("{scheme}://{http}/v1/health")).call().ok()?;
+    response.body_mut().read_json::<serde_json::Value>().ok()?["blocked"].as_u64()
 }
 
 /// Checks that an address is free, or in use by the running coordinator.

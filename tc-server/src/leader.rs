@@ -1,8 +1,9 @@
 //! The leader's memory: the lock queue, deadlock detection, branch reports and phase-two scheduling.
 //!
 //! Nothing here is replicated or authoritative. Each new leader rebuilds it from the state. Lock order,
-//! without exception: the state's lock, then `memory`'s. Neither is held over an await.
+//! without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
 
+mod activity;
 mod checks;
 mod commit;
 mod database_deadlock;
@@ -11,11 +12,13 @@ mod driver;
 mod inspect;
 mod jobs;
 mod memory;
+mod origins;
 mod proxies;
 mod reads;
 mod requests;
 mod resolve;
 mod rollback;
+mod sessions;
 #[cfg(feature = "planted-bugs")]
 mod stale;
 mod tenants;
@@ -23,10 +26,13 @@ mod upgrade;
 mod wait;
 mod waiters;
 
-pub use memory::Waiting;
+pub use activity::{Actor, Finished, Sample, Wait, WaitKind};
+pub use memory::{ProxyInfo, Waiting};
+pub use origins::Record;
 pub use proxies::{SessionId, TaskTarget};
 pub use requests::LeaderRef;
 pub use resolve::Resolved;
+pub use sessions::Sessions;
 
 use crate::clock::Clock;
 use crate::raft::Environment;
@@ -34,8 +40,8 @@ use crate::raft::{Node, Proposer};
 use crate::state::{Effects, State};
 use atone_protocol::client::LogPosition;
 use memory::Memory;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::{Notify, watch};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use tokio::sync::{Notify, mpsc, watch};
 
 /// Effects of applied entries that wait for the driver. They are merged, and bounded by the applied
 /// proposals.
@@ -43,6 +49,7 @@ use tokio::sync::{Notify, watch};
 pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
+    exporter: OnceLock<mpsc::Sender<Finished>>,
 }
 
 impl Inbox {
@@ -50,6 +57,11 @@ impl Inbox {
     pub fn absorb(&self, effects: Effects) {
         self.effects.lock().unwrap_or_else(PoisonError::into_inner).merge(effects);
         self.wake.notify_one();
+    }
+
+    /// Sets the queue for finished transactions, once.
+    pub fn export_to(&self, queue: mpsc::Sender<Finished>) {
+        let _ = self.exporter.set(queue);
     }
 
     fn take(&self) -> Effects {
@@ -65,6 +77,7 @@ pub struct Leader {
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
+    activity: Mutex<activity::Activity>,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,
     clock: Arc<Clock>,
@@ -89,8 +102,19 @@ impl Leader {
         let memory = Mutex::new(Memory::new((environment.rng)()));
         let (reported, run, since) = (Notify::new(), (environment.rng)(), node.applied());
         let clock = Arc::clone(&environment.clock);
-        let leader =
-            Arc::new(Self { node, proposer, term, inbox, memory, reported, clock, run, since, former });
+        let leader = Arc::new(Self {
+            node,
+            proposer,
+            term,
+            inbox,
+            memory,
+            activity: Mutex::default(),
+            reported,
+            clock,
+            run,
+            since,
+            former,
+        });
         leader.with(|state, memory| {
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);

@@ -8,7 +8,7 @@
 //! * `cluster` runs this node, and creates a leader whenever it is elected.
 //! * `service` (gRPC, for proxies) and `admin` (HTTP, for operators) handle requests.
 //!
-//! The coordinator never sees SQL or row images.
+//! The coordinator never sees row images.
 
 mod admin;
 mod audit;
@@ -27,6 +27,7 @@ mod server;
 mod service;
 pub mod state;
 mod tokens;
+mod traces;
 
 /// Internals for the cluster simulation (`tests/simulation`). Not a stable API.
 #[doc(hidden)]
@@ -39,6 +40,6 @@ pub mod parts {
     pub use crate::raft::{Disk, Peers, Writer};
 }
 
-pub use config::{Config, ConfigError};
+pub use config::{Config, ConfigError, Otlp};
 pub use security::SecurityError;
 pub use server::{Running, StartError, start};

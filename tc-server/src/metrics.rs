@@ -26,6 +26,8 @@ pub struct NodeMetrics {
     pub applied: Latency,
     /// Waits for global locks, whatever their outcome.
     pub lock_waits: Latency,
+    /// Finished transactions whose trace did not reach the collector.
+    pub traces_dropped: Counter,
     committed: Latency,
     rolled_back: Latency,
     retries: [Counter; RETRY_REASONS.len()],
@@ -69,6 +71,11 @@ impl NodeMetrics {
             "Time from the decision of a global transaction until its last branch is finished",
             [("committed", &self.committed), ("rolled_back", &self.rolled_back)]
                 .map(|(outcome, latency)| (labels(&[("outcome", outcome)]), latency)),
+        );
+        scrape.counter(
+            "atone_traces_dropped_total",
+            "Transactions whose trace did not reach the collector",
+            self.traces_dropped.get(),
         );
         let retries = RETRY_REASONS.iter().zip(&self.retries);
         scrape.counters(

@@ -28,7 +28,9 @@ pub use directory::{Directory, DirectoryError};
 pub use environment::Environment;
 pub use identity::{ClusterId, Identity};
 pub use members::{ChangeError, Member, Role};
-pub use message::{Description, PeerMessage, PeerReply, PeerRequest, decode, encode};
+pub use message::{
+    ApiRequest, ApiResponse, Description, PeerMessage, PeerReply, PeerRequest, decode, encode,
+};
 pub use node::{Node, NodeError, Options};
 pub use peers::{MAX_PEER_MESSAGE, PeerError, Peers};
 #[doc(hidden)]

@@ -10,7 +10,8 @@ use crate::listener::{Acceptor, Audience, RemoteAddr};
 use crate::raft::Environment;
 use crate::raft::{LoadedNode, MAX_PEER_MESSAGE, NodeError};
 use crate::security::{Security, SecurityError};
-use crate::service::{PeerService, Service};
+use crate::service::{ApiHandler, PeerService, Service};
+use crate::traces::Exporter;
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
 use atone_protocol::wire::peers_server::PeersServer;
@@ -42,6 +43,9 @@ pub enum StartError {
     /// The security settings are rejected.
     #[error(transparent)]
     SecurityError(#[from] SecurityError),
+    /// The settings for traces are invalid.
+    #[error("{0}")]
+    Traces(String),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -64,6 +68,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let (grpc_listener, grpc) = listen("listen", &config.listen).await?;
     let (http_listener, http) = listen(&format!("{}http", config.prefix()), &config.http).await?;
     let security = Security::new(&config, grpc, http)?;
+    let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
+    let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
     let addresses = addresses(&config, grpc, http);
     let cluster = Arc::new(Cluster::open(&config, addresses, Environment::real(security.of_peers(&config)))?);
     let (drain, spawner) = drain();
@@ -74,7 +80,14 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         begun: Begun::default(),
         spawner: spawner.clone(),
     });
-    let routes = admin::router(admin, &security).into_make_service_with_connect_info::<RemoteAddr>();
+    if let Some(exporter) = exporter {
+        spawner.spawn("traces", exporter.start(Arc::clone(&cluster)));
+    }
+    let routes = admin::router(admin, &security);
+    let for_peers = routes.clone();
+    let api: ApiHandler =
+        Box::new(move |request| Box::pin(admin::serve_forwarded(for_peers.clone(), request)));
+    let routes = routes.into_make_service_with_connect_info::<RemoteAddr>();
     let routes = axum::serve(Acceptor::new(http_listener, Audience::Operators, security.tls.clone()), routes);
     let serve = routes.with_graceful_shutdown(spawner.stopped());
     spawner.spawn_finishing("http", async move {
@@ -83,7 +96,7 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         }
     });
     let acceptor = Acceptor::new(grpc_listener, Audience::Peers, security.of_peers(&config));
-    serve_grpc(&cluster, config.embedded, acceptor, &spawner);
+    serve_grpc(&cluster, (!config.embedded).then_some(api), acceptor, &spawner);
     if let Err(error) = begin(&cluster, &spawner).await {
         drain.drain(spawner).await;
         cluster.stop().await;
@@ -102,14 +115,14 @@ fn addresses(config: &Config, grpc: SocketAddr, http: SocketAddr) -> Addresses {
     Addresses { grpc, advertised: config.advertise.is_some(), http }
 }
 
-fn serve_grpc(cluster: &Arc<Cluster>, embedded: bool, acceptor: Acceptor, spawner: &Spawner) {
+fn serve_grpc(cluster: &Arc<Cluster>, api: Option<ApiHandler>, acceptor: Acceptor, spawner: &Spawner) {
     let proxies = CoordinatorServer::new(Service::new(Arc::clone(cluster), spawner.clone()))
         .max_decoding_message_size(MAX_FRAME)
         .max_encoding_message_size(MAX_FRAME);
     // An embedded coordinator has no peers, and any local process can connect to it, so it offers no peer
     // service.
-    let peers = (!embedded).then(|| {
-        PeersServer::new(PeerService::new(Arc::clone(cluster)))
+    let peers = api.map(|api| {
+        PeersServer::new(PeerService::new(Arc::clone(cluster), api))
             .max_decoding_message_size(MAX_PEER_MESSAGE)
             .max_encoding_message_size(MAX_PEER_MESSAGE)
     });

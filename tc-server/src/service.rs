@@ -4,13 +4,13 @@
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{LeaderRef, SessionId};
-use crate::raft::{PeerReply, decode, encode};
+use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
-use atone_protocol::{LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERSION, convert};
+use atone_protocol::{BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERSION, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -64,12 +64,25 @@ impl Service {
 }
 
 /// The service for other nodes.
-pub struct PeerService(Arc<Cluster>);
+pub struct PeerService(Arc<Cluster>, ApiHandler);
+
+/// Serves a request to the HTTP API that another node has passed on.
+pub type ApiHandler =
+    Box<dyn Fn(ApiRequest) -> BoxFuture<'static, Result<ApiResponse, String>> + Send + Sync>;
 
 impl PeerService {
     /// A service that answers as this node.
-    pub fn new(cluster: Arc<Cluster>) -> Self {
-        Self(cluster)
+    pub fn new(cluster: Arc<Cluster>, api: ApiHandler) -> Self {
+        Self(cluster, api)
+    }
+
+    async fn answer(&self, message: PeerMessage) -> PeerReply {
+        match (self.0.is_recipient_of(&message), message) {
+            (true, PeerMessage { request: PeerRequest::Api(request), .. }) => {
+                self.1(request).await.map_or_else(PeerReply::Refused, PeerReply::Api)
+            }
+            (_, message) => self.0.answer(message).await,
+        }
     }
 }
 
@@ -77,7 +90,7 @@ impl PeerService {
 impl Peers for PeerService {
     async fn ask(&self, request: Request<wire::PeerMessage>) -> Result<Response<wire::PeerMessage>, Status> {
         let reply = match decode(&request.into_inner().body) {
-            Ok(message) => self.0.answer(message).await,
+            Ok(message) => self.answer(message).await,
             Err(error) => PeerReply::Refused(error.to_string()),
         };
         Ok(Response::new(wire::PeerMessage { body: encode(&reply) }))
@@ -135,6 +148,9 @@ impl Coordinator for Service {
             }
         };
         tracing::info!(proxy, resources = names, tenant = &*tenant, "proxy connected");
+        let blocked = leader
+            .node()
+            .read(|state| state.blocked_rollbacks().filter(|(_, tx)| *tx.tenant == *tenant).count());
         let session = Session {
             connected: Connected { leader, id, proxy },
             tenant,
@@ -149,6 +165,7 @@ impl Coordinator for Service {
         if let Ok(log) = log.parse() {
             response.metadata_mut().insert(LOG, log);
         }
+        response.metadata_mut().insert(BLOCKED, blocked.into());
         Ok(response)
     }
 }
@@ -238,6 +255,10 @@ impl Session {
             }
             Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),
             Ok(FromProxy::Bound(bound)) => leader.report_binding(self.connected.id, bound),
+            Ok(FromProxy::Details(details)) => leader.report_details(&self.connected.proxy, details),
+            Ok(FromProxy::Sessions(request, list)) => {
+                leader.report_sessions(self.connected.id, request, list)
+            }
             Ok(FromProxy::GiveUp(request)) => {
                 if let Some(handle) = self.handles.remove(&request) {
                     handle.abort();

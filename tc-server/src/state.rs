@@ -2,7 +2,7 @@
 //!
 //! [`State::apply`] is the only way to change it. It is total (every entry gets a reply) and deterministic:
 //! it uses only ordered maps and takes the time from the entry, never from a clock. Lock waiters, branch
-//! reports and tasks are in the leader's memory, not here. Rows and SQL never reach the coordinator.
+//! reports and tasks are in the leader's memory, not here. Rows never reach the coordinator.
 
 mod apply;
 mod entry;
@@ -20,7 +20,7 @@ mod view;
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
-pub use stored::{Additions, StateV1, StateV2, StateV3};
+pub use stored::{Additions, LoggedOrigins, StateV1, StateV2, StateV3};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
 pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
@@ -142,6 +142,6 @@ impl State {
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        crc32fast::hash(&postcard::to_stdvec(&(self, self.additions())).unwrap_or_default())
+        crc32fast::hash(&postcard::to_stdvec(&(self, self.additions(), self.origins())).unwrap_or_default())
     }
 }

@@ -206,7 +206,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "lib",
             "server",
             "cli doctor",
-            "admin service",
+            "admin service traces",
             "cluster",
             "leader",
             "raft",

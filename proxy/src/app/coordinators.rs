@@ -91,7 +91,7 @@ impl Coordinators {
     fn options(&self, tenant: &str, resources: Vec<Announced>) -> ClientOptions {
         ClientOptions {
             coordinators: self.addresses.clone(),
-            proxy: format!("atone-proxy-{}", std::process::id()),
+            proxy: proxy_name(),
             resources,
             tls: self.tls.clone(),
             tenant: tenant.to_owned(),
@@ -119,6 +119,12 @@ impl TenantConnection {
             self.change(|served| drop(served.remove(backend.name())));
         }
     }
+}
+
+/// In containers, every proxy has the same process id.
+fn proxy_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| format!("@{}", name.trim()));
+    format!("atone-proxy-{}{}", std::process::id(), host.unwrap_or_default())
 }
 
 /// Checks a coordinator's log position against the one that each database has recorded.

@@ -121,11 +121,16 @@ async fn coordinators(config: &Config) -> Vec<Finding> {
     for address in &config.coordinators {
         let tenant = config.databases.first().and_then(|d| d.tenant(certificate.as_deref()).ok());
         match probe(address, certificate.clone(), &tenant.unwrap_or_default()).await {
-            Ok(Probed { leader, ahead, .. }) => {
+            Ok(Probed { leader, ahead, blocked, .. }) => {
                 let leads = leader.is_none();
                 led |= leads || leader.is_some_and(|leader| !leader.is_empty());
                 let how = if leads { "leader, accepts this proxy" } else { "follower, reachable" };
                 found.push(Finding::Pass(format!("coordinator {address}: {how}")));
+                found.extend(
+                    leads.then(|| {
+                        embedded::blocked_rollbacks(blocked).map_or_else(Finding::Fail, Finding::Pass)
+                    }),
+                );
                 if let Some(ahead) = ahead.filter(|ahead| ahead.unsigned_abs() > MAX_CLOCK_SKEW_S) {
                     let which = if ahead > 0 { "ahead of" } else { "behind" };
                     found.push(Finding::Fail(format!(

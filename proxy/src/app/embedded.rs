@@ -10,8 +10,8 @@ impl Embedded {
     /// Starts it if it is configured. Also returns the coordinator addresses to use.
     pub async fn start(config: &Config) -> Result<(Self, Vec<String>), String> {
         let Some(own) = settings(config) else { return Ok((Self(None), config.coordinators.clone())) };
-        let running = atone_tc_server::start(own).await.map_err(|e| format!("embedded coordinator: {e}"))?;
-        tracing::info!(http = %running.http, "embedded coordinator started");
+        let running = atone_tc_server::start(own?).await.map_err(|e| format!("embedded coordinator: {e}"))?;
+        tracing::info!(http = %running.http, "embedded coordinator started, with its API and console at this address");
         let address = running.grpc.to_string();
         Ok((Self(Some(running)), vec![address]))
     }
@@ -35,17 +35,27 @@ impl Embedded {
 
 /// The results of its `doctor` checks, or `None` if there is no embedded coordinator.
 pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
-    settings(config).map(|own| atone_tc_server::doctor::examine(&own))
+    settings(config)
+        .map(|own| own.map_or_else(|why| vec![Err(why)], |own| atone_tc_server::doctor::examine(&own)))
 }
 
-fn settings(config: &Config) -> Option<atone_tc_server::Config> {
-    config.coordinators.is_empty().then(|| atone_tc_server::Config {
+/// The result of the `doctor` check for blocked rollbacks.
+pub use atone_tc_server::doctor::blocked_rollbacks;
+
+fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> {
+    let wrong = |error: toml::de::Error| format!("[coordinator_otlp] {}", error.message());
+    config.coordinators.is_empty().then(|| translate(config).map_err(wrong))
+}
+
+fn translate(config: &Config) -> Result<atone_tc_server::Config, toml::de::Error> {
+    Ok(atone_tc_server::Config {
         listen: "127.0.0.1:0".into(),
         http: config.coordinator_http.to_string(),
         data_dir: config.data_dir.clone(),
         tls: config.coordinator_tls.clone(),
         tokens_file: config.coordinator_tokens_file.clone(),
         insecure: config.coordinator_insecure,
+        otlp: config.coordinator_otlp.clone().map(toml::Table::try_into).transpose()?,
         embedded: true,
         ..atone_tc_server::Config::default()
     })

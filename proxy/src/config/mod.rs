@@ -51,6 +51,8 @@ pub struct Config {
     /// Allows remote access to that API without TLS and tokens.
     #[serde(default)]
     pub coordinator_insecure: bool,
+    /// The embedded coordinator's `[otlp]` section, which it reads itself.
+    pub coordinator_otlp: Option<toml::Table>,
     /// How long a COMMIT waits for global locks, in milliseconds; at most 3000.
     #[serde(default = "default_lock_wait")]
     pub lock_wait_timeout_ms: u64,
@@ -152,7 +154,7 @@ impl Config {
     pub fn fixed(&self, new: &Self) -> Vec<&'static str> {
         // These are paths, addresses and numbers, so their debug output is complete and holds no secret.
         let differ = |old: &dyn Debug, new: &dyn Debug| format!("{old:?}") != format!("{new:?}");
-        let keys: [(&str, &dyn Debug, &dyn Debug); 12] = [
+        let keys: [(&str, &dyn Debug, &dyn Debug); 13] = [
             ("coordinators", &self.coordinators, &new.coordinators),
             ("data_dir", &self.data_dir, &new.data_dir),
             ("http", &self.http, &new.http),
@@ -160,6 +162,7 @@ impl Config {
             ("[coordinator_tls]", &self.coordinator_tls, &new.coordinator_tls),
             ("coordinator_tokens_file", &self.coordinator_tokens_file, &new.coordinator_tokens_file),
             ("coordinator_insecure", &self.coordinator_insecure, &new.coordinator_insecure),
+            ("[coordinator_otlp]", &self.coordinator_otlp, &new.coordinator_otlp),
             ("lock_wait_timeout_ms", &self.lock_wait_timeout_ms, &new.lock_wait_timeout_ms),
             ("max_rows", &self.max_rows, &new.max_rows),
             ("drain_timeout_s", &self.drain_timeout_s, &new.drain_timeout_s),
@@ -176,6 +179,11 @@ impl Config {
         }
         if self.lock_wait_timeout_ms > 3000 {
             return Err("lock_wait_timeout_ms: at most 3000, below the databases' own row lock wait".into());
+        }
+        if self.coordinator_otlp.is_some() && !self.coordinators.is_empty() {
+            return Err(
+                "[coordinator_otlp]: only for the embedded coordinator; put [otlp] into each tc.toml".into(),
+            );
         }
         if self.max_rows == 0 {
             return Err("max_rows: must be at least 1".into());

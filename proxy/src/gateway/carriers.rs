@@ -1,6 +1,6 @@
 //! The request headers that carry an xid: `Atone-Xid`, and the W3C `tracestate` and `baggage`.
 
-use atone_protocol::Xid;
+use atone_protocol::{Xid, activity::TraceParent};
 use hyper::{
     HeaderMap,
     header::{HeaderName, HeaderValue},
@@ -10,7 +10,7 @@ use percent_encoding::percent_decode;
 pub const XID: HeaderName = HeaderName::from_static("atone-xid");
 /// CGI and WSGI servers give this header the same variable as `Atone-Xid`.
 const XID_WITH_UNDERSCORE: HeaderName = HeaderName::from_static("atone_xid");
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
 /// The limits of W3C Trace Context. An SDK may drop all of a `tracestate` that exceeds one.
@@ -78,15 +78,8 @@ pub fn put_xid(headers: &mut HeaderMap, xid: Xid) {
 /// The request's `traceparent` in version 00 and with the sampled flag, if it has a valid one.
 fn sampled_parent(headers: &HeaderMap) -> Option<String> {
     let [value] = headers.get_all(TRACEPARENT).iter().collect::<Vec<_>>()[..] else { return None };
-    let fields: Vec<&str> = value.to_str().ok()?.split('-').collect();
-    let [version, trace, span, flags, ref more @ ..] = fields[..] else { return None };
-    let hex = |text: &str, length| {
-        text.len() == length && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    let id = |text: &str, length| hex(text, length) && text.bytes().any(|byte| byte != b'0');
-    let known = hex(version, 2) && version != "ff" && (version != "00" || more.is_empty());
-    let flags = u8::from_str_radix(flags, 16).ok().filter(|_| hex(flags, 2))?;
-    (known && id(trace, 32) && id(span, 16)).then(|| format!("00-{trace}-{span}-{:02x}", flags | 1))
+    let parent = TraceParent::parse(value.to_str().ok()?)?;
+    Some(TraceParent { flags: parent.flags | TraceParent::SAMPLED, ..parent }.to_string())
 }
 
 /// The key and value of a `tracestate` member that every SDK accepts. One invalid member would make an SDK drop

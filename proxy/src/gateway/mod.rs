@@ -66,7 +66,7 @@ impl Gateway {
         let outcome = match (joined, route) {
             (None, Some(route)) => {
                 let name = route.to_string();
-                return transaction::run(self, name, request).await;
+                return transaction::run(self, name, client, request).await;
             }
             // The caller began this transaction, and decides it.
             (Some(xid), _) => {

@@ -5,7 +5,10 @@ use super::{
     upstream::{Complete, Failure},
 };
 use crate::{ids, metrics::gateway::Outcome, tasks};
-use atone_protocol::{CallError, Refusal, TxStatus, Xid};
+use atone_protocol::{
+    CallError, Refusal, TxStatus, Xid,
+    activity::{Details, Origin},
+};
 use axum::{
     Json,
     body::Body,
@@ -17,6 +20,7 @@ use hyper::{
 };
 use serde_json::json;
 use std::{
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -29,12 +33,17 @@ const STATUS: HeaderName = HeaderName::from_static("atone-status");
 const DECIDER: &str = "the gateway";
 
 /// Runs in its own task, so that the transaction is decided even if the client disconnects.
-pub async fn run(gateway: Arc<Gateway>, name: String, request: Request<Body>) -> Response {
+pub async fn run(
+    gateway: Arc<Gateway>,
+    name: String,
+    client: SocketAddr,
+    request: Request<Body>,
+) -> Response {
     let (done, response) = oneshot::channel();
     let work = gateway.work.clone();
     let task = async move {
         let started = Instant::now();
-        let (outcome, response) = transact(&gateway, &name, request).await;
+        let (outcome, response) = transact(&gateway, &name, client, request).await;
         gateway.metrics.count(outcome);
         gateway.metrics.transactions.observe(started.elapsed());
         // Nobody listens if the client has gone.
@@ -44,7 +53,12 @@ pub async fn run(gateway: Arc<Gateway>, name: String, request: Request<Body>) ->
     response.await.unwrap_or_else(|_| error(StatusCode::INTERNAL_SERVER_ERROR, "the gateway failed"))
 }
 
-async fn transact(gateway: &Gateway, name: &str, mut request: Request<Body>) -> (Outcome, Response) {
+async fn transact(
+    gateway: &Gateway,
+    name: &str,
+    client: SocketAddr,
+    mut request: Request<Body>,
+) -> (Outcome, Response) {
     let (xid, timeout) = (ids::xid(), Duration::from_millis(gateway.config.timeout_ms));
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
@@ -53,6 +67,9 @@ async fn transact(gateway: &Gateway, name: &str, mut request: Request<Body>) -> 
         let text = "cannot begin a global transaction; the request was not forwarded";
         return (Outcome::NotBegun, failed(StatusCode::SERVICE_UNAVAILABLE, text, xid, "not_begun"));
     }
+    let traceparent = request.headers()[carriers::TRACEPARENT].to_str().unwrap_or_default().to_owned();
+    let origin = Origin { client: client.to_string(), traceparent, ..Origin::default() };
+    gateway.coordinator.report_details(Details { xid, branch: None, origin, elapsed: Duration::ZERO });
     let fetch = gateway.upstream.fetch(request, gateway.config.max_response_bytes);
     match tokio::time::timeout_at(deadline, fetch).await.unwrap_or(Err(Failure::Timeout)) {
         Ok(complete) => match failure_of(&complete) {

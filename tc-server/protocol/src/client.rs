@@ -9,6 +9,7 @@ mod log_position;
 mod primaries;
 mod probe;
 
+use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::convert::{proxy_to_wire, request_to_wire};
 use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
@@ -78,6 +79,9 @@ pub struct Client {
     queue: mpsc::Sender<Outgoing>,
 }
 
+/// Answers an operator's request for sessions. It runs in the connection's task, so it must not block.
+pub type SessionHandler = Box<dyn Fn(&SessionRequest) -> Vec<SessionInfo> + Send + Sync>;
+
 /// The phase-two tasks assigned to this proxy.
 pub struct Tasks(mpsc::Receiver<Task>);
 
@@ -121,6 +125,7 @@ struct Shared {
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
+    sessions: OnceLock<SessionHandler>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
     repeated: [AtomicU64; RETRY_REASONS.len()],
@@ -172,6 +177,7 @@ impl Client {
             reconnect: Notify::new(),
             log: Mutex::default(),
             verifier: OnceLock::new(),
+            sessions: OnceLock::new(),
             verified: AtomicBool::new(false),
             repeated: Default::default(),
         });
@@ -236,6 +242,18 @@ impl Client {
             let report = FromProxy::BranchReport { xid, branch, resource, primary };
             let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(report)));
         }
+    }
+
+    /// Describes a branch or a begin for operators. It is not awaited, and is dropped unless the queue has room to spare.
+    pub fn report_details(&self, details: Details) {
+        if self.connected() && self.queue.capacity() > QUEUE / 2 {
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Details(details))));
+        }
+    }
+
+    /// Sets what lists and ends sessions. Without it, the proxy has none.
+    pub fn set_session_handler(&self, handler: SessionHandler) {
+        let _ = self.shared.sessions.set(handler);
     }
 
     /// Commits. Returns `Committed`, or a refusal with the actual outcome.

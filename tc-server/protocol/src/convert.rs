@@ -173,6 +173,11 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         FromProxy::RowLockWait(RowLockWait { resource, session, xid, by }) => {
             (0, Body::RowLockWait(wire::RowLockWait { resource, session, xid: shown(xid), by }))
         }
+        FromProxy::Details(details) => (0, Body::Details(details.into())),
+        FromProxy::Sessions(request, sessions) => {
+            let sessions = sessions.into_iter().map(Into::into).collect();
+            (0, Body::SessionList(wire::SessionList { request, sessions }))
+        }
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
             let outcome = Some(outcome_to_wire(outcome));
@@ -226,6 +231,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             let (resource, xid) = (s.resource, some_xid(&s.xid)?);
             return Ok(FromProxy::RowLockWait(RowLockWait { resource, session: s.session, xid, by: s.by }));
         }
+        Body::Details(details) => return activity::details(details).map(FromProxy::Details),
+        Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
         Body::TaskReport(r) => {
@@ -318,12 +325,13 @@ fn refusal_to_wire(refusal: Refusal) -> refusal::Body {
         Refusal::Finished { status, reason } => {
             refusal::Body::Finished(wire::Finished { status: wire_status(status), reason })
         }
-        Refusal::Conflict { key, holder, holder_status, deadlock } => {
+        Refusal::Conflict { key, holder, holder_status, deadlock, blocked } => {
             refusal::Body::Conflict(wire::Conflict {
                 key: Some(key.into()),
                 holder: holder.to_string(),
                 holder_status: wire_status(holder_status),
                 deadlock,
+                blocked: blocked.into(),
             })
         }
         Refusal::RollbackOnly { reason } => refusal::Body::RollbackOnly(wire::RollbackOnly { reason }),
@@ -354,6 +362,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
             holder: xid(&c.holder)?,
             holder_status: status(c.holder_status)?,
             deadlock: c.deadlock,
+            blocked: c.blocked.into(),
         },
         refusal::Body::RollbackOnly(r) => Refusal::RollbackOnly { reason: r.reason },
         refusal::Body::Invalid(why) => Refusal::Invalid(why),
@@ -366,6 +375,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
+        ToProxy::Sessions(request) => coordinator_message::Body::SessionRequest(request.into()),
         ToProxy::DeadlockRequest(DeadlockRequest::QueryBindings { resource, sessions }) => {
             coordinator_message::Body::QueryBindings(wire::QueryBindings { resource, sessions })
         }
@@ -436,6 +446,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
     })
 }
 
+mod activity;
 mod inspection;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,10 @@
 //! The protocol between Atone's proxy and coordinator: ids, lock keys, statuses, refusals, messages and the
 //! client.
 //!
-//! Row images and SQL are deliberately absent: the coordinator never sees them. The one exception is rows
-//! formatted for an operator ([`Inspection`]), which it forwards without storing.
+//! Row images are deliberately absent: the coordinator never sees them. For operators, it forwards formatted
+//! rows ([`Inspection`]) without storing them, and keeps statements without their literals ([`activity`]).
 
+pub mod activity;
 pub mod client;
 pub mod convert;
 pub mod failpoint;
@@ -40,11 +41,18 @@ pub const LEADER: &str = "atone-leader";
 /// The gRPC metadata key under which the leader returns its cluster id and log position when a stream opens.
 pub const LOG: &str = "atone-log";
 
+/// The gRPC metadata key under which the leader returns the number of the tenant's blocked rollbacks when a stream
+/// opens.
+pub const BLOCKED: &str = "atone-blocked";
+
 /// The protocol version, which a proxy sends in its hello.
 pub const VERSION: u32 = 10;
 
 /// The first protocol version whose proxies sign and verify undo records.
 pub const SIGNED_UNDO: u32 = 10;
+
+/// The first protocol version whose proxies list and end their sessions.
+pub const SESSION_REQUESTS: u32 = 10;
 
 /// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators
 /// can be upgraded before proxies.

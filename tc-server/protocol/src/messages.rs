@@ -1,5 +1,6 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
+use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
@@ -152,6 +153,8 @@ pub enum ToProxy {
     Task(Task),
     /// A request for deadlock detection.
     DeadlockRequest(DeadlockRequest),
+    /// An operator's request for client sessions.
+    Sessions(SessionRequest),
 }
 
 impl From<Task> for ToProxy {
@@ -243,6 +246,10 @@ pub enum FromProxy {
     RowLockWait(RowLockWait),
     /// The binding of a connection that the coordinator asked about.
     Bound(Bound),
+    /// Describes a branch or a begin, for operators.
+    Details(Details),
+    /// The reply to the [`SessionRequest`] with this id.
+    Sessions(u64, Vec<SessionInfo>),
     /// Cancels the request with this id.
     GiveUp(u64),
     /// The outcome of a task.

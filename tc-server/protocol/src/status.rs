@@ -55,7 +55,7 @@ pub enum Refusal {
     },
     /// Another transaction holds a key. No lock was taken. The text omits the end of its xid, which would let the
     /// reader decide it.
-    #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}){}", key.table, key.index, key.shown, holder.prefix(), describe_cycle(.deadlock))]
+    #[error("{}.{} ({}) is locked by global transaction {} ({holder_status}{}{blocked}){}", key.table, key.index, key.shown, holder.prefix(), if .blocked.is_empty() { "" } else { ": " }, describe_cycle(.deadlock))]
     Conflict {
         /// The key.
         key: LockKey,
@@ -65,6 +65,8 @@ pub enum Refusal {
         holder_status: TxStatus,
         /// The wait-for cycle, starting with the caller. Empty unless this is a deadlock.
         deadlock: Vec<String>,
+        /// Why the holder's rollback is blocked, as far as the caller may know; usually empty.
+        blocked: Box<str>,
     },
     /// A branch failed, so the transaction can only be rolled back.
     #[error("the global transaction was rolled back: {reason}")]

@@ -52,10 +52,17 @@ impl<S: Sync> FromRequestParts<S> for Principal {
     }
 }
 
+/// The client's token name and role, so that the console offers only what it may do.
+pub(super) async fn whoami(principal: Principal) -> axum::Json<serde_json::Value> {
+    let name = principal.holder.map(|holder| holder.name);
+    axum::Json(serde_json::json!({ "name": name, "role": principal.role.map(Role::as_str) }))
+}
+
 /// The role a request needs. Changing anything, or reading database rows, needs `operate`.
 fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
+        Method::GET | Method::HEAD if super::console::is_file(path) => None,
         Method::GET | Method::HEAD if !path.ends_with("/rows") => Some(Role::View),
         _ => Some(Role::Operate),
     }

@@ -1,12 +1,14 @@
 //! Records operator actions before and after they run, and serves `GET /v1/audit`.
 
 use super::access::Principal;
+use super::forward::{Caller, Forwarded};
 use super::{ApiError, SharedAdmin, limit, parameters};
 use crate::audit::{Audit, AuditEvent};
 use atone_protocol::Xid;
-use axum::Json;
 use axum::extract::{RawQuery, State as Shared};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const WHO: usize = 128;
 /// Maximum bytes of a reason.
 const WHY: usize = 1024;
+
+/// How long another node may take to read its log.
+const NODE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Maximum entries in [`Begun`]. Beyond it, the oldest is evicted.
 const BEGUN: usize = 100_000;
@@ -107,8 +112,12 @@ pub(super) async fn audited<T>(
     done
 }
 
+/// Each node has logged what it did as the leader, so this asks them all.
 pub(super) async fn list(
     Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    forwarded: Option<Extension<Forwarded>>,
+    headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Value>, ApiError> {
     let parameters = parameters(query, &["xid", "forced", "limit"])?;
@@ -132,8 +141,25 @@ pub(super) async fn list(
             )
         })?);
     }
+    let me = admin.cluster.identity().map(|me| me.node);
+    events.iter_mut().for_each(|event| event["node"] = json!(me));
+    let members = admin.cluster.node().filter(|_| forwarded.is_none()).map(|node| node.members());
+    let others = members.into_iter().flatten().filter(|member| Some(member.node) != me);
+    let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();
+    let (caller, target) =
+        (Caller(&principal, &headers), format!("/v1/audit?limit={limit}&forced={forced}{of_xid}"));
+    let ask = async |member: crate::raft::Member| {
+        (member.node, caller.get(&admin, (member.node, &member.address), &target, NODE_TIMEOUT).await)
+    };
+    let mut missing = Vec::new();
+    for (node, page) in join_all(others.map(ask)).await {
+        match page {
+            Ok(page) => events.extend(page["audit"].as_array().into_iter().flatten().cloned()),
+            Err(error) => missing.push(json!({ "node": node, "error": error })),
+        }
+    }
     // The timestamps have a fixed width, so they sort as strings.
     events.sort_by(|one, other| other["at"].as_str().cmp(&one["at"].as_str()));
     events.truncate(limit);
-    Ok(Json(json!({ "node_id": admin.cluster.identity().map(|me| me.node), "audit": events })))
+    Ok(Json(json!({ "node_id": me, "audit": events, "missing_nodes": missing })))
 }

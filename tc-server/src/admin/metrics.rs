@@ -3,7 +3,6 @@
 use super::SharedAdmin;
 use crate::leader::LeaderRef;
 use crate::raft::Node;
-use atone_protocol::TxStatus;
 use atone_protocol::metrics::{self, Scrape, labels};
 use atone_protocol::tls::Tls;
 use axum::Extension;
@@ -68,7 +67,7 @@ fn totals(scrape: &mut Scrape, node: &Node) {
 
 fn transactions(scrape: &mut Scrape, leader: &LeaderRef) {
     let ((known, active), blocked, unfinished, locks) = leader.node().read(|state| {
-        let blocked = state.unfinished().filter(|(_, tx)| tx.status() == TxStatus::Blocked).count();
+        let blocked = state.blocked_rollbacks().count();
         (state.counts(), blocked, state.unfinished().count(), state.locks().len())
     });
     let counts = leader.counts();

@@ -1,18 +1,24 @@
 //! Transactions and locks as JSON. Times are RFC 3339 in UTC with milliseconds.
 
 use crate::audit::time;
-use crate::leader::{LeaderRef, Waiting};
-use crate::state::{LockRow, Transaction};
+use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
+use crate::state::{LockRow, Millis, Transaction};
 use atone_protocol::Xid;
+use atone_protocol::activity::Origin;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// One row of the transaction list.
-pub(super) fn summary(xid: Xid, tx: &Transaction) -> Value {
+pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> Value {
+    let accounts = record.origins(tx).map(|origin| &origin.account).filter(|account| !account.is_empty());
     json!({
         "xid": xid.to_string(),
         "name": tx.name,
         "status": tx.status(),
-        "reason": tx.reason(),
+        "reason": tx.explanation(),
+        "age_ms": now.saturating_sub(tx.begun_at),
+        "duration_ms": tx.finished_at.unwrap_or(now).saturating_sub(tx.begun_at),
+        "accounts": accounts.collect::<BTreeSet<_>>(),
         "begun_at": time(tx.begun_at),
         "deadline_at": time(tx.deadline_at),
         "branches": tx.branches.len(),
@@ -22,7 +28,13 @@ pub(super) fn summary(xid: Xid, tx: &Transaction) -> Value {
 }
 
 /// The full details of a transaction.
-pub(super) fn details(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Value {
+pub(super) fn details(
+    xid: Xid,
+    tx: &Transaction,
+    locks: &[LockRow<'_>],
+    record: &Record,
+    now: Millis,
+) -> Value {
     let mut branches: Vec<_> = tx.branches.iter().collect();
     branches.sort_by_key(|(id, branch)| (branch.sequence, **id));
     let branches: Vec<_> = branches
@@ -35,7 +47,14 @@ pub(super) fn details(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Valu
                 "status": branch.status.as_str(),
                 "reason": branch.reason,
                 "keys": branch.registered_keys,
+                "registered_at": time(branch.registered_at),
             });
+            if let Some(run) = record.run(*id) {
+                line["started_at"] = json!(time(run.started_at));
+            }
+            if let Some(origin) = record.origin(*id, branch) {
+                add_origin(&mut line, origin);
+            }
             if let Some(lineage) = branch.lineage {
                 line["lineage"] = json!(lineage.to_string());
             }
@@ -66,18 +85,55 @@ pub(super) fn details(xid: Xid, tx: &Transaction, locks: &[LockRow<'_>]) -> Valu
             line
         })
         .collect();
-    json!({
-        "xid": xid.to_string(),
-        "name": tx.name,
-        "status": tx.status(),
-        "reason": tx.reason(),
-        "begun_at": time(tx.begun_at),
-        "deadline_at": time(tx.deadline_at),
-        "tenant": tx.tenant,
-        "branches": branches,
-        "locks": locks,
-        "timeline": timeline,
-    })
+    let waits = record.waits.iter().map(|wait| {
+        json!({
+            "resource": wait.resource, "table": wait.table, "key": wait.key,
+            "at": time(wait.started_at), "waited_ms": wait.ended_at.saturating_sub(wait.started_at),
+        })
+    });
+    let mut page = summary(xid, tx, record, now);
+    (page["branches"], page["locks"], page["timeline"]) = (branches.into(), locks.into(), timeline.into());
+    page["waits"] = waits.collect();
+    if let Some(origin) = &record.begun_by {
+        add_origin(&mut page["begun_by"], origin);
+    }
+    page
+}
+
+/// Adds the fields that describe a session.
+pub(super) fn add_origin(line: &mut Value, origin: &Origin) {
+    let Origin { account, client, proxy, connection, statements, statement_count, traceparent } = origin;
+    (line["account"], line["client"], line["proxy"]) = (json!(account), json!(client), json!(proxy));
+    line["connection"] = json!(Some(connection).filter(|id| **id != 0));
+    (line["statements"], line["statement_count"]) = (json!(statements), json!(statement_count));
+    line["traceparent"] = json!(Some(traceparent).filter(|text| !text.is_empty()));
+}
+
+fn actor(actor: &Actor) -> Value {
+    json!({ "xid": actor.xid.map(|xid| xid.to_string()), "connection": actor.connection })
+}
+
+fn waiter(wait: &Wait) -> Value {
+    let mut line = actor(&wait.waiter);
+    line["waited_ms"] = json!(wait.waited.as_millis() as u64);
+    line["kind"] = json!(match wait.kind {
+        WaitKind::Lock => "lock",
+        WaitKind::Check => "check",
+        WaitKind::Read => "read",
+        WaitKind::RowLock => "row_lock",
+    });
+    line
+}
+
+/// A current wait.
+pub(super) fn wait(wait: &Wait) -> Value {
+    let (mut line, key) = (waiter(wait), wait.lock.as_ref().map(|lock| &lock.key));
+    line["resource"] = json!(wait.resource);
+    line["table"] = json!(key.map(|key| &key.table));
+    line["index"] = json!(key.map(|key| &key.index));
+    line["key"] = json!(key.map(|key| &key.shown));
+    line["blocked_by"] = wait.blockers.iter().map(actor).collect();
+    line
 }
 
 /// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
@@ -98,7 +154,8 @@ fn mode(row: &LockRow<'_>) -> &'static str {
 }
 
 /// A held lock.
-pub(super) fn lock(row: &LockRow<'_>, waiting: &Waiting<'_>) -> Value {
+pub(super) fn lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait]) -> Value {
+    let waiters = waits.iter().filter(|wait| wait.blockers.iter().any(|by| by.xid == Some(row.xid)));
     json!({
         "resource": row.resource,
         "table": row.key.table(),
@@ -109,5 +166,6 @@ pub(super) fn lock(row: &LockRow<'_>, waiting: &Waiting<'_>) -> Value {
         "branch": row.branch.to_string(),
         "since": time(row.since),
         "waiting": waiting.of(row.resource, &row.key.to_lock_key()),
+        "waiters": waiters.map(waiter).collect::<Vec<_>>(),
     })
 }

@@ -2,6 +2,7 @@
 
 use super::access::Principal;
 use super::audit::{audited, event};
+use super::filter::{self, Filter};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
 use crate::clock::wall_ms;
 use crate::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
@@ -15,6 +16,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long an operator's rollback waits for the branches.
@@ -34,8 +36,8 @@ pub(super) struct BeginBody {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct DecideBody {
-    reason: String,
-    by: String,
+    pub reason: String,
+    pub by: String,
 }
 
 pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, ApiError> {
@@ -101,13 +103,16 @@ fn outcome(page: &Value) -> String {
 
 pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
     let leader = admin.leader()?;
-    let parameters = parameters(query, &["status", "limit"])?;
+    let parameters = parameters(query, &filter::PARAMETERS)?;
+    let now = leader.now();
+    let filter = Filter::new(&parameters, now)?;
     let limit = limit(&parameters, 100)?;
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let rows: Vec<_> = leader
-        .node()
-        .read(|state| newest(state, wanted).take(limit).map(|(xid, tx)| show::summary(xid, tx)).collect());
+    let rows: Vec<_> = leader.read_origins(|state, origins| {
+        let found = newest(state, wanted).filter(|(xid, tx)| filter.matches(*xid, tx, origins.of(*xid)));
+        found.take(limit).map(|(xid, tx)| show::summary(xid, tx, origins.of(xid), now)).collect()
+    });
     Ok(Json(json!({ "transactions": rows })))
 }
 
@@ -133,9 +138,10 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>, Path(text): Path<St
     let leader = admin.leader()?;
     let xid = xid(&admin, &text)?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let page = leader.node().read(|state| {
+    let now = leader.now();
+    let page = leader.read_origins(|state, origins| {
         match state.transaction(xid) {
-            Some(tx) => Some(show::details(xid, tx, &state.locks_of(xid))),
+            Some(tx) => Some(show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now)),
             // Only its outcome may be retained.
             None => state.status(xid).map(|(status, _)| json!({ "xid": xid.to_string(), "status": status })),
         }
@@ -182,12 +188,20 @@ pub(super) async fn rollback(
     let xid = xid(&admin, &text)?;
     let DecideBody { reason, by } = body(&bytes)?;
     let event = event("rollback", xid.to_string(), (&by, &reason), &principal)?;
-    let log =
-        if by.is_empty() && admin.begun.is_of(xid, &principal) { &admin.requests } else { &admin.audit };
-    let reason = if event.why.is_empty() { "rolled back by an operator" } else { &event.why }.to_owned();
+    let (log, default) = match (by.is_empty(), admin.begun.is_of(xid, &principal)) {
+        (true, true) => (&admin.requests, "asked by the application"),
+        (true, false) => (&admin.audit, "asked over HTTP"),
+        (false, _) => (&admin.audit, "rolled back by an operator"),
+    };
+    let reason = if event.why.is_empty() { default } else { &event.why }.to_owned();
     let by = event.who.clone();
     let act = async {
         match leader.answer(Request::Rollback { xid, reason, by, wait: ROLLBACK_WAIT }).await {
+            Answer::Status(status @ TxStatus::Blocked, _) => {
+                let reason =
+                    leader.node().read(|state| Some(state.transaction(xid)?.explanation().to_owned()));
+                Ok(json!({ "xid": xid.to_string(), "status": status, "reason": reason }))
+            }
             Answer::Status(status, _) => Ok(json!({ "xid": xid.to_string(), "status": status })),
             answer => Err(api_error(xid, answer, None)),
         }
@@ -211,6 +225,10 @@ pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): R
     let wanted = |resource: &str, key: &Key| {
         is("database", resource) && in_table(key.table()) && is("key", key.shown())
     };
+    let mut waiters: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for wait in leader.waits() {
+        waiters.entry(wait.lock.clone()).or_default().push(wait);
+    }
     let rows: Vec<_> = leader.read_locks(|state, waiting| {
         let rows: Box<dyn Iterator<Item = LockRow<'_>>> = match holder {
             Some(xid) => {
@@ -218,7 +236,9 @@ pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): R
             }
             None => Box::new(state.lock_rows(wanted)),
         };
-        rows.take(limit).map(|row| show::lock(&row, &waiting)).collect()
+        rows.take(limit)
+            .map(|row| show::lock(&row, &waiting, waiters.get(&Some(row.lock())).map_or(&[], Vec::as_slice)))
+            .collect()
     });
     Ok(Json(json!({ "locks": rows })))
 }

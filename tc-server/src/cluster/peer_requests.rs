@@ -4,10 +4,14 @@ use super::Cluster;
 use crate::raft::{ClusterId, Description, Identity, PeerMessage, PeerReply, PeerRequest};
 
 impl Cluster {
-    /// Answers one peer message.
+    /// Whether a message is meant for this node.
+    pub fn is_recipient_of(&self, message: &PeerMessage) -> bool {
+        self.identity().is_some_and(|me| (me.cluster, me.node) == (message.cluster, message.to))
+    }
+
+    /// Answers one peer message, unless it is for the HTTP API.
     pub async fn answer(&self, message: PeerMessage) -> PeerReply {
-        let me = self.identity();
-        let addressed = me.is_some_and(|me| (me.cluster, me.node) == (message.cluster, message.to));
+        let addressed = self.is_recipient_of(&message);
         match message.request {
             PeerRequest::Describe => PeerReply::Node(self.describe()),
             PeerRequest::Join => self.join(message.cluster, message.to),
@@ -15,6 +19,7 @@ impl Cluster {
                 "{} is not node {} of cluster {}: its data directory has changed",
                 self.addresses.grpc, message.to, message.cluster
             )),
+            PeerRequest::Api(_) => PeerReply::Refused("this node has no HTTP API".to_owned()),
             PeerRequest::Leave => self.leave(),
             PeerRequest::Acknowledged(reached) => {
                 self.reached.hear(&reached);

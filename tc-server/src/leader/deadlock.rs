@@ -5,6 +5,7 @@
 //! there. If no member of a cycle waits here, a statement is interrupted in its database
 //! (`database_deadlock`).
 
+use super::activity::{Actor, Wait, WaitKind};
 use super::database_deadlock::ProxyQueries;
 use super::proxies::SessionId;
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
@@ -12,6 +13,7 @@ use super::waiters::Waiters;
 use atone_protocol::{Refusal, RowLockWait, Xid};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Maximum row-lock waits that are tracked.
 const MAX_ROW_LOCK_WAITS: usize = 4096;
@@ -53,6 +55,8 @@ struct RowWait {
     xid: Option<Xid>,
     by: Vec<Connection>,
     reporter: SessionId,
+    /// When it was first reported.
+    since: Instant,
     /// The statement is being interrupted.
     interrupting: bool,
 }
@@ -131,6 +135,7 @@ impl Graph {
         {
             return None;
         }
+        let since = known.map_or_else(Instant::now, |known| known.since);
         let by = stuck.by.iter().take(MAX_BLOCKERS);
         let by: Vec<_> = by.filter_map(|number| Connection::new(&stuck.resource, *number)).collect();
         self.remove(&connection);
@@ -138,7 +143,7 @@ impl Graph {
             self.forget_bound();
             return None;
         }
-        self.insert(connection.clone(), RowWait { xid: stuck.xid, by, reporter, interrupting: false });
+        self.insert(connection.clone(), RowWait { xid: stuck.xid, by, reporter, since, interrupting: false });
         self.forget_bound();
         self.query_bindings();
         Some(self.owner(&connection))
@@ -211,6 +216,24 @@ impl Graph {
     /// Whether the report is still valid, as far as the leader knows.
     fn counts(&self, connection: &Connection, stuck: &RowWait) -> bool {
         !stuck.interrupting && !self.waits_for_global_lock(connection)
+    }
+
+    /// The statements that wait in their databases, for operators.
+    pub(super) fn row_lock_waits(&self) -> Vec<Wait> {
+        let actor = |connection: &Connection| {
+            let xid = if let Party::Global(xid) = self.owner(connection) { Some(xid) } else { None };
+            Actor { xid, connection: Some(connection.number) }
+        };
+        let current = self.stuck.iter().filter(|(connection, stuck)| self.counts(connection, stuck));
+        let wait = |(connection, stuck): (&Connection, &RowWait)| Wait {
+            kind: WaitKind::RowLock,
+            resource: connection.resource.clone(),
+            waiter: actor(connection),
+            lock: None,
+            waited: stuck.since.elapsed(),
+            blockers: stuck.by.iter().map(actor).collect(),
+        };
+        current.map(wait).collect()
     }
 
     /// Drops the reports of a disconnected proxy.

@@ -32,6 +32,7 @@ impl Leader {
             let effects = self.inbox.take();
             let can_assign = self.with(|state, memory| {
                 self.node.metrics.observe_finished(state, &effects);
+                self.export_finished(state, &effects);
                 absorb(state, memory, effects);
                 let late = memory.jobs.expire(Instant::now());
                 self.node.metrics.count_retries(RetryReason::NoReport, late.len());

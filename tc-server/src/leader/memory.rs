@@ -5,6 +5,7 @@ use super::inspect::Inspections;
 use super::jobs::{Jobs, Phase, wanted};
 use super::proxies::{Proxies, Session, SessionId, TaskTarget};
 use super::reads::Readers;
+use super::sessions::SessionRequests;
 use super::wait::{LockRequest, LockTable};
 use super::waiters::Waiters;
 use super::{Leader, jobs};
@@ -21,6 +22,7 @@ pub(super) struct Memory {
     pub readers: Readers,
     pub jobs: Jobs,
     pub inspections: Inspections,
+    pub session_requests: SessionRequests,
     /// Transactions with a pending commit request, and the number of such requests.
     pub committing: BTreeMap<Xid, usize>,
     /// Task outcomes to propose, each with its job. Bounded by the outstanding tasks.
@@ -37,6 +39,17 @@ pub struct Counts {
     /// Connected proxies.
     pub proxies: usize,
     /// Outstanding phase-two tasks.
+    pub tasks: usize,
+}
+
+/// A connected proxy.
+pub struct ProxyInfo {
+    pub name: String,
+    pub resources: BTreeSet<String>,
+    pub tenant: String,
+    /// Its protocol version.
+    pub protocol: u32,
+    /// Its outstanding phase-two tasks.
     pub tasks: usize,
 }
 
@@ -72,6 +85,7 @@ impl Memory {
             readers: Readers::default(),
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
+            session_requests: SessionRequests::default(),
             committing: BTreeMap::new(),
             reports: Vec::new(),
             watchers: BTreeMap::new(),
@@ -200,10 +214,15 @@ impl Leader {
     }
 
     /// The connected proxies and their resources.
-    pub fn proxies(&self) -> Vec<(String, BTreeSet<String>)> {
-        let memory = self.memory();
-        let names = |s: &Session| s.resources.keys().cloned().collect();
-        memory.proxies.sessions.values().map(|s| (s.name.clone(), names(s))).collect()
+    pub fn proxies(&self) -> Vec<ProxyInfo> {
+        let info = |session: &Session| ProxyInfo {
+            name: session.name.clone(),
+            resources: session.resources.keys().cloned().collect(),
+            tenant: session.tenant.to_string(),
+            protocol: session.version,
+            tasks: session.outstanding.len(),
+        };
+        self.memory().proxies.sessions.values().map(info).collect()
     }
 
     /// Why a branch's phase two is delayed: its task was postponed, or no proxy serves its database.

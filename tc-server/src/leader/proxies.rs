@@ -21,9 +21,9 @@ pub struct SessionId(pub(super) u64);
 pub(super) struct Session {
     pub name: String,
     /// The tenant of this stream.
-    tenant: Arc<str>,
+    pub tenant: Arc<str>,
     /// Its protocol version.
-    version: u32,
+    pub version: u32,
     /// Keyed by resource name.
     pub resources: BTreeMap<String, Served>,
     pub outbox: mpsc::Sender<ToProxy>,

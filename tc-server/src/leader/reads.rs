@@ -8,9 +8,10 @@
 //! * An undo released it. `UndoCounts` has counted that, and the read must be repeated.
 
 use super::Leader;
+use super::activity::WaitKind;
 use super::deadlock::WaitingRead;
 use super::requests::MAX_LOCK_WAIT;
-use super::wait::{Connection, Party, Wakeup, conflict};
+use super::wait::{Connection, LockRequest, Party, Wakeup, conflict};
 use super::waiters::MAX_WAITERS;
 use crate::state::{Decision, Key, Lock, State, Transaction};
 use atone_protocol::messages::Answer;
@@ -73,6 +74,8 @@ struct WaitGuard {
     behind: BTreeSet<Xid>,
     /// The same, plus the reader's own transaction.
     watched: BTreeSet<Xid>,
+    /// A key of the first of them.
+    lock: Lock,
 }
 
 impl Drop for WaitGuard {
@@ -172,6 +175,9 @@ impl Leader {
             Ok(standing) => standing,
             Err(answer) => return *answer,
         };
+        let (connection, lock) = (Connection::new(&check.resource, check.session), standing.lock.clone());
+        let who = (check.xid, connection.as_ref());
+        let _shown = self.show_wait(WaitKind::Read, who, LockRequest { lock, shared: true }, None);
         loop {
             let woken = tokio::time::timeout_at(deadline, standing.wakeup.woken()).await;
             if let Ok(Some(refusal)) = woken {
@@ -221,7 +227,8 @@ impl Leader {
                 memory.waiters.graph.reader_waits(who.clone(), id, reading);
                 memory.waiters.break_cycles_of(who, state);
             }
-            Ok(WaitGuard { leader: Arc::clone(self), id, who, wakeup, behind, watched })
+            let lock = Lock { resource: check.resource.clone(), key: key.to_lock_key() };
+            Ok(WaitGuard { leader: Arc::clone(self), id, who, wakeup, behind, watched, lock })
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Handlers for the requests of proxies and operators. Answers come only from applied entries.
 
 use super::Leader;
+use super::activity::WaitKind;
 use super::checks::Waiting;
 use super::deadlock::WaitingRead;
 use super::wait::{Connection, LockRequest, LockTable, Party, conflict};
@@ -260,12 +261,18 @@ impl Leader {
             }
             let holds = |tx: &Transaction| tx.branches.values().any(|b| b.every_key().next().is_some());
             let holds_locks = state.transaction(xid).is_some_and(holds);
-            memory.waiters.join(xid, holds_locks, wants.to_vec(), connection, state)
+            let held = wants.iter().find(|want| !state.others(want, Some(xid)).is_empty());
+            let place = memory.waiters.join(xid, holds_locks, wants.to_vec(), connection.clone(), state)?;
+            Ok((place, held.or(wants.first()).cloned()))
         });
-        let ticket = match joined {
-            Ok(place) => QueueGuard { leader: Arc::clone(self), place, since: Instant::now() },
+        let (ticket, first) = match joined {
+            Ok((place, first)) => {
+                (QueueGuard { leader: Arc::clone(self), place, since: Instant::now() }, first)
+            }
             Err(refusal) => return Answer::Refused(*refusal),
         };
+        let who = (Some(xid), connection.as_ref());
+        let _shown = first.map(|want| self.show_wait(WaitKind::Lock, who, want, Some(ticket.place.id)));
         loop {
             match tokio::time::timeout_at(deadline, ticket.place.wakeup.woken()).await {
                 Ok(Some(refusal)) => return Answer::Refused(refusal),
@@ -352,6 +359,8 @@ impl Leader {
                 },
                 Err(refusal) => return Answer::Refused(*refusal),
             };
+            let who = (check.xid, connection.as_ref());
+            let _shown = self.show_wait(WaitKind::Check, who, standing.waiting.want.clone(), None);
             // Otherwise the key is free or the time is up. Check once more.
             if let Ok(Some(refusal)) =
                 tokio::time::timeout_at(deadline, standing.waiting.wakeup.woken()).await

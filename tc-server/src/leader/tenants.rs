@@ -3,7 +3,7 @@
 
 use super::Leader;
 use atone_protocol::messages::{Answer, FromProxy, Request};
-use atone_protocol::{Refusal, Xid};
+use atone_protocol::{Refusal, TxStatus, Xid};
 use std::sync::Arc;
 
 impl Leader {
@@ -12,8 +12,30 @@ impl Leader {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
             Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, tenant).await,
-            request => self.answer(request).await,
+            request => self.explain_conflict(tenant, self.answer(request).await),
         }
+    }
+
+    /// Tells a waiter why the holder's rollback is blocked, as far as that concerns the table that it waits for. It may
+    /// have no rights on the others.
+    fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
+        if let Answer::Refused(Refusal::Conflict {
+            key,
+            holder,
+            holder_status: TxStatus::Blocked,
+            blocked,
+            ..
+        }) = &mut answer
+        {
+            *blocked = self.node.read(|state| {
+                let tx = state.transaction(*holder).filter(|tx| tx.tenant == tenant);
+                let branches = tx.into_iter().flat_map(|tx| tx.branches.values());
+                let mut causes = branches.flat_map(|branch| branch.reason.split("; "));
+                let named = |cause: &&str| cause.split([' ', ':']).any(|word| word == key.table);
+                causes.find(named).unwrap_or("one of its branches cannot be undone").into()
+            });
+        }
+        answer
     }
 
     /// Whether this message concerns another tenant's transaction.
@@ -53,8 +75,11 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::BranchReport { xid, .. } => Some(*xid),
         FromProxy::RowLockWait(stuck) => stuck.xid,
         FromProxy::Bound(bound) => bound.xid,
-        FromProxy::Hello { .. } | FromProxy::GiveUp(_) | FromProxy::Primary(_) | FromProxy::Report { .. } => {
-            None
-        }
+        FromProxy::Details(details) => Some(details.xid),
+        FromProxy::Hello { .. }
+        | FromProxy::GiveUp(_)
+        | FromProxy::Sessions(..)
+        | FromProxy::Primary(_)
+        | FromProxy::Report { .. } => None,
     }
 }

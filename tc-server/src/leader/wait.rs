@@ -83,15 +83,21 @@ impl Wakeup {
 }
 
 pub(super) fn conflict(lock: &Lock, holder: Xid, holder_status: TxStatus) -> Refusal {
-    Refusal::Conflict { key: lock.key.clone(), holder, holder_status, deadlock: Vec::new() }
+    Refusal::Conflict {
+        key: lock.key.clone(),
+        holder,
+        holder_status,
+        deadlock: Vec::new(),
+        blocked: Box::default(),
+    }
 }
 
 /// Adds the wait-for cycle to a conflict.
 pub(super) fn with_cycle(refusal: Refusal, cycle: &[Party]) -> Refusal {
     match refusal {
-        Refusal::Conflict { key, holder, holder_status, .. } => {
+        Refusal::Conflict { key, holder, holder_status, blocked, .. } => {
             let deadlock = cycle.iter().map(Party::to_string).collect();
-            Refusal::Conflict { key, holder, holder_status, deadlock }
+            Refusal::Conflict { key, holder, holder_status, deadlock, blocked }
         }
         other => other,
     }

@@ -130,6 +130,26 @@ impl Node {
         }
     }
 
+    /// Passes a request to the HTTP API on to the node with this id and address.
+    pub async fn forward(
+        &self,
+        (to, address): (u64, &str),
+        request: super::ApiRequest,
+        limit: Duration,
+    ) -> Result<super::ApiResponse, PeerError> {
+        if !self.read(crate::state::State::is_upgraded) {
+            return Err(PeerError::Refused(
+                "not every node runs this release yet; ask that node itself".to_owned(),
+            ));
+        }
+        let request = PeerRequest::Api(request);
+        let message = PeerMessage { cluster: self.identity.cluster, from: self.identity.node, to, request };
+        match self.peers.ask(address, &message, limit).await? {
+            PeerReply::Api(response) => Ok(response),
+            _ => Err(PeerError::Refused(format!("unexpected reply from {address}"))),
+        }
+    }
+
     async fn change(&self, change: ChangeMembers<u64, BasicNode>, retain: bool) -> Result<(), ChangeError> {
         let term = self.metrics().borrow().current_term;
         tokio::select! {

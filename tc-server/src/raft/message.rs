@@ -50,6 +50,39 @@ pub enum PeerRequest {
     TimeoutNow,
     /// The last committed index that each node has acknowledged.
     Acknowledged(BTreeMap<u64, u64>),
+    /// A client's request to the HTTP API.
+    Api(ApiRequest),
+}
+
+/// A request to the HTTP API that a node passes on.
+#[derive(Serialize, Deserialize)]
+pub struct ApiRequest {
+    /// The HTTP method.
+    pub method: String,
+    /// The path and query string.
+    pub target: String,
+    /// The client's `Authorization` header.
+    pub authorization: Option<Vec<u8>>,
+    /// The client's address.
+    pub client: std::net::SocketAddr,
+    /// The JSON body.
+    pub body: Vec<u8>,
+}
+
+/// Leaves out the token.
+impl std::fmt::Debug for ApiRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.method, self.target)
+    }
+}
+
+/// The response to an [`ApiRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ApiResponse {
+    /// The HTTP status.
+    pub status: u16,
+    /// The JSON body.
+    pub body: Vec<u8>,
 }
 
 /// The reply to a [`PeerRequest`].
@@ -67,6 +100,8 @@ pub enum PeerReply {
     Done,
     /// The request was refused for this reason, and nothing was done.
     Refused(String),
+    /// To `Api`.
+    Api(ApiResponse),
 }
 
 /// A node as it describes itself.

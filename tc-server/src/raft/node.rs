@@ -321,9 +321,11 @@ impl Node {
                 Ok(()) => PeerReply::Done,
                 Err(error) => PeerReply::Refused(error.to_string()),
             },
-            PeerRequest::Describe | PeerRequest::Join | PeerRequest::Leave | PeerRequest::Acknowledged(_) => {
-                PeerReply::Refused("not a Raft request".to_owned())
-            }
+            PeerRequest::Describe
+            | PeerRequest::Join
+            | PeerRequest::Leave
+            | PeerRequest::Acknowledged(_)
+            | PeerRequest::Api(_) => PeerReply::Refused("not a Raft request".to_owned()),
         }
     }
 

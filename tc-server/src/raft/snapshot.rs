@@ -64,7 +64,11 @@ impl Image {
     pub fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
         let additions =
             self.state.additions().map(|additions| postcard::to_stdvec(&additions)).transpose()?;
-        let (version, additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
+        let (version, mut additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
+        let origins = self.state.origins();
+        if version == VERSION && !origins.is_empty() {
+            additions = postcard::to_extend(&origins, additions)?;
+        }
         // Compute the size first: a growing buffer would need twice the memory.
         let size = postcard::serialize_with_flavor::<Self, Size, usize>(self, Size::default())?;
         let mut bytes = Vec::with_capacity(HEAD + size + additions.len());
@@ -88,10 +92,13 @@ impl Image {
             2 => postcard::from_bytes(body).map(|old: Old<StateV2>| old.into()),
             3 => postcard::from_bytes(body).map(|old: Old<StateV3>| old.into()),
             4 => postcard::from_bytes(body),
-            _ => postcard::from_bytes(body).map(|(mut image, additions): (Self, _)| {
-                image.state.add(additions);
-                image
-            }),
+            _ => {
+                postcard::take_from_bytes(body).and_then(|((mut image, additions), rest): ((Self, _), _)| {
+                    let origins = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+                    image.state.add(additions, origins);
+                    Ok(image)
+                })
+            }
         };
         image.map_err(|_| SnapshotError::Damaged("it cannot be decoded"))
     }

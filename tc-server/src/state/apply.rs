@@ -76,6 +76,12 @@ impl State {
             Entry::Done { xid, branches } => self.done(xid, &branches, &mut effects),
             Entry::Blocked { xid, branch, reason } => self.blocked(xid, branch, reason, &mut effects),
             Entry::Retry { xid } => self.retry(xid, &mut effects),
+            Entry::Origin { xid, branch, origin } => {
+                if let Some(branch) = self.branch_mut(xid, branch) {
+                    branch.origin.get_or_insert(origin);
+                }
+                Reply::Done
+            }
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)

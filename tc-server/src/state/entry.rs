@@ -3,8 +3,10 @@
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
 use super::{Key, Keys, Millis};
+use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The payload of one Raft log entry: one batch of changes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -186,6 +188,15 @@ pub enum Entry {
         reason: String,
         /// The account or operator.
         by: String,
+    },
+    /// Records which session ran a branch, for operators.
+    Origin {
+        /// The transaction.
+        xid: Xid,
+        /// The branch.
+        branch: BranchId,
+        /// The session.
+        origin: Arc<Origin>,
     },
 }
 

@@ -50,7 +50,13 @@ impl State {
         if let Some((key, holder)) = conflict {
             let holder_status = self.transactions.get(&holder).map_or(TxStatus::Active, |tx| tx.status());
             let key = key.to_lock_key();
-            return Reply::Refused(Refusal::Conflict { key, holder, holder_status, deadlock: Vec::new() });
+            return Reply::Refused(Refusal::Conflict {
+                key,
+                holder,
+                holder_status,
+                deadlock: Vec::new(),
+                blocked: Box::default(),
+            });
         }
         self.locks.take(&resource, &mut keys, false, xid);
         self.locks.take(&resource, &mut shared, true, xid);
@@ -65,6 +71,7 @@ impl State {
             resource,
             lineage,
             undo_key,
+            origin: None,
             sequence,
             status,
             reason,
@@ -96,6 +103,7 @@ impl State {
             resource: String::new(),
             lineage: None,
             undo_key: None,
+            origin: None,
             sequence: 0,
             status: BranchStatus::Registered,
             reason: String::new(),

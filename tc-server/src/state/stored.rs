@@ -1,6 +1,7 @@
 //! The snapshot formats of the state, current and old. The lock table is rebuilt from the branches.
 
 use super::{Branch, BranchStatus, Decision, Event, Key, Keys, Locks, Millis, State, Totals, Transaction};
+use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, LockKey, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,18 @@ pub struct Additions {
     undo_keys: Vec<(Xid, BranchId, UndoKey)>,
 }
 
+/// What version 5 stores after the [`Additions`], unless it is empty.
+pub type LoggedOrigins = Vec<(Xid, BranchId, Arc<Origin>)>;
+
 impl State {
+    /// The origins of branches.
+    pub fn origins(&self) -> LoggedOrigins {
+        let origins = self.transactions.iter().flat_map(|(xid, tx)| {
+            tx.branches.iter().filter_map(|(id, branch)| Some((*xid, *id, branch.origin.clone()?)))
+        });
+        origins.collect()
+    }
+
     /// The additions of version 5. None until the cluster has been upgraded to it.
     pub fn additions(&self) -> Option<Additions> {
         let keys = self.transactions.iter().flat_map(|(xid, tx)| {
@@ -23,14 +35,22 @@ impl State {
     }
 
     /// Completes a state that was read from the fields of version 4.
-    pub fn add(&mut self, additions: Additions) {
+    pub fn add(&mut self, additions: Additions, origins: LoggedOrigins) {
         self.format = additions.format;
         for (xid, id, key) in additions.undo_keys {
-            let tx = self.transactions.get_mut(&xid).map(Arc::make_mut);
-            if let Some(branch) = tx.and_then(|tx| tx.branches.get_mut(&id)) {
+            if let Some(branch) = self.branch_mut(xid, id) {
                 branch.undo_key = Some(key);
             }
         }
+        for (xid, id, origin) in origins {
+            if let Some(branch) = self.branch_mut(xid, id) {
+                branch.origin = Some(origin);
+            }
+        }
+    }
+
+    pub(super) fn branch_mut(&mut self, xid: Xid, id: BranchId) -> Option<&mut Branch> {
+        self.transactions.get_mut(&xid).map(Arc::make_mut)?.branches.get_mut(&id)
     }
 }
 
@@ -178,6 +198,7 @@ impl From<BranchV2> for Branch {
             resource: old.resource,
             lineage: None,
             undo_key: None,
+            origin: None,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,
@@ -248,6 +269,7 @@ impl From<StateV1> for State {
             resource: old.resource,
             lineage: None,
             undo_key: None,
+            origin: None,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,

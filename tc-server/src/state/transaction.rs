@@ -1,9 +1,11 @@
 //! A global transaction and its branches. Only `State::apply` changes them.
 
 use super::{Key, Keys, MAX_EVENTS, Millis};
+use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, TxStatus, UndoKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A global transaction.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -49,6 +51,9 @@ pub struct Branch {
     /// The key of its undo record, until it is finished. Snapshots store it in [`super::Additions`].
     #[serde(skip)]
     pub undo_key: Option<UndoKey>,
+    /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in [`super::LoggedOrigins`].
+    #[serde(skip)]
+    pub origin: Option<Arc<Origin>>,
     /// Its order in the transaction. Branches are undone newest first.
     pub sequence: u64,
     /// Its status.
@@ -186,6 +191,12 @@ impl Transaction {
             Some(Decision::Commit) => "",
             Some(Decision::Rollback(reason)) => reason,
         }
+    }
+
+    /// What an operator must know first: why it is blocked, or else [`Self::reason`].
+    pub fn explanation(&self) -> &str {
+        let blocked = self.branches.values().find(|b| b.status == BranchStatus::Blocked);
+        blocked.map_or_else(|| self.reason(), |branch| &branch.reason)
     }
 
     /// The branches in status `Registered`, by id.

@@ -91,6 +91,11 @@ impl State {
         self.unfinished.iter().filter_map(|xid| Some((*xid, self.transaction(*xid)?)))
     }
 
+    /// The blocked rollbacks, oldest first.
+    pub fn blocked_rollbacks(&self) -> impl Iterator<Item = (Xid, &super::Transaction)> {
+        self.unfinished().filter(|(_, tx)| tx.status() == TxStatus::Blocked)
+    }
+
     /// The locks of one transaction, in order.
     pub fn locks_of(&self, xid: Xid) -> Vec<LockRow<'_>> {
         let Some(tx) = self.transaction(xid) else { return Vec::new() };

@@ -379,3 +379,51 @@ async fn a_cluster_begins_though_its_founder_is_elected_anew() {
     other.signal("CONT");
     assert!(printed(&init.await.unwrap()).ends_with("created with 2 nodes\n"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_answers_for_the_cluster_after_a_change_of_leader() {
+    use crate::activity::{blocking, origin, write};
+    let nodes = Nodes::begin(3);
+    let client = blocking(Proxy::among(&nodes.grpc, &["orders"], "p1", None));
+    let xid = begin(&client).await;
+    write(&client, xid, 1, origin("shop")).await;
+    let rollback = ["tx", "rollback", &xid.to_string(), "--reason", "on the first leader"];
+    assert_eq!(atone(&nodes.http(), &rollback).status.code(), Some(3));
+    // The leader logs the origins of a blocked transaction with its next sample.
+    let history = || async {
+        get_from(&nodes.running[0].as_ref().unwrap().http, "/v1/overview").await["history"].take()
+    };
+    let samples = history().await.as_array().unwrap().len();
+    until("two more samples", || async { (history().await.as_array()?.len() >= samples + 2).then_some(()) })
+        .await;
+    printed(&atone(&nodes.http(), &["cluster", "transfer-leader"]));
+
+    for node in nodes.running.iter().flatten() {
+        let health = until("the proxy is listed", || async {
+            let health = String::from_utf8(atone(&node.http, &["health"]).stdout).unwrap();
+            health.contains("  orders\n").then_some(health)
+        });
+        assert!(health.await.contains(&xid.to_string()));
+        let audit = printed(&atone(&node.http, &["audit", "--xid", &xid.to_string()]));
+        assert!(
+            audit.matches("on the first leader").count() == 1 && !audit.contains("incomplete"),
+            "{audit}"
+        );
+        assert_eq!(
+            get_from(&node.http, &format!("/v1/transactions/{xid}")).await["branches"][0]["account"],
+            "shop"
+        );
+    }
+
+    let mut nodes = nodes;
+    nodes.kill(0);
+    let audit = printed(&atone(&nodes.http(), &["audit"]));
+    assert!(audit.contains("incomplete: node 1"), "{audit}");
+}
+
+/// GETs as the console does: without following redirects.
+async fn get_from(http: &str, path: &str) -> Value {
+    let agent = ureq::Agent::config_builder().max_redirects(0).build().new_agent();
+    let request = agent.get(format!("http://{http}{path}")).header("Atone-Forward", "true");
+    tokio::task::spawn_blocking(|| request.call().unwrap().body_mut().read_json().unwrap()).await.unwrap()
+}

@@ -23,9 +23,12 @@ async fn health_names_leader_and_proxies() {
     begin(&proxy.client).await;
     let (code, page) = get(&running, "/v1/health").await;
     let name = page["proxies"][0]["name"].clone();
-    let proxies = json!([{ "name": name, "resources": ["orders", "stock"] }]);
+    let proxies = json!([{ "name": name, "resources": ["orders", "stock"], "tenant": "",
+        "protocol": atone_protocol::VERSION, "tasks": 0 }]);
     assert_eq!(code, 200);
-    assert_eq!(page, json!({ "status": "ready", "node_id": 1, "leader": 1, "proxies": proxies }));
+    let expected = json!({ "status": "ready", "node_id": 1, "leader": 1, "proxies": proxies, "blocked": 0,
+        "blocked_rollbacks": [] });
+    assert_eq!(page, expected);
     running.stop().await;
 }
 
@@ -47,6 +50,7 @@ async fn a_transaction_is_begun_listed_shown_and_committed() {
     let row = rows.iter().find(|row| row["xid"] == xid.as_str()).unwrap();
     let mut all =
         vec!["xid", "name", "status", "reason", "begun_at", "deadline_at", "branches", "locks", "tenant"];
+    all.extend(["age_ms", "duration_ms", "accounts"]);
     all.sort_unstable();
     assert_eq!(keys(row), all);
     assert!(is_time(&row["begun_at"]) && is_time(&row["deadline_at"]));
@@ -70,7 +74,7 @@ async fn branches_locks_and_the_timeline_are_shown() {
     let (code, page) = get(&running, &format!("/v1/transactions/{xid}")).await;
     assert_eq!(code, 200);
     let shown = json!({ "branch": b.to_string(), "resource": "orders", "sequence": 1, "status": "registered",
-        "reason": "", "keys": 2 });
+        "reason": "", "keys": 2, "registered_at": page["timeline"][1]["at"] });
     assert_eq!(page["branches"], json!([shown]));
     let lock = |key: &str| json!({ "resource": "orders", "table": "shop.item", "index": "PRIMARY", "key": key, "mode": "exclusive" });
     assert_eq!(page["locks"], json!([lock("41"), lock("42")]));

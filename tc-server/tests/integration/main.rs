@@ -1,5 +1,6 @@
 //! The coordinator without databases: its state machine, stored formats, gRPC and HTTP APIs, cluster and CLI.
 
+mod activity;
 mod blocked_rollbacks;
 mod cluster;
 mod common;

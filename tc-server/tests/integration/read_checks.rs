@@ -63,7 +63,7 @@ async fn write(client: &Client, keys: &[u64]) -> Xid {
 
 fn conflict(checked: Checked) -> (LockKey, Xid, TxStatus, Vec<String>) {
     match checked {
-        Err(CallError::Refused(Refusal::Conflict { key, holder, holder_status, deadlock })) => {
+        Err(CallError::Refused(Refusal::Conflict { key, holder, holder_status, deadlock, .. })) => {
             (key, holder, holder_status, deadlock)
         }
         other => panic!("{other:?}"),

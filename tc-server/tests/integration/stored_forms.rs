@@ -364,6 +364,19 @@ fn snapshot_version_5_is_read_for_ever() {
 }
 
 #[test]
+fn origins_in_version_5_are_read_for_ever() {
+    let (xid, branch) = (Xid::new(T0, 12), BranchId::new(41));
+    let entry = Entry::Origin { xid, branch, origin: crate::activity::origin("shop").into() };
+    let image = image(&[signed(), Command { at: T0, entries: vec![entry.clone()] }]);
+    let sample = golden("snapshot-v5-origins.hex", &image.encode().unwrap());
+    is_read(&sample, &image);
+    let read = Image::decode(&sample).unwrap().state;
+    assert_eq!(read.transaction(xid).unwrap().branches[&branch].origin.as_ref().unwrap().account, "shop");
+    let sample = golden("entry-v5-origin.hex", &postcard::to_stdvec(&entry).unwrap());
+    assert_eq!(postcard::from_bytes::<Entry>(&sample).unwrap(), entry);
+}
+
+#[test]
 fn any_truncation_of_the_file_recovers_a_prefix_and_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     let (mut log, _) = Segments::open(directory.path()).unwrap();

@@ -4,6 +4,7 @@
 //! the same order. Reports are sent once.
 
 use super::{ClientOptions, LogPosition, MAX_REQUEST, RetryReason, Shared};
+use crate::activity::SessionRequest;
 use crate::convert::{answer_from_wire, interrupt_from_wire, proxy_to_wire, query_from_wire, task_from_wire};
 use crate::messages::{Answer, DeadlockRequest, FromProxy, Resource, Task, TaskOutcome};
 use crate::tls;
@@ -395,6 +396,10 @@ async fn read(
                     Ok(())
                 }
                 Some(coordinator_message::Body::Interrupt(victim)) => interrupt_from_wire(victim).map(ask),
+                Some(coordinator_message::Body::SessionRequest(request)) => {
+                    answer_sessions(&request.into(), shared, frames);
+                    Ok(())
+                }
                 None => Ok(()),
             };
             if let Err(error) = handled {
@@ -402,6 +407,13 @@ async fn read(
             }
         }
     }
+}
+
+/// If the reply finds no room, the coordinator reports this proxy as missing.
+fn answer_sessions(request: &SessionRequest, shared: &Shared, frames: &mpsc::Sender<wire::FromProxy>) {
+    let sessions = shared.sessions.get().map(|handler| handler(request)).unwrap_or_default();
+    let reply = proxy_to_wire(FromProxy::Sessions(request.id, sessions));
+    let _ = frames.try_send(wire::FromProxy { messages: vec![reply] });
 }
 
 /// Queues a task for the proxy. A full queue must not delay the answers that follow.

@@ -4,7 +4,7 @@ use super::connection::{endpoint, hello};
 use super::{ClientOptions, LogPosition};
 use crate::tls::{self, Tls};
 use crate::wire::coordinator_client::CoordinatorClient;
-use crate::{LEADER, LOG, wire};
+use crate::{BLOCKED, LEADER, LOG, wire};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -22,6 +22,8 @@ pub struct Probed {
     pub ahead: Option<i64>,
     /// Its log position, if it is the leader.
     pub log: Option<LogPosition>,
+    /// The tenant's blocked rollbacks, if it is the leader.
+    pub blocked: u64,
 }
 
 /// Sends a hello without databases and disconnects. The error says why a proxy would be refused.
@@ -72,12 +74,13 @@ async fn send_hello(
         Ok(Ok(response)) => {
             let metadata = response.metadata();
             let log = metadata.get(LOG).and_then(|log| LogPosition::read(log.to_str().ok()?));
-            Ok(Probed { leader: None, ahead: ahead(metadata), log })
+            let blocked = metadata.get(BLOCKED).and_then(|count| count.to_str().ok()?.parse().ok());
+            Ok(Probed { leader: None, ahead: ahead(metadata), log, blocked: blocked.unwrap_or(0) })
         }
         Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
             Some(leader) => {
                 let (leader, ahead) = (Some(leader.to_owned()), ahead(status.metadata()));
-                Ok(Probed { leader, ahead, log: None })
+                Ok(Probed { leader, ahead, log: None, blocked: 0 })
             }
             None if matches!(
                 status.code(),

@@ -167,7 +167,7 @@ fn answer() -> impl Strategy<Value = Answer> {
         (status.clone(), ".*").prop_map(|(status, reason)| Refusal::Finished { status, reason }),
         (key(), ids(), status.clone(), prop::collection::vec(".*", 0..3)).prop_map(
             |(key, (holder, _), holder_status, deadlock)| {
-                Refusal::Conflict { key, holder, holder_status, deadlock }
+                Refusal::Conflict { key, holder, holder_status, blocked: deadlock.concat().into(), deadlock }
             }
         ),
         ".*".prop_map(|reason| Refusal::RollbackOnly { reason }),

@@ -1,0 +1,55 @@
+// Buttons that change something. Each opens a dialog that asks for a reason, which goes to the audit log.
+import { mayOperate, messageOf, post, user } from "./api.js";
+import { el, requestRefresh } from "./dom.js";
+
+/**
+ * @typedef {object} Action
+ * @property {string} label
+ * @property {string} text What it will do.
+ * @property {string} path
+ * @property {[value: string, title: string, text: string][]} [choices] The values of `how`.
+ */
+
+/** @param {Action} action */
+export function button(action) {
+  const allowed = mayOperate();
+  const title = allowed ? undefined : "This needs a token with the role operate.";
+  return el("button", { "data-key": action.path, disabled: !allowed, title, onclick: () => ask(action) }, action.label);
+}
+
+/** @param {Action} action */
+function ask({ label, text, path, choices }) {
+  const choice = (/** @type {string[]} */ [value, title, more]) => {
+    const input = el("input", { type: "radio", name: "how", value, required: true });
+    return el("label", { class: "choice" }, input, el("span", {}, el("strong", {}, title), " ", more));
+  };
+  const failure = el("p", { class: "warning", role: "alert", hidden: true });
+  const submit = el("button", { type: "submit", class: "primary" }, label);
+  const form = el(
+    "form",
+    {},
+    el("h2", { id: "dialog-title" }, label),
+    el("p", {}, text),
+    choices && el("fieldset", {}, el("legend", {}, "How"), choices.map(choice)),
+    el("label", {}, "Reason", el("input", { name: "reason", required: true, maxlength: 250, autocomplete: "off" })),
+    !user.name && el("label", {}, "Your name", el("input", { name: "by", required: true, maxlength: 32 })),
+    failure,
+    el("div", { class: "buttons" }, el("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), submit),
+  );
+  /** @type {HTMLDialogElement} */
+  const dialog = el("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() }, form);
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    submit.disabled = true;
+    try {
+      await post(path, { by: user.name, ...Object.fromEntries(new FormData(form)) });
+      dialog.close();
+    } catch (error) {
+      Object.assign(failure, { textContent: messageOf(error), hidden: false });
+      submit.disabled = false;
+    }
+    requestRefresh();
+  });
+  document.body.append(dialog);
+  dialog.showModal();
+}

@@ -1,0 +1,53 @@
+// Rates, blocked rollbacks, the oldest transactions and the hottest rows.
+import { get } from "../api.js";
+import { series } from "../charts.js";
+import { duration, el, section, table, xidLink } from "../dom.js";
+
+/** @type {[title: string, field: string][]} */
+const CHARTS = [
+  ["Commits per second", "commits_per_s"],
+  ["Rollbacks per second", "rollbacks_per_s"],
+  ["Active transactions", "active"],
+  ["Global locks", "locks"],
+  ["Lock waits per second", "waits_per_s"],
+];
+
+/** @type {import("../dom.js").Column[]} */
+const TRANSACTION = [
+  ["Transaction", (tx) => xidLink(tx.xid)],
+  ["Name", (tx) => tx.name, "text"],
+  ["Accounts", (tx) => tx.accounts.join(", ")],
+  ["Age", (tx) => duration(tx.age_ms), "number"],
+  ["Locks", (tx) => tx.locks, "number"],
+];
+
+/** @type {import("../dom.js").Column[]} */
+const HOT_ROW = [
+  ["Database", (row) => row.resource],
+  ["Table", (row) => el("a", { href: `#/locks?${new URLSearchParams({ table: row.table })}` }, row.table)],
+  ["Key", (row) => row.key, "code text"],
+  ["Waits", (row) => row.waits, "number"],
+  ["Time waited", (row) => duration(row.waited_ms), "number"],
+];
+
+/** @returns {import("../dom.js").Page} */
+export default function overview() {
+  async function load() {
+    const { now, history, blocked, oldest, hot_rows } = await get("overview");
+    const charts = CHARTS.map(([title, field]) =>
+      series(
+        title,
+        now[field],
+        [...history].map((one) => one[field]),
+      ),
+    );
+    const stuck = table(blocked, [...TRANSACTION, ["Reason", (tx) => tx.reason, "text"]], "");
+    return [
+      el("div", { class: "charts" }, charts),
+      now.blocked > 0 && el("section", { class: "alarm" }, el("h2", {}, `Blocked rollbacks: ${now.blocked}`), stuck),
+      section("Oldest active transactions", table(oldest, TRANSACTION, "No transaction is active.")),
+      section("Hottest rows", table(hot_rows, HOT_ROW, "No session has recently waited for a global lock.")),
+    ];
+  }
+  return { title: "Overview", load };
+}

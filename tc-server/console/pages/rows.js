@@ -1,0 +1,73 @@
+// A blocked branch: its dirty rows with their before, after and current values, and the ways to resolve it.
+import { button } from "../actions.js";
+import { get, mayOperate, messageOf, transactionPath } from "../api.js";
+import { el, note, requestRefresh, table, warning } from "../dom.js";
+
+/** @typedef {import("../api.js").Json} Json */
+
+/** @type {[string, string, string][]} */
+const CHOICES = [
+  ["retry", "Retry.", "Run the undo again, after you have fixed the rows. It is blocked again if they still differ."],
+  ["restore", "Restore.", "Write the before values to all rows of the branch. This overwrites the current values."],
+  ["keep-current", "Keep current.", "Undo nothing, not even the branch's other rows. Any repair is then manual."],
+];
+
+/** @param {Json} column @param {string} image */
+function value(column, image) {
+  if (!(image in column)) return el("em", {}, "no row");
+  const text = column[image] ?? el("em", {}, "NULL");
+  return image === "current" && column.differs ? el("mark", {}, text) : text;
+}
+
+/** @type {import("../dom.js").Column[]} */
+const COLUMNS = [
+  ["Column", (column) => [column.column, column.differs && el("strong", {}, " (differs)")]],
+  ["Before the branch", (column) => value(column, "before"), "code text"],
+  ["After the branch", (column) => value(column, "after"), "code text"],
+  ["Now", (column) => value(column, "current"), "code text"],
+];
+
+/** @param {Json} inspection */
+function rows({ error, trouble, rows, more, as_left }) {
+  if (error) return [warning(error)];
+  const shown = [...rows].flatMap((row) => [
+    el("h3", {}, `${row.table} `, el("code", {}, row.key), `: ${row.state.replace("_", " ")}`),
+    table(row.columns, COLUMNS, ""),
+  ]);
+  const others = as_left > 0 && note(`Other rows that are as the branch left them: ${as_left}.`);
+  const clean = rows.length === 0 && !trouble && note("No row is dirty now.");
+  return [trouble && warning(trouble), ...shown, clean, more > 0 && note(`${more} more rows are not shown.`), others];
+}
+
+/**
+ * Reading rows queries the database, so it is repeated only on request or after a new event.
+ * @param {Json} tx @param {Json} branch @param {Map<string, Json>} inspections
+ */
+export async function blockedBranch(tx, branch, inspections) {
+  const path = (/** @type {string} */ last) => transactionPath(tx.xid, "branches", branch.branch, last);
+  const key = `${branch.branch} ${tx.timeline.length}`;
+  if (mayOperate() && !inspections.has(key)) {
+    inspections.set(key, await get(path("rows")).catch((error) => ({ error: messageOf(error) })));
+  }
+  const inspection = inspections.get(key);
+  const onclick = () => {
+    inspections.clear();
+    requestRefresh();
+  };
+  const text = `This releases the locks of branch ${branch.sequence} on ${branch.resource}. Its before and after values are gone afterwards.`;
+  return el(
+    "section",
+    { class: "alarm" },
+    el("h2", {}, `The rollback of branch ${branch.sequence} on ${branch.resource} is blocked`),
+    el("p", {}, branch.reason),
+    inspection
+      ? rows(inspection)
+      : note("Reading the rows and resolving the branch need a token with the role operate."),
+    el(
+      "div",
+      { class: "buttons" },
+      inspection && el("button", { "data-key": path("rows"), onclick }, "Read the rows again"),
+      button({ label: "Resolve", text, path: path("resolve"), choices: CHOICES }),
+    ),
+  );
+}

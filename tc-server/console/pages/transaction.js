@@ -1,0 +1,122 @@
+// One transaction: its branches over time, their sessions and statements, its locks and its events.
+import { button } from "../actions.js";
+import { get, transactionPath } from "../api.js";
+import { timeline } from "../charts.js";
+import { badge, duration, el, facts, note, section, table, time, warning } from "../dom.js";
+import { blockedBranch } from "./rows.js";
+
+/** @typedef {import("../api.js").Json} Json */
+/** @typedef {import("../charts.js").Bar} Bar */
+
+/** The most branches and locks that are drawn. */
+const LIMIT = 100;
+
+/** @type {import("../dom.js").Column[]} */
+const LOCK = [
+  ["Database", (lock) => lock.resource],
+  ["Table", (lock) => lock.table],
+  ["Index", (lock) => lock.index],
+  ["Key", (lock) => lock.key, "code text"],
+  ["Mode", (lock) => lock.mode],
+];
+
+/** @type {import("../dom.js").Column[]} */
+const EVENT = [
+  ["Time", (event) => time(event.at)],
+  ["Event", (event) => event.event.replace("_", " ")],
+  ["Branch", (event) => event.branch, "code"],
+  ["Detail", (event) => event.detail, "text"],
+];
+
+/** @param {Json} tx @param {Json[]} branches */
+function chart(tx, branches) {
+  const since = (/** @type {string} */ at) => Date.parse(at) - Date.parse(tx.begun_at);
+  const when = (/** @type {string[]} */ kinds, branch = "") => {
+    const event = [...tx.timeline].find((one) => kinds.includes(one.event) && (one.branch ?? "") === branch);
+    return event ? since(event.at) : undefined;
+  };
+  const [end, decided] = [tx.duration_ms, when(["commit", "rollback"])];
+  const [kind, text] = tx.status === "committed" ? ["cleanup", "clean-up"] : ["undo", "undo"];
+  /** @type {[string, Bar[]][]} */
+  const lanes = branches.map(({ branch, sequence, resource, started_at, registered_at }) => {
+    const [registered, done] = [since(registered_at), when(["branch_done", "failed"], branch) ?? end];
+    const blocked = when(["blocked"], branch);
+    /** @type {Bar[]} */
+    const bars = [{ from: registered, to: Math.min(decided ?? end, done), kind: "held", text: "locks held" }];
+    if (decided !== undefined && decided <= done) bars.push({ from: decided, to: blocked ?? done, kind, text });
+    if (blocked !== undefined) bars.push({ from: blocked, to: done, kind: "blocked", text: "blocked" });
+    bars.push({ from: since(started_at ?? registered_at), to: registered, kind: "local", text: "local transaction" });
+    return [`Branch ${sequence} on ${resource}`, bars];
+  });
+  /** @type {Bar[]} */
+  const waits = [...tx.waits].map(({ at, waited_ms }) => ({
+    from: since(at),
+    to: since(at) + waited_ms,
+    kind: "wait",
+    text: "lock wait",
+  }));
+  return timeline(waits.length > 0 ? [...lanes, ["Lock waits", waits]] : lanes, end);
+}
+
+/** @param {Json} branch */
+function branchCard(branch) {
+  /** @type {string[]} */
+  const statements = branch.statements ?? [];
+  return el(
+    "article",
+    {},
+    el("h3", {}, `Branch ${branch.sequence} on ${branch.resource || "no database"} `, badge(branch.status)),
+    branch.status !== "blocked" && branch.reason && warning(branch.reason),
+    facts([
+      ["Id", el("code", {}, branch.branch)],
+      ["Account", branch.account],
+      ["Client", branch.client],
+      ["Proxy", branch.proxy],
+      ["Connection", branch.connection],
+      ["Keys", branch.keys],
+      ["Trace", branch.traceparent?.split("-")[1]],
+    ]),
+    statements.length > 0 && el("pre", {}, statements.join("\n")),
+    branch.statement_count > statements.length && note(`${branch.statement_count} statements in all.`),
+  );
+}
+
+/** @param {Json} tx */
+function actions(tx) {
+  const text = "All its branches are undone, and then its global locks are released. Further writes in it fail.";
+  return tx.status === "active" && button({ label: "Roll back", text, path: transactionPath(tx.xid, "rollback") });
+}
+
+/** @param {string} xid @returns {import("../dom.js").Page} */
+export default function transaction(xid) {
+  /** @type {Map<string, Json>} */
+  const inspections = new Map();
+  async function load() {
+    const tx = await get(transactionPath(xid));
+    const head = el("h2", { class: "summary" }, el("code", {}, tx.xid), badge(tx.status), actions(tx));
+    if (!tx.timeline) return [el("section", {}, head, note("Only its outcome is still retained."))];
+    /** @type {Json[]} */
+    const branches = tx.branches.slice(0, LIMIT);
+    const blocked = [...tx.branches].filter((branch) => branch.status === "blocked");
+    const begunBy = tx.begun_by && [tx.begun_by.account, tx.begun_by.client].filter(Boolean).join(" at ");
+    const summary = facts([
+      ["Name", tx.name],
+      ["Begun", time(tx.begun_at)],
+      ["Begun by", begunBy],
+      ["Duration", duration(tx.duration_ms)],
+      ["Times out", tx.status === "active" && time(tx.deadline_at)],
+      ["Tenant", tx.tenant],
+      ["Reason", tx.status !== "blocked" && tx.reason],
+    ]);
+    const rest = (/** @type {Json[]} */ all) => all.length > LIMIT && note(`${all.length - LIMIT} more are not shown.`);
+    return [
+      el("section", {}, head, summary),
+      await Promise.all(blocked.map((branch) => blockedBranch(tx, branch, inspections))),
+      branches.length > 0 && section("Timeline", chart(tx, branches)),
+      section("Branches", branches.length > 0 ? branches.map(branchCard) : note("None."), rest(tx.branches)),
+      section("Locks", table(tx.locks.slice(0, LIMIT), LOCK, "None."), rest(tx.locks)),
+      section("Events", table(tx.timeline, EVENT, "None.")),
+    ];
+  }
+  return { title: "Transaction", load };
+}

@@ -1,0 +1,272 @@
+//! What the leader records for operators: current waits, hot rows and recent rates. No decision depends on it.
+
+use super::Leader;
+use super::origins::{BranchRun, Origins, PastWait, Record};
+use super::wait::{Connection, LockRequest, LockTable};
+use crate::state::{Effects, Lock, Millis, State, Totals, Transaction};
+use atone_protocol::Xid;
+use atone_protocol::activity::Details;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_SAMPLES: usize = 300;
+/// Waits are counted in two periods of this length: the current one and the one before.
+const HOT_PERIOD_MS: u64 = 30_000;
+/// The most keys that are counted in a period.
+const MAX_HOT_ROWS: usize = 2_000;
+/// The most keys that are listed for one waiting request.
+const MAX_KEYS_SHOWN: usize = 16;
+
+/// Why a session waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitKind {
+    /// A branch needs a global lock.
+    Lock,
+    /// A local write or a locking read needs the key to be free.
+    Check,
+    /// A `read_committed` read needs the holder's decision.
+    Read,
+    /// A statement waits in its database for a row lock.
+    RowLock,
+}
+
+/// A session that waits, or the one that it waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Actor {
+    /// Its global transaction, if it has one and that is known.
+    pub xid: Option<Xid>,
+    /// The database's id of its connection, if known.
+    pub connection: Option<u64>,
+}
+
+/// A current wait.
+#[derive(Debug, Clone)]
+pub struct Wait {
+    pub kind: WaitKind,
+    pub resource: String,
+    pub waiter: Actor,
+    /// `None` for a row lock.
+    pub lock: Option<Lock>,
+    pub waited: Duration,
+    pub blockers: Vec<Actor>,
+}
+
+/// The waits for one key in the last 30 to 60 seconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Contention {
+    pub waits: u64,
+    pub waited_ms: u64,
+}
+
+/// The cluster's counts at one time.
+#[derive(Debug, Clone, Copy)]
+pub struct Sample {
+    pub at: Millis,
+    pub totals: Totals,
+    pub active: usize,
+    pub locks: usize,
+    pub waiters: usize,
+    /// The lock waits that have ended under this leader.
+    pub waits: u64,
+}
+
+/// A finished transaction, for the trace exporter.
+pub struct Finished {
+    pub xid: Xid,
+    pub transaction: Transaction,
+    pub record: Record,
+}
+
+struct CurrentWait {
+    kind: WaitKind,
+    waiter: Actor,
+    /// The first key that was in its way.
+    want: LockRequest,
+    /// Its position in the lock queue, which has all its keys.
+    position: Option<u64>,
+    since: Millis,
+}
+
+#[derive(Default)]
+pub(super) struct Activity {
+    origins: Origins,
+    next: u64,
+    waits: BTreeMap<u64, CurrentWait>,
+    ended_waits: u64,
+    hot: [BTreeMap<Lock, Contention>; 2],
+    hot_since: Millis,
+    samples: VecDeque<Sample>,
+}
+
+/// Shows a wait to operators until it is dropped.
+pub(super) struct ShownWait<'a>(&'a Leader, u64);
+
+impl Drop for ShownWait<'_> {
+    fn drop(&mut self) {
+        let (now, mut activity) = (self.0.now(), self.0.activity());
+        let Some(CurrentWait { waiter, want: LockRequest { lock, .. }, since, .. }) =
+            activity.waits.remove(&self.1)
+        else {
+            return;
+        };
+        activity.ended_waits += 1;
+        if let Some(xid) = waiter.xid {
+            let (resource, table, key) =
+                (lock.resource.clone(), lock.key.table.clone(), lock.key.shown.clone());
+            activity
+                .origins
+                .add_wait(xid, PastWait { resource, table, key, started_at: since, ended_at: now });
+        }
+        let hot = &mut activity.hot[0];
+        if hot.len() < MAX_HOT_ROWS || hot.contains_key(&lock) {
+            let contention = hot.entry(lock).or_default();
+            contention.waits += 1;
+            contention.waited_ms += now.saturating_sub(since);
+        }
+    }
+}
+
+impl Leader {
+    /// This lock comes last in the lock order.
+    fn activity(&self) -> MutexGuard<'_, Activity> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn show_wait(
+        &self,
+        kind: WaitKind,
+        (xid, connection): (Option<Xid>, Option<&Connection>),
+        want: LockRequest,
+        position: Option<u64>,
+    ) -> ShownWait<'_> {
+        let (waiter, since) = (Actor { xid, connection: connection.map(|one| one.number) }, self.now());
+        let mut activity = self.activity();
+        activity.next += 1;
+        let id = activity.next;
+        activity.waits.insert(id, CurrentWait { kind, waiter, want, position, since });
+        ShownWait(self, id)
+    }
+
+    /// Records a proxy's description of a branch or of a begin.
+    pub fn report_details(&self, proxy: &str, Details { xid, branch, mut origin, elapsed }: Details) {
+        if self.node.read(|state| state.transaction(xid).is_none()) {
+            return;
+        }
+        proxy.clone_into(&mut origin.proxy);
+        let ended_at = self.now();
+        let started_at = ended_at.saturating_sub(elapsed.as_millis() as u64);
+        let origins = &mut self.activity().origins;
+        match branch {
+            Some(id) => {
+                origins.add_branch(xid, BranchRun { id, origin: Arc::new(origin), started_at, ended_at })
+            }
+            None => origins.add_begin(xid, origin),
+        }
+    }
+
+    /// Reads the state together with the origins of its transactions.
+    pub fn read_origins<T>(&self, read: impl FnOnce(&State, &Origins) -> T) -> T {
+        self.node.read(|state| read(state, &self.activity().origins))
+    }
+
+    /// The current waits, longest first. A request for several held keys has one for each.
+    pub fn waits(&self) -> Vec<Wait> {
+        let now = self.now();
+        let mut all = self.with(|state, memory| {
+            let mut all = memory.waiters.graph.row_lock_waits();
+            for CurrentWait { kind, waiter, want, position, since } in self.activity().waits.values() {
+                let holders = |want| state.others(want, waiter.xid).into_iter().map(|(xid, _)| xid).collect();
+                let queued = position.and_then(|position| memory.waiters.by_id.get(&position));
+                let wants = queued.map_or(std::slice::from_ref(want), |queued| &queued.wants);
+                let held = wants.iter().map(|want| (want, holders(want)));
+                let mut held: Vec<(_, BTreeSet<Xid>)> =
+                    held.filter(|(_, by): &(_, BTreeSet<_>)| !by.is_empty()).take(MAX_KEYS_SHOWN).collect();
+                if let (true, Some(queued)) = (held.is_empty(), queued) {
+                    held.push((want, memory.waiters.queued_behind(queued.xid, state)));
+                }
+                all.extend(held.into_iter().filter(|(_, by)| !by.is_empty()).map(|(want, by)| Wait {
+                    kind: *kind,
+                    resource: want.lock.resource.clone(),
+                    waiter: *waiter,
+                    lock: Some(want.lock.clone()),
+                    waited: Duration::from_millis(now.saturating_sub(*since)),
+                    blockers: by.into_iter().map(|xid| Actor { xid: Some(xid), connection: None }).collect(),
+                }));
+            }
+            all
+        });
+        all.sort_by_key(|wait| std::cmp::Reverse(wait.waited));
+        all
+    }
+
+    /// The keys that sessions have recently waited for, by total waiting time.
+    pub fn hot_rows(&self, limit: usize) -> Vec<(Lock, Contention)> {
+        let [mut all, before] = self.activity().hot.clone();
+        for (lock, Contention { waits, waited_ms }) in before {
+            let sum = all.entry(lock).or_default();
+            (sum.waits, sum.waited_ms) = (sum.waits + waits, sum.waited_ms + waited_ms);
+        }
+        let mut all: Vec<_> = all.into_iter().collect();
+        all.sort_by_key(|(_, contention)| std::cmp::Reverse((contention.waited_ms, contention.waits)));
+        all.truncate(limit);
+        all
+    }
+
+    /// One sample a second, for the last five minutes of this leader.
+    pub fn samples(&self) -> Vec<Sample> {
+        self.activity().samples.iter().copied().collect()
+    }
+
+    /// The counts now.
+    pub fn sample(&self) -> Sample {
+        let (totals, active, locks) =
+            self.node.read(|state| (state.totals(), state.counts().1, state.locks().len()));
+        let waiters = self.counts().waiters;
+        Sample { at: self.now(), totals, active, locks, waiters, waits: self.activity().ended_waits }
+    }
+
+    /// Takes samples and logs origins, forever.
+    pub async fn observe(&self) {
+        loop {
+            let sample = self.sample();
+            self.activity().add_sample(sample);
+            let entries = self.read_origins(|state, origins| origins.to_log(state, sample.at));
+            if !entries.is_empty()
+                && let Err(error) = self.proposer.propose_all(entries).await
+            {
+                tracing::debug!("cannot log the origins of branches: {error}");
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Hands the transactions that these effects finished to the trace exporter, if there is one.
+    pub(super) fn export_finished(&self, state: &State, effects: &Effects) {
+        let Some(exporter) = self.inbox.exporter.get() else { return };
+        let origins = &mut self.activity().origins;
+        for &xid in effects.decided.iter().chain(&effects.moved) {
+            let finished = state.transaction(xid).filter(|tx| tx.finished_at.is_some());
+            let Some(tx) = finished.filter(|_| !origins.of(xid).exported) else { continue };
+            let record = origins.grow(xid, 0);
+            record.exported = true;
+            if exporter.try_send(Finished { xid, transaction: tx.clone(), record: record.clone() }).is_err() {
+                self.node.metrics.traces_dropped.inc();
+            }
+        }
+    }
+}
+
+impl Activity {
+    fn add_sample(&mut self, sample: Sample) {
+        if self.samples.len() == MAX_SAMPLES {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+        if self.hot_since + HOT_PERIOD_MS <= sample.at {
+            self.hot = [BTreeMap::new(), std::mem::take(&mut self.hot[0])];
+            self.hot_since = sample.at;
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The spans of a finished transaction: its own, and one for each branch, lock wait and undo. Pure.
+//!
+//! A trace has only the prefix of the xid, as errors do.
+
+use crate::leader::Finished;
+use crate::state::{Decision, Event, EventKind, Millis};
+use atone_protocol::activity::{Origin, TraceParent};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+const KIND_INTERNAL: u8 = 1;
+const STATUS_ERROR: u8 = 2;
+
+/// Builds the spans of one trace.
+struct Spans {
+    /// Ids are derived from it, so that a transaction that two leaders export has the same ones.
+    seed: u128,
+    all: Vec<Value>,
+}
+
+impl Spans {
+    fn id(&self, number: usize) -> u128 {
+        let hash = Sha256::digest([self.seed.to_be_bytes(), (number as u128).to_be_bytes()].concat());
+        u128::from_be_bytes(std::array::from_fn(|at| hash[at]))
+    }
+
+    /// Adds a span, and returns it as a parent. A parent with the span id 0 only names the trace.
+    fn add(
+        &mut self,
+        parent: TraceParent,
+        name: &str,
+        times: (Millis, Millis),
+        pairs: &[(&str, &str)],
+        error: &str,
+    ) -> TraceParent {
+        let own = TraceParent { span: (self.id(self.all.len() + 1) as u64).max(1), ..parent };
+        let nanoseconds = |at: Millis| (u128::from(at) * 1_000_000).to_string();
+        let mut span = json!({
+            "traceId": format!("{:032x}", own.trace),
+            "spanId": format!("{:016x}", own.span),
+            "name": name,
+            "kind": KIND_INTERNAL,
+            "startTimeUnixNano": nanoseconds(times.0),
+            "endTimeUnixNano": nanoseconds(times.1.max(times.0)),
+            "attributes": attributes(pairs),
+        });
+        if parent.span != 0 {
+            span["parentSpanId"] = format!("{:016x}", parent.span).into();
+        }
+        if !error.is_empty() {
+            span["status"] = json!({ "code": STATUS_ERROR, "message": error });
+        }
+        self.all.push(span);
+        own
+    }
+}
+
+/// OTLP attributes. Empty values are left out.
+pub(super) fn attributes(pairs: &[(&str, &str)]) -> Value {
+    let pairs = pairs.iter().filter(|(_, value)| !value.is_empty());
+    pairs.map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } })).collect()
+}
+
+/// None if the transaction is not sampled. The application's `traceparent` decides that, and otherwise `ratio`.
+pub(super) fn of(Finished { xid, transaction: tx, record }: &Finished, ratio: f64) -> Vec<Value> {
+    let mut spans = Spans { seed: xid.as_u128(), all: Vec::new() };
+    let parent_of = |origin: &Origin| TraceParent::parse(&origin.traceparent);
+    let sampled = |parent: &TraceParent| parent.flags & TraceParent::SAMPLED != 0;
+    let parent = record.origins(tx).find_map(parent_of).unwrap_or_else(|| {
+        let trace = spans.id(0);
+        TraceParent { trace, span: 0, flags: u8::from(f64::from(trace as u32) < ratio * 2f64.powi(32)) }
+    });
+    if !sampled(&parent) {
+        return Vec::new();
+    }
+    let (prefix, end) = (xid.prefix().to_string(), tx.finished_at.unwrap_or(tx.begun_at));
+    let pairs = [
+        ("atone.xid", prefix.as_str()),
+        ("atone.name", &tx.name),
+        ("atone.status", tx.status().as_str()),
+        ("atone.tenant", &tx.tenant),
+    ];
+    let root = spans.add(parent, "global transaction", (tx.begun_at, end), &pairs, tx.reason());
+
+    let unknown = Origin::default();
+    for (id, branch) in tx.branches.iter().filter(|(_, branch)| !branch.resource.is_empty()) {
+        let origin = record.origin(*id, branch).unwrap_or(&unknown);
+        let times = record
+            .run(*id)
+            .map_or((branch.registered_at, branch.registered_at), |run| (run.started_at, run.ended_at));
+        let (name, statements) = (id.to_string(), origin.statements.join(";\n"));
+        let pairs = [
+            ("atone.xid", prefix.as_str()),
+            ("atone.branch", &name),
+            ("atone.resource", &branch.resource),
+            ("atone.account", &origin.account),
+            ("atone.proxy", &origin.proxy),
+            ("db.query.text", &statements),
+        ];
+        let own = |kind| move |event: &&Event| event.kind == kind && event.branch == Some(*id);
+        let failed =
+            tx.timeline.iter().find(own(EventKind::Failed)).map_or("", |_| "the local commit failed");
+        let parent = parent_of(origin).filter(sampled).unwrap_or(root);
+        spans.add(parent, &format!("branch {}", branch.resource), times, &pairs, failed);
+
+        let done = tx.timeline.iter().position(|event| own(EventKind::BranchDone)(&event));
+        if let (Some(Decision::Rollback(_)), Some(done)) = (&tx.decision, done) {
+            // The branches of one database are undone one after another.
+            let beside = |event: &Event| {
+                let other = event.branch.and_then(|other| tx.branches.get(&other));
+                event.kind == EventKind::BranchDone
+                    && other.is_some_and(|other| other.resource == branch.resource)
+            };
+            let start =
+                tx.timeline[..done].iter().rfind(|event| event.kind == EventKind::Rollback || beside(event));
+            let times = (start.map_or(tx.begun_at, |event| event.at), tx.timeline[done].at);
+            let blocked =
+                tx.timeline.iter().find(own(EventKind::Blocked)).map_or("", |_| "the undo was blocked");
+            spans.add(root, &format!("undo {}", branch.resource), times, &pairs[..3], blocked);
+        }
+    }
+    for wait in &record.waits {
+        let pairs = [
+            ("atone.xid", prefix.as_str()),
+            ("atone.resource", &wait.resource),
+            ("db.collection.name", &wait.table),
+        ];
+        spans.add(
+            root,
+            &format!("lock wait {}", wait.resource),
+            (wait.started_at, wait.ended_at),
+            &pairs,
+            "",
+        );
+    }
+    spans.all
+}
