@@ -12,8 +12,10 @@
 //! | `isolation` | Lock check, fences, hot-row queue, deadlock monitor |
 //! | `phase_two` | Undo, clean-up and inspection of branches |
 //! | `backend` | The service account: catalog, undo table, primary |
+//! | `activity` | What each session is doing, for operators |
 //! | `net`, `wire` | Sockets and protocol codecs |
 
+mod activity;
 mod app;
 mod backend;
 mod config;

@@ -235,7 +235,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
         &[
             "lib",
             "reverse",
-            "carrier display",
+            "carrier display redact",
             "mysql postgres",
             "record",
             "table",

@@ -27,6 +27,8 @@ pub struct Carried {
     pub settings: Vec<Setting>,
     /// `atone` occurs outside comments too.
     pub names_atone: bool,
+    /// MySQL: its [`traceparent`], because a prepared statement is kept without its comments.
+    pub traceparent: Option<Vec<u8>>,
 }
 
 /// `SET LOCAL atone.xid = value`, or `set_config(name, value, local)`. `None` stands for an expression.
@@ -66,7 +68,21 @@ impl Setting {
 
 /// Reads a MySQL or MariaDB text.
 pub fn in_mysql(sql: &[u8], mode: SqlMode) -> Carried {
-    in_comments(sql, mysql::sql::stream(sql, mode))
+    let traceparent = traceparent(sql).map(<[u8]>::to_vec);
+    Carried { traceparent, ..in_comments(sql, mysql::sql::stream(sql, mode)) }
+}
+
+/// The `traceparent` that sqlcommenter has put before or after a statement. It is only shown to operators, so a
+/// search near both ends is enough.
+pub fn traceparent(sql: &[u8]) -> Option<&[u8]> {
+    const REACH: usize = 1024;
+    const KEY: &[u8] = b"traceparent=";
+    let tail = &sql[sql.len().saturating_sub(REACH)..];
+    let head = if sql.len() > REACH { &sql[..REACH] } else { &[] };
+    [tail, head].into_iter().find_map(|end| {
+        let at = end.windows(KEY.len()).rposition(|here| here[0] == KEY[0] && here == KEY)?;
+        Some(value(&end[at + KEY.len()..]))
+    })
 }
 
 /// Reads a PostgreSQL text. `standard` is `standard_conforming_strings`.

@@ -7,7 +7,7 @@
 //! | [`table`] | Tables, keys and row images, for both dialects |
 //! | [`record`] | The undo record and its stored format |
 //! | [`reverse`] | The dirty-write check and the order of the reverse statements |
-//! | [`display`] | Values formatted for operators |
+//! | [`display`], [`redact`] | Values and statements formatted for operators |
 //!
 //! The crate has no I/O, clock, randomness or async code. It knows rows, but no transactions.
 
@@ -17,6 +17,7 @@ pub mod display;
 pub mod mysql;
 pub mod postgres;
 pub mod record;
+pub mod redact;
 pub mod reverse;
 pub mod table;
 pub mod token;

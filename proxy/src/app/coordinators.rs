@@ -2,6 +2,7 @@
 //! Databases are added to and removed from a connection while it is open.
 
 use crate::{
+    activity::Registry,
     backend::Backend,
     isolation::deadlock::{DeadlockMonitor, MonitoredDatabases, serve_requests},
     phase_two::{Backends, RollbackSignals, Runner},
@@ -23,6 +24,7 @@ pub struct Coordinators {
     /// This proxy's client certificate.
     pub tls: Option<Arc<Tls>>,
     pub rollback_signals: Arc<RollbackSignals>,
+    pub sessions: Arc<Registry>,
     /// Closes the connections.
     pub stop: CancellationToken,
     /// The open connections, by tenant.
@@ -49,6 +51,10 @@ impl Coordinators {
         let ((served, now), (watched, known)) =
             (watch::channel(backends), watch::channel(MonitoredDatabases::new()));
         client.set_verifier(witness(now.clone()));
+        let (sessions, own) = (self.sessions.clone(), now.clone());
+        client.set_session_handler(Box::new(move |request| {
+            sessions.answer(request, |resource| own.borrow().contains_key(resource))
+        }));
         // These three keep their queues across a restart.
         let drive =
             async move { while tasks::needs_restart("coordinator connection", driver.run()).await {} };

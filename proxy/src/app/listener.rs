@@ -1,6 +1,7 @@
 //! The listeners: each accepts the connections of one database, and runs a session task for each.
 
 use crate::{
+    activity::{Activity, Registry},
     backend::Finding,
     config::{Account, Config, Database},
     metrics::sessions::SessionCounter,
@@ -16,6 +17,7 @@ use crate::{
 };
 use atone_protocol::socket;
 use std::{
+    net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
@@ -28,6 +30,8 @@ pub struct Listeners {
     password_key: Arc<PasswordKey>,
     /// Counts the sessions of the whole proxy.
     all_sessions: Arc<SessionCounter>,
+    /// Lists them for operators.
+    pub registry: Arc<Registry>,
     directory: Mutex<Directory>,
 }
 
@@ -45,7 +49,7 @@ impl Listeners {
         let expected =
             config.databases.iter().filter_map(|one| Some((one.name.clone(), one.account().ok()?)));
         let directory = Mutex::new(Directory { listeners: Vec::new(), expected: expected.collect() });
-        Ok(Self { tls, password_key: Arc::default(), all_sessions, directory })
+        Ok(Self { tls, password_key: Arc::default(), all_sessions, registry: Arc::default(), directory })
     }
 
     /// The `doctor` check of the certificate for clients.
@@ -170,14 +174,15 @@ impl Listener {
     /// `None`: there was no session.
     async fn connection(self: Arc<Self>, client: TcpStream) -> Option<()> {
         socket::configure(&client);
-        let origin = Origin::of(&client).ok()?;
+        let (origin, peer) = (Origin::of(&client).ok()?, client.peer_addr().ok()?);
         match &self.frontend {
             Frontend::MySql(frontend) => {
                 let (session, _ticket) = Box::pin(frontend.accept(client, origin)).await?;
-                self.run(Box::pin(session.run(self.stop.clone()))).await;
+                self.run(session.binding.activity().clone(), peer, Box::pin(session.run(self.stop.clone())))
+                    .await;
                 Some(())
             }
-            Frontend::Postgres(entry) => Box::pin(self.postgres(entry, client, origin)).await,
+            Frontend::Postgres(entry) => Box::pin(self.postgres(entry, client, origin, peer)).await,
         }
     }
 
@@ -188,6 +193,7 @@ impl Listener {
         entry: &Arc<postgres::Frontend>,
         client: TcpStream,
         origin: Origin,
+        peer: SocketAddr,
     ) -> Option<()> {
         let (request, arrival) = entry.request(client, origin).await?;
         let applicant = match request {
@@ -208,12 +214,15 @@ impl Listener {
         let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
         drop(arrival);
         let (session, _ticket) = Box::pin(frontend.accept(applicant, origin)).await?;
-        listener.run(Box::pin(session.run(listener.stop.clone()))).await;
+        listener
+            .run(session.binding.activity().clone(), peer, Box::pin(session.run(listener.stop.clone())))
+            .await;
         Some(())
     }
 
-    async fn run(&self, session: impl Future<Output = ()>) {
+    async fn run(&self, activity: Arc<Activity>, peer: SocketAddr, session: impl Future<Output = ()>) {
         let _counted = (self.shared.all_sessions.session(), self.sessions.session());
+        let _listed = self.shared.registry.add(activity, peer);
         session.await;
     }
 }

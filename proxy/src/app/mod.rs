@@ -60,8 +60,14 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     };
     let (embedded, addresses) = Embedded::start(&config).await?;
     let open = BTreeMap::new();
-    let mut coordinators =
-        Coordinators { addresses, tls: certificate, rollback_signals, stop: stop.clone(), open };
+    let mut coordinators = Coordinators {
+        addresses,
+        tls: certificate,
+        rollback_signals,
+        sessions: listeners.registry.clone(),
+        stop: stop.clone(),
+        open,
+    };
     served.change(change, &mut coordinators);
     let gateways = Gateways::start(&config, &mut coordinators).await?;
     served.publish(&coordinators);

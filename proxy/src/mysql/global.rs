@@ -19,7 +19,7 @@ use atone_undo_log::{
     control::Function,
     mysql::{
         analyze::{self, Class, Locks, classify, locks},
-        sql::{SqlMode, is_unconditional},
+        sql::{SqlMode, is_unconditional, stream},
     },
 };
 use bytes::Bytes;
@@ -121,6 +121,7 @@ impl Session {
         match class {
             Class::Empty => self.relay(command).await.map(drop),
             Class::Read if may_lock(&text) && locks(&text, settings.mode) != Locks::None => {
+                self.show_statement(&text, settings.mode);
                 let prepared = matches!(execution, Execution::Prepared(_));
                 let (text, command) =
                     if prepared { (text, command) } else { trimmed(text, command, settings.mode) };
@@ -146,6 +147,7 @@ impl Session {
             }
             Class::Control(control) => self.control(Ok(control), &[], Reply::Text(&command)).await,
             Class::Write => {
+                self.show_statement(&text, settings.mode);
                 let prepared = matches!(execution, Execution::Prepared(_));
                 if prepared && !self.reads_as_prepared(&command.payload, &settings) {
                     return self.fail(&ClientError::unsupported(&Unsupported::new(PREPARED_BEFORE))).await;
@@ -195,6 +197,13 @@ impl Session {
                 }
                 self.refuse(&text, &command, &what).await
             }
+        }
+    }
+
+    /// Records a write or locking read for operators.
+    fn show_statement(&self, text: &[u8], mode: SqlMode) {
+        if let Some(xid) = self.binding.xid() {
+            self.binding.activity().note_statement(xid, text, stream(text, mode));
         }
     }
 
@@ -315,6 +324,7 @@ impl Session {
             max_allowed_packet,
         };
         let mut phase_one = PhaseOne {
+            activity: self.binding.activity(),
             local: &mut local,
             backend: &resource.backend,
             coordinator: &resource.coordinator,

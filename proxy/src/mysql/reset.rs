@@ -46,7 +46,10 @@ impl Session {
             method: &mut self.server.auth_method,
         };
         match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
-            AuthOutcome::Accepted(status) => self.state.status = status,
+            AuthOutcome::Accepted(status) => {
+                self.state.status = status;
+                self.binding.activity().set_account(&command.payload[1..]);
+            }
             AuthOutcome::Refused => self.state.status = self.status_when_refused().await?,
             AuthOutcome::Failed => return Err(End::Done),
         }

@@ -18,6 +18,7 @@ use super::{
     tags::{LargeCommand, Tags},
 };
 use crate::{
+    activity::Phase,
     net::Packets,
     resource::Resource,
     txn::{Binding, Branch, ClientError},
@@ -95,6 +96,9 @@ impl Session {
         let Connected { client, database, answer, attributes, method, status, number } = connected;
         let resource = frontend.resource.clone();
         let schema = answer.schema.map(|schema| String::from_utf8_lossy(&schema).into_owned());
+        let binding = Binding::new(resource.clone(), number);
+        // The user name follows the character set.
+        binding.activity().set_account(answer.account.get(1..).unwrap_or_default());
         Self {
             client,
             server: ServerConnection::new(database, answer.capabilities, number, method, resource.max_rows),
@@ -102,7 +106,7 @@ impl Session {
             settings: SessionSettings::new(schema, answer.account),
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
-            binding: Binding::new(resource.clone(), number),
+            binding,
             tags: Tags::new(attributes, answer.capabilities & capability::QUERY_ATTRIBUTES != 0),
             joining: Joining::default(),
             branch: None,
@@ -114,13 +118,25 @@ impl Session {
         }
     }
 
-    /// Serves the client until a side disconnects, or until `stop` between local transactions.
+    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
     pub async fn run(mut self, stop: CancellationToken) {
-        let end = loop {
-            match self.next(&stop).await {
-                Ok(()) => {}
-                Err(end) => break end,
+        let (activity, primary) =
+            (self.binding.activity().clone(), self.resource.backend.primary_info().primary);
+        let serve = async {
+            loop {
+                if let Err(end) = self.next(&stop).await {
+                    break end;
+                }
             }
+        };
+        let Some(end) = activity.until_killed(serve).await else {
+            // The server would notice the closed connection only after the statement.
+            if activity.phase() == Phase::Active
+                && let Err(error) = self.frontend.mysql.interrupt(self.server.id, &primary).await
+            {
+                tracing::warn!(error, "cannot interrupt the statement of a killed session");
+            }
+            return;
         };
         match end {
             End::Done => {}
@@ -135,7 +151,9 @@ impl Session {
     }
 
     async fn next(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        self.binding.show(Phase::idle(self.state.in_transaction() || self.branch.is_some()));
         self.wait_for_command(stop).await?;
+        self.binding.show(Phase::Active);
         let Some((length, _)) = packet::header(self.client.arrived()) else { return Ok(()) };
         self.settings.take_effect();
         let mut limit = STATEMENT_LIMIT;

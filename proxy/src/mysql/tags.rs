@@ -81,8 +81,11 @@ impl Session {
             _ => {}
         }
         self.tags.names_atone = carried.names_atone;
+        carried.traceparent.iter().for_each(|value| self.binding.activity().note_trace(value));
         self.tags.xid = match sent {
             Some(sent) => {
+                let traces = sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent"));
+                traces.for_each(|(_, value)| self.binding.activity().note_trace(value));
                 carried
                     .tags
                     .extend(sent.into_iter().flat_map(|(name, value)| carrier::in_attribute(name, value)));

@@ -210,7 +210,10 @@ impl Session {
             Class::Counted(_) if prepared.locks_within() && !self.checks_local_writes() => {
                 return self.refuse(&ClientError::unsupported(&Unsupported::new(UNCLEAR))).await;
             }
-            Class::Counted(how) => return self.counted(how, frame).await,
+            Class::Counted(how) => {
+                self.show_statement(&prepared.text);
+                return self.counted(how, frame).await;
+            }
             // The server would accept it, and nothing would be joined.
             Class::Unsupported(what @ Unsupported::Control(_)) if scan::sets(&prepared.text) => {
                 return self.refuse(&ClientError::unsupported(what)).await;

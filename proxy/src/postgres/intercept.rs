@@ -11,6 +11,7 @@ use super::{
     prepared::Prepared,
 };
 use crate::{
+    activity::Phase,
     txn::ClientError,
     wire::postgres::{
         Bind, Parse,
@@ -31,6 +32,7 @@ impl Session {
         loop {
             let message = self.next_message(stop).await?;
             let Some(message) = message else { continue };
+            self.binding.show(Phase::Active);
             let (tag, ends) = (message.tag, matches!(message.tag, b'S' | b'Q' | b'F'));
             if !self.before_message(&message).await? {
                 match self.binding.xid() {
@@ -66,6 +68,9 @@ impl Session {
         }
         let open = self.state.block || self.writes.branch.is_some();
         let quiet = !open && self.pipeline.is_empty() && !self.state.skipping;
+        if self.pipeline.is_empty() && !self.state.awaits_sync() {
+            self.binding.show(Phase::idle(open));
+        }
         let limit = if self.binding.is_bound() { MESSAGE_LIMIT } else { LIMIT };
         tokio::select! {
             biased;

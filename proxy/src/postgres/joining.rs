@@ -103,7 +103,7 @@ impl Session {
         carried_by(masked.as_deref().unwrap_or(text), self.standard_strings())
     }
 
-    fn standard_strings(&self) -> bool {
+    pub fn standard_strings(&self) -> bool {
         self.settings.parameters.get(STRINGS).is_none_or(|value| value != "off")
     }
 

@@ -15,12 +15,16 @@ use super::{
     statements::Statements,
 };
 use crate::{
+    activity::Phase,
     net::{Packets, duplex},
     resource::Resource,
     txn::{Binding, ClientError},
 };
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
+
+/// How long a killed session waits for a client that does not read its last error.
+const FAREWELL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Why a session ended.
 #[derive(Debug)]
@@ -86,19 +90,23 @@ impl Session {
             reads: read_committed::Reads::new(&startup, given.isolated),
             resource,
         };
+        session.binding.activity().set_account(account.as_bytes());
         (session.settings.account, session.settings.requires_xid) = (account, requires_xid);
         session.reported(parameters);
         session
     }
 
-    /// Serves the client until a side disconnects, or until `stop` between local transactions.
+    /// Serves the client until a side disconnects, an operator kills it, or until `stop` between local transactions.
     pub async fn run(mut self, stop: CancellationToken) {
-        let end = loop {
-            match self.step(&stop).await {
-                Ok(()) => {}
-                Err(end) => break end,
+        let activity = self.binding.activity().clone();
+        let serve = async {
+            loop {
+                if let Err(end) = self.step(&stop).await {
+                    break end;
+                }
             }
         };
+        let Some(end) = activity.until_killed(serve).await else { return Box::pin(self.end_killed()).await };
         match end {
             End::Done => {}
             End::Stopping => self.reply.bytes.extend(ClientError::stopping().fatal_response()),
@@ -112,6 +120,25 @@ impl Session {
         self.leave_database().await;
     }
 
+    /// A running statement is cancelled, because the server would notice the closed connection only after it. Its
+    /// client may have half a message, and so gets no error.
+    async fn end_killed(mut self) {
+        if self.binding.activity().phase() != Phase::Active {
+            let farewell = ClientError::killed().fatal_response();
+            let _ = tokio::time::timeout(FAREWELL_TIMEOUT, self.client.write(&farewell)).await;
+        } else if let Err(error) = self.server.cancellable.interrupt()().await {
+            tracing::warn!(error, "cannot cancel the statement of a killed session");
+        }
+    }
+
+    /// Records a write or locking read for operators, if the session is in a global transaction.
+    pub fn show_statement(&self, text: &str) {
+        if let Some(xid) = self.binding.xid() {
+            let tokens = atone_undo_log::postgres::stream(text.as_bytes(), self.standard_strings());
+            self.binding.activity().note_statement(xid, text.as_bytes(), tokens);
+        }
+    }
+
     async fn step(&mut self, stop: &CancellationToken) -> Result<(), End> {
         if self.scan_client()? && self.relay.free == (0, 0) {
             self.drain_relay().await?;
@@ -120,7 +147,9 @@ impl Session {
             self.writes.counters.forget();
             return Ok(());
         }
-        let idle = self.relay.pending.is_empty() && self.state.status == IDLE && self.relay.free == (0, 0);
+        let waits = self.relay.pending.is_empty() && self.relay.free == (0, 0);
+        let idle = waits && self.state.status == IDLE;
+        self.binding.show(if waits { Phase::idle(!idle) } else { Phase::Active });
         tokio::select! {
             event = duplex(&mut self.client, &mut self.server.packets, self.relay.free) => self.on_event(event?),
             () = stop.cancelled(), if idle => Err(End::Stopping),

@@ -2,6 +2,7 @@
 
 use super::ClientError;
 use crate::{
+    activity::{Activity, Phase},
     isolation::{deadlock, hot_rows::Turn},
     phase_two::Subscription,
     resource::Resource,
@@ -17,6 +18,7 @@ pub struct Binding {
     resource: Arc<Resource>,
     /// The database's id of the session's connection.
     connection: u64,
+    activity: Arc<Activity>,
     bound: Option<Bound>,
     /// The xid of the open local transaction's tags, while it has only read and the session is not bound.
     tag: Option<Xid>,
@@ -46,7 +48,18 @@ struct Bound {
 
 impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
-        Self { resource, connection, bound: None, tag: None }
+        let activity = Activity::new(resource.backend.name(), connection);
+        Self { resource, connection, activity, bound: None, tag: None }
+    }
+
+    /// What operators see of the session.
+    pub fn activity(&self) -> &Arc<Activity> {
+        &self.activity
+    }
+
+    /// Shows operators what the session does next.
+    pub fn show(&self, phase: Phase) {
+        self.activity.set_phase(phase, self.joined());
     }
 
     pub fn resource(&self) -> &Arc<Resource> {

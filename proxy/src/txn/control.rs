@@ -114,6 +114,7 @@ async fn create(binding: &Binding, name: Option<&str>, timeout: Option<&str>) ->
     let (timeout, xid) = (parse_timeout(timeout)?, ids::xid());
     let begun = binding.resource().coordinator.begin(xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| ClientError::call(xid, &error))?;
+    binding.resource().coordinator.report_details(binding.activity().describe_begin(xid));
     Ok(xid)
 }
 

@@ -153,6 +153,10 @@ impl ClientError {
         }
     }
 
+    pub fn killed() -> Self {
+        Self::new(ErrorKind::Shutdown, "an operator ended this session")
+    }
+
     pub fn not_primary() -> Self {
         let message = "this connection's server is no longer the primary; nothing was committed on it. Reconnect and retry";
         Self::new(ErrorKind::NotPrimary, message)
@@ -323,7 +327,12 @@ impl ClientError {
         let Refusal::Conflict { deadlock, holder_status, .. } = refusal else { return None };
         Some(if !deadlock.is_empty() {
             Self::new(ErrorKind::Deadlock, format!("{refusal}; {advice}"))
-        } else if matches!(holder_status, TxStatus::RollingBack | TxStatus::Blocked) {
+        } else if *holder_status == TxStatus::Blocked {
+            let message = format!(
+                "{refusal}; the local transaction has failed, and so will a retry until an operator resolves that rollback"
+            );
+            Self::new(ErrorKind::Retry, message)
+        } else if *holder_status == TxStatus::RollingBack {
             Self::new(ErrorKind::Retry, format!("{refusal}; {advice}"))
         } else {
             Self::new(ErrorKind::LockTimeout, format!("lock wait timeout: {refusal}; {advice}"))

@@ -5,6 +5,7 @@
 
 use super::{AfterImages, branch::Branch, undo_record::record};
 use crate::{
+    activity::Activity,
     backend::{Backend, BackendError},
     config::WriteRules,
     isolation::{lock_check::CheckError, locks::Locks},
@@ -153,6 +154,7 @@ pub struct PhaseOne<'a, L> {
     pub lock_wait: Duration,
     /// The database's id of the session's connection.
     pub session: u64,
+    pub activity: &'a Activity,
 }
 
 impl<L: Local> PhaseOne<'_, L> {
@@ -284,6 +286,8 @@ impl<L: Local> PhaseOne<'_, L> {
         let committing = self.local.commit(&UndoRows { xid: self.xid, branch: id, parts }).await;
         self.backend.metrics().commit.observe(begun.elapsed());
         failpoint::reach("proxy.after_local_commit").await;
+        // This travels in the frame of the branch report, and nothing waits for it.
+        self.coordinator.report_details(self.activity.describe_branch(self.xid, id));
         match committing {
             Ok(CommitAttempt::Done(answer)) => {
                 self.report_committed(id, self.primary);

@@ -155,7 +155,7 @@ impl Coordinator {
         let (grpc, http) = (ports::free(), ports::free());
         let service = Service::start("atone-tc", profile, binaries(profile)?.coordinator, &|dir| {
             format!(
-                "node_id = 1\nlisten = \"127.0.0.1:{grpc}\"\nhttp = \"127.0.0.1:{http}\"\ndata_dir = \"{}\"\n{more}",
+                "listen = \"127.0.0.1:{grpc}\"\nhttp = \"127.0.0.1:{http}\"\ndata_dir = \"{}\"\n{more}",
                 dir.join("data").display()
             )
         })?;
@@ -298,16 +298,7 @@ impl Proxy {
 
     /// Starts a debug proxy with these `[[database]]` sections.
     pub fn serving(coordinator: Option<&Coordinator>, databases: &[Section]) -> Result<Self> {
-        Self::serving_with(coordinator, databases, "")
-    }
-
-    /// The same, with this text appended to its configuration.
-    pub fn serving_with(
-        coordinator: Option<&Coordinator>,
-        databases: &[Section],
-        more: &str,
-    ) -> Result<Self> {
-        Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, more)
+        Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, "")
     }
 
     fn launch(

@@ -2,6 +2,7 @@
 
 mod command_line;
 mod connection_limits;
+mod console;
 mod coordinator;
 mod coordinator_identity;
 mod demo;
@@ -23,5 +24,6 @@ mod postgres_servers;
 mod releases;
 mod server_identity;
 mod service_pools;
+mod sessions;
 mod takeover;
 mod tenants;

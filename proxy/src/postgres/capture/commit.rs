@@ -149,6 +149,7 @@ impl Session {
         // From here on a cancel request would hit the proxy's own statements.
         let _ours = self.server.cancellable.ours().await;
         let (primary, number, lock_wait) = (self.server.identity.clone(), self.server.id, self.lock_wait());
+        let activity = self.binding.activity().clone();
         let mut local_commit = LocalCommit { session: self, commit };
         let mut phase_one = PhaseOne {
             local: &mut local_commit,
@@ -159,6 +160,7 @@ impl Session {
             xid,
             lock_wait,
             session: number,
+            activity: &activity,
         };
         let settled = Box::pin(phase_one.commit_branch(branch)).await;
         self.writes.counters.forget();

@@ -87,6 +87,7 @@ impl Session {
 
     /// Rewrites and queues a write or locking read.
     pub async fn write(&mut self, prepared: &Arc<Prepared>, bind: &Bind, asked: Asked) -> Result<(), End> {
+        self.show_statement(&prepared.text);
         if let Some(why) = self.state.ended.clone() {
             return self.refuse(&why).await;
         }

@@ -1,0 +1,219 @@
+//! What each client session is doing, for operators: `atone sessions` and the details of branches.
+
+use atone_protocol::{
+    BranchId, Xid,
+    activity::{
+        Details, MAX_SESSIONS, MAX_STATEMENTS, MAX_TEXT, Origin, SessionInfo, SessionRequest, TraceParent,
+        truncate,
+    },
+};
+use atone_undo_log::{
+    carrier,
+    redact::redact,
+    token::{LexError, Token},
+};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+/// Whether a session runs a statement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Phase {
+    Active,
+    #[default]
+    Idle,
+    IdleInTransaction,
+}
+
+impl Phase {
+    /// The phase of a session that waits for its client.
+    pub fn idle(in_transaction: bool) -> Self {
+        if in_transaction { Self::IdleInTransaction } else { Self::Idle }
+    }
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Idle => "idle",
+            Self::IdleInTransaction => "idle in transaction",
+        }
+    }
+}
+
+/// One session. Only its own task writes it.
+pub struct Activity {
+    resource: String,
+    connected: Instant,
+    killed: CancellationToken,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    origin: Origin,
+    xid: Option<Xid>,
+    phase: Phase,
+    /// When its local transaction first wrote or locked in a global one.
+    started: Option<Instant>,
+}
+
+impl State {
+    fn end_local_transaction(&mut self) {
+        self.origin.statements.clear();
+        self.origin.traceparent.clear();
+        (self.origin.statement_count, self.started) = (0, None);
+    }
+}
+
+impl Activity {
+    pub fn new(resource: &str, connection: u64) -> Arc<Self> {
+        let state =
+            Mutex::new(State { origin: Origin { connection, ..Origin::default() }, ..State::default() });
+        Arc::new(Self {
+            resource: resource.to_owned(),
+            connected: Instant::now(),
+            killed: CancellationToken::new(),
+            state,
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the account from a user name, which may be followed by a NUL and more.
+    pub fn set_account(&self, user: &[u8]) {
+        let name = user.split(|byte| *byte == 0).next().unwrap_or_default();
+        self.state().origin.account = truncate(String::from_utf8_lossy(name).into_owned());
+    }
+
+    /// Records what the session does next, and in which global transaction.
+    pub fn set_phase(&self, phase: Phase, xid: Option<Xid>) {
+        let mut state = self.state();
+        (state.phase, state.xid) = (phase, xid);
+        if phase == Phase::Idle {
+            state.end_local_transaction();
+        }
+    }
+
+    /// Records the trace of the local transaction, unless it has one or this is not a valid `traceparent`.
+    pub fn note_trace(&self, traceparent: &[u8]) {
+        let origin = &mut self.state().origin;
+        if origin.traceparent.is_empty() {
+            let parsed = std::str::from_utf8(traceparent).ok().and_then(TraceParent::parse);
+            origin.traceparent = parsed.map(|parent| parent.to_string()).unwrap_or_default();
+        }
+    }
+
+    /// Records a write or a locking read in a global transaction.
+    pub fn note_statement(
+        &self,
+        xid: Xid,
+        sql: &[u8],
+        tokens: impl Iterator<Item = Result<Token, LexError>>,
+    ) {
+        carrier::traceparent(sql).into_iter().for_each(|value| self.note_trace(value));
+        let has_room = self.state().origin.statements.len() < MAX_STATEMENTS;
+        let text = has_room.then(|| truncate(redact(sql, tokens, MAX_TEXT)));
+        let mut state = self.state();
+        state.xid = Some(xid);
+        state.started.get_or_insert_with(Instant::now);
+        state.origin.statement_count += 1;
+        let new = text.filter(|text| !state.origin.statements.contains(text));
+        state.origin.statements.extend(new);
+    }
+
+    /// Describes the session as the one that began a transaction.
+    pub fn describe_begin(&self, xid: Xid) -> Details {
+        let origin = Origin { statements: Vec::new(), statement_count: 0, ..self.state().origin.clone() };
+        Details { xid, branch: None, origin, elapsed: Default::default() }
+    }
+
+    /// Describes the branch whose local transaction has just ended.
+    pub fn describe_branch(&self, xid: Xid, branch: BranchId) -> Details {
+        let mut state = self.state();
+        let (statements, elapsed) =
+            (std::mem::take(&mut state.origin.statements), state.started.map(|at| at.elapsed()));
+        let origin = Origin { statements, ..state.origin.clone() };
+        state.end_local_transaction();
+        Details { xid, branch: Some(branch), origin, elapsed: elapsed.unwrap_or_default() }
+    }
+
+    /// Runs the session. `None`: an operator has killed it. Like a crash of the proxy, that is safe at any point.
+    pub fn until_killed<F: Future>(&self, session: F) -> impl Future<Output = Option<F::Output>> {
+        self.killed.run_until_cancelled(session)
+    }
+
+    /// Whether it has a statement or a transaction in progress.
+    pub fn phase(&self) -> Phase {
+        self.state().phase
+    }
+
+    fn info(&self) -> SessionInfo {
+        let state = self.state();
+        SessionInfo {
+            resource: self.resource.clone(),
+            origin: state.origin.clone(),
+            xid: state.xid,
+            state: state.phase.as_str().to_owned(),
+            connected: self.connected.elapsed(),
+        }
+    }
+}
+
+/// The sessions of the whole proxy.
+#[derive(Default)]
+pub struct Registry(Mutex<Listed>);
+
+#[derive(Default)]
+struct Listed {
+    next: u64,
+    sessions: BTreeMap<u64, Arc<Activity>>,
+}
+
+/// Lists a session until it is dropped.
+pub struct Listing<'a>(&'a Registry, u64);
+
+impl Drop for Listing<'_> {
+    fn drop(&mut self) {
+        self.0.listed().sessions.remove(&self.1);
+    }
+}
+
+impl Registry {
+    fn listed(&self) -> MutexGuard<'_, Listed> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn add(&self, activity: Arc<Activity>, client: SocketAddr) -> Listing<'_> {
+        activity.state().origin.client =
+            SocketAddr::new(client.ip().to_canonical(), client.port()).to_string();
+        let mut listed = self.listed();
+        listed.next += 1;
+        let number = listed.next;
+        listed.sessions.insert(number, activity);
+        Listing(self, number)
+    }
+
+    /// Answers the coordinator of a tenant. It sees only the databases that it `serves`.
+    pub fn answer(&self, request: &SessionRequest, serves: impl Fn(&str) -> bool) -> Vec<SessionInfo> {
+        let mut sessions: Vec<_> = self.listed().sessions.values().cloned().collect();
+        sessions.retain(|session| serves(&session.resource));
+        if let Some((resource, connection)) = &request.kill {
+            let named = |one: &&Arc<Activity>| {
+                one.resource == *resource && one.state().origin.connection == *connection
+            };
+            let Some(victim) = sessions.iter().rfind(named) else { return Vec::new() };
+            let info = victim.info();
+            victim.killed.cancel();
+            return vec![info];
+        }
+        // If there are too many, the idle ones are left out.
+        sessions.sort_by_cached_key(|session| session.phase() == Phase::Idle);
+        sessions.iter().take(MAX_SESSIONS).map(|session| session.info()).collect()
+    }
+}

@@ -1,0 +1,117 @@
+// Drives the console in Chromium. tests/tests/lifecycle/console.rs prepares the cluster and sets these variables.
+import assert from "node:assert/strict";
+import { chromium } from "playwright-core";
+
+const { CHROMIUM, CONSOLE, VIEW_TOKEN, OPERATE_TOKEN, XID, MARKUP, ATONE_SCREENSHOTS } = process.env;
+
+const browser = await chromium.launch({ executablePath: CHROMIUM, args: ["--disable-gpu", "--disable-quic"] });
+const page = await browser.newPage({ viewport: { width: 1280, height: 720 }, colorScheme: "light" });
+page.setDefaultTimeout(60_000);
+const problems = [];
+page.on("pageerror", (error) => problems.push(error.message));
+page.on("dialog", (dialog) => problems.push(`a script ran: ${dialog.message()}`) && dialog.dismiss());
+page.on("console", (message) => /Content Security|TrustedHTML/.test(message.text()) && problems.push(message.text()));
+page.on(
+  "request",
+  (request) => request.url().startsWith(`${CONSOLE}/`) || problems.push(`a request to ${request.url()}`),
+);
+
+const button = (name) => page.getByRole("button", { name, exact: true });
+const sees = (text) => page.getByText(text).first().waitFor();
+const open = (name) => page.getByRole("navigation").getByRole("link", { name }).click();
+
+async function screenshot(name) {
+  if (ATONE_SCREENSHOTS) await page.screenshot({ path: `${ATONE_SCREENSHOTS}/${name}.png`, fullPage: true });
+}
+
+async function signIn(token) {
+  await page.getByLabel("Token").fill(token);
+  await page.keyboard.press("Enter");
+}
+
+/** Presses Tab until the element has the focus, and then Enter. */
+async function activate(locator) {
+  await locator.waitFor();
+  for (let presses = 0; !(await locator.evaluate((one) => one === document.activeElement)); presses++) {
+    assert(presses < 50, `the keyboard does not reach ${locator}`);
+    await page.keyboard.press("Tab");
+  }
+  await page.keyboard.press("Enter");
+}
+
+try {
+  await page.goto(`${CONSOLE}/`);
+  await signIn("wrong");
+  await sees("unknown or revoked token");
+  await screenshot("sign-in");
+
+  // A view token sees the blocked rollback, but not its rows, and cannot resolve it.
+  await signIn(VIEW_TOKEN);
+  await sees("Blocked rollbacks: 1");
+  await sees(`order ${MARKUP}`);
+  await screenshot("overview");
+  await page.locator(".alarm").getByRole("link", { name: XID }).click();
+  await sees("need a token with the role operate");
+  assert(await button("Resolve").isDisabled());
+  await button("Resolve").evaluate((one) => one.removeAttribute("disabled") ?? one.click());
+  await page.getByLabel("Restore").check();
+  await page.getByLabel("Reason").fill("not allowed");
+  await page.keyboard.press("Enter");
+  await sees("permission denied");
+  await page.keyboard.press("Escape");
+
+  await open("Locks");
+  await page.locator(".graph .edge").first().waitFor({ state: "attached" });
+  await screenshot("locks");
+  await open("Sessions");
+  await sees("waiting");
+  assert(await button("Kill").first().isDisabled());
+  await screenshot("sessions");
+  await open("Cluster");
+  await sees("atone-proxy-");
+  await screenshot("cluster");
+
+  // An operator finds and resolves it with the keyboard alone.
+  await button("Sign out").click();
+  await signIn(OPERATE_TOKEN);
+  await sees("(operate)");
+  await activate(page.getByRole("navigation").getByRole("link", { name: "Transactions" }));
+  await sees("stocktaking");
+  await screenshot("transactions");
+  await page.keyboard.press("/");
+  await page.keyboard.type("order <script");
+  await page.getByText("stocktaking").waitFor({ state: "detached" });
+  await activate(page.getByRole("link", { name: XID }));
+  const row = page.getByRole("row", { name: "note (differs)" });
+  await row.waitFor();
+  assert.deepEqual((await row.getByRole("cell").allTextContents()).slice(1), ["'new'", "'sold'", `'${MARKUP}'`]);
+  assert.equal(await page.locator("main script, main img").count(), 0);
+  await sees("UPDATE item SET note = ? WHERE id = ?");
+  await screenshot("transaction");
+
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await page.emulateMedia({ colorScheme: "dark" });
+  assert.notEqual(await background(), light);
+  await activate(button("Resolve"));
+  await page.keyboard.press("ArrowDown");
+  await page.keyboard.press("Tab");
+  await page.keyboard.type(`counted ${MARKUP}`);
+  await screenshot("resolve-dark");
+  await page.keyboard.press("Enter");
+  await page.locator(".summary").getByText("rolled back").waitFor();
+  await screenshot("transaction-dark");
+  await button("Theme").click();
+  assert.equal(await background(), light);
+
+  await open("Audit log");
+  await sees("resolve restore");
+  await sees(`counted ${MARKUP}`);
+  await screenshot("audit");
+  assert.deepEqual(problems, []);
+} catch (error) {
+  console.error(problems, await page.locator("body").innerText());
+  throw error;
+} finally {
+  await browser.close();
+}

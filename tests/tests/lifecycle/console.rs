@@ -1,0 +1,86 @@
+//! The web console in headless Chromium, through a follower of a cluster with tokens.
+
+use crate::deployment::{app, create_shop, run};
+use atone_tests::api::atone;
+use atone_tests::install::{self, examples};
+use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::temp_dir::TempDir;
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::wait;
+
+const MARKUP: &str = "<script>alert(1)</script><img src=x onerror=alert(2)>";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier"]
+async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
+    let chromium = install::program("chromium", &["chromium", "fonts-dejavu-core"]).unwrap();
+    let mut check = examples::node(&workspace().join("tests/console"), "check.js").unwrap();
+
+    let dir = TempDir::new("console").unwrap();
+    let [tokens, own] = ["tokens", "own"].map(|name| dir.join(name).display().to_string());
+    let [view, operate] = ["view", "operate"].map(|role| {
+        let name = if role == "view" { "guest" } else { "dba" };
+        let (_, token, _) =
+            atone("", &["token", "create", "--name", name, "--role", role, "--file", &tokens]).unwrap();
+        token.trim().to_owned()
+    });
+    std::fs::write(&own, &operate).unwrap();
+    let keys = format!("tokens_file = \"{tokens}\"");
+    let leader = Coordinator::start_with(Profile::Debug, &keys).unwrap();
+    let follower = Coordinator::start_with(Profile::Debug, &format!("{keys}\njoin = true")).unwrap();
+    let added = atone(&leader.url(), &["--token-file", &own, "cluster", "add", &follower.grpc()]).unwrap();
+    assert_eq!(added.0, 0, "{added:?}");
+    let database = Database::lease(Kind::Maria).unwrap();
+    let mut direct = create_shop(&database).await;
+    run(
+        &mut direct,
+        "CREATE TABLE shop.item (id INT PRIMARY KEY, note TEXT); INSERT INTO shop.item VALUES (1, 'new')",
+    )
+    .await;
+    let proxy =
+        Proxy::start(Profile::Debug, Some(&format!("{},{}", leader.grpc(), follower.grpc())), &[&database])
+            .unwrap();
+
+    let mut session = app(Kind::Maria, proxy.port(Kind::Maria)).await;
+    let xid = run(&mut session, &format!("SELECT atone_begin('order {MARKUP}')")).await;
+    run(&mut session, "UPDATE item SET note = 'sold' WHERE id = 1").await;
+    run(&mut direct, &format!("UPDATE shop.item SET note = '{MARKUP}'")).await;
+    wait::until("the rollback is blocked", async || {
+        let status = run(&mut session, &format!("SELECT atone_rollback('{xid}')")).await;
+        if status == "blocked" { Ok(()) } else { Err(status) }
+    })
+    .await;
+    run(&mut session, "SELECT atone_begin('stocktaking', 600000); UPDATE t SET v = 0").await;
+    let mut waiter = app(Kind::Maria, proxy.port(Kind::Maria)).await;
+    let waiting = tokio::spawn(async move { while waiter.query("UPDATE t SET v = 1").await.is_err() {} });
+
+    check.env("CHROMIUM", chromium).env("CONSOLE", follower.url()).env("XID", xid).env("MARKUP", MARKUP);
+    let output = check.env("VIEW_TOKEN", view).env("OPERATE_TOKEN", operate).output().unwrap();
+    waiting.abort();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(run(&mut direct, "SELECT note FROM shop.item").await, "new");
+}
+
+#[test]
+fn every_file_of_the_console_is_served_without_a_token() {
+    let dir = TempDir::new("console").unwrap();
+    let tokens = dir.join("tokens").display().to_string();
+    atone("", &["token", "create", "--name", "dba", "--role", "view", "--file", &tokens]).unwrap();
+    let coordinator =
+        Coordinator::start_with(Profile::Debug, &format!("tokens_file = \"{tokens}\"")).unwrap();
+    let root = workspace().join("tc-server");
+    let files =
+        ["console", "console/pages"].into_iter().flat_map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
+    for file in files.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
+        let path =
+            format!("/{}", file.strip_prefix(&root).unwrap().display()).replace("console/index.html", "");
+        assert_eq!(
+            coordinator.api().get_text(&path).unwrap(),
+            (200, std::fs::read_to_string(file).unwrap()),
+            "{path}"
+        );
+    }
+    for path in ["/v1/whoami", "/v1/overview", "/v1/sessions", "/v1/waits", "/console/../v1/locks"] {
+        assert_eq!(coordinator.api().get_text(path).unwrap().0, 401, "{path}");
+    }
+}
