@@ -3,8 +3,7 @@
 use crate::deployment::{admin, run};
 use atone_tests::api::Api;
 use atone_tests::install::examples::{self, folder};
-use atone_tests::servers::atone::Section;
-use atone_tests::servers::binaries::workspace;
+use atone_tests::servers::binaries::{Profile, workspace};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Database, Kind, Proxy, ports};
@@ -55,15 +54,13 @@ async fn check(kinds: &[Kind], services: Vec<Command>) {
         direct.push(create_tables(database).await);
     }
     let (gateway, service_ports) = (ports::free(), [ports::free(), ports::free()]);
-    let section = |database: &Database| {
-        Section::new(database.kind().resource(), &database.url(), "require_xid = [\"seat\", \"ticket\"]")
-    };
     let more = format!(
         "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{}\"\nroutes = [\"POST /bookings\"]\n\
          timeout_ms = 60000",
         service_ports[0]
     );
-    let proxy = Proxy::serving_with(None, &databases.iter().map(section).collect::<Vec<_>>(), &more).unwrap();
+    let proxy =
+        Proxy::start_with(Profile::Debug, None, &databases.iter().collect::<Vec<_>>(), &more).unwrap();
 
     let logs = TempDir::new("example").unwrap();
     let mut running = Vec::new();
