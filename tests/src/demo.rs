@@ -1,12 +1,14 @@
 //! `cargo demo`: a shop whose orders change MariaDB and PostgreSQL in one global transaction.
 //!
-//! `services` holds the shop's programs, `shop` its tables, `servers` its servers, and `output` the formatting.
+//! `services` holds the shop's programs, `web` its web service, `shop` its tables, `servers` its servers, and `output` the formatting.
 
 mod checkout;
 mod output;
+mod scene;
 mod servers;
 pub mod services;
 mod shop;
+mod web;
 
 use crate::servers::database::APP;
 use crate::{Context, Failure, Result, api, wait};
@@ -23,6 +25,7 @@ pub async fn run(keep: bool) -> Result<()> {
     step("the rollback", rollback(&servers, &shop).await)?;
     step("the client crash", client_crash(&servers, &shop).await)?;
     step("the retry", retry(&servers, &shop).await)?;
+    step("the gateway", gateway(&servers, &shop).await)?;
     step("the consistency check", check_consistency(&servers, &shop).await)?;
     if keep {
         keep_running(&servers).await?;
@@ -89,6 +92,37 @@ async fn retry(servers: &Servers, shop: &Shop) -> Result<()> {
     wait_for_status(servers, &xid, "committed").await
 }
 
+async fn gateway(servers: &Servers, shop: &Shop) -> Result<()> {
+    output::section("5. Gateway: concurrent HTTP requests share a connection pool");
+    web::start(servers).await?;
+    output::note(
+        "The proxy's gateway runs each POST /reviews/* in a global transaction. An error status rolls it back.",
+    );
+    output::note(&format!("The service has {} pooled connections, and tags its statements:", web::POOL_SIZE));
+    output::line(&services::tagged("…", "INSERT INTO review …"));
+    let reviews = [5, web::TOO_MANY_STARS, 4, web::TOO_MANY_STARS].into_iter().zip(1..);
+    let paths = reviews
+        .flat_map(|(stars, n)| [format!("/reviews/customer-{n}/{stars}"), format!("/visits/customer-{n}")]);
+    let send = |path: String| {
+        let gateway = api::Api::new(servers.gateway);
+        tokio::task::spawn_blocking(move || Ok::<_, Failure>((gateway.post_text(&path, "")?.0, path)))
+    };
+    for request in paths.map(send).collect::<Vec<_>>() {
+        let (code, path) = request.await.or_fail("sending a request")??;
+        let outcome = match (path.starts_with("/reviews"), code) {
+            (true, 201) => "two INSERTs, committed by the gateway",
+            (true, 422) => "two INSERTs, rolled back by the gateway",
+            (false, 201) => "one INSERT, outside any global transaction",
+            _ => return Err(Failure::new(format!("POST {path} returned {code}"))),
+        };
+        output::event("gateway", &format!("POST {path:<22} {code}  {outcome}"));
+    }
+    output::passed(&shop.check_customers("review", "customer-1, customer-3").await?);
+    output::passed(&shop.check_customers("voucher", "customer-1, customer-3").await?);
+    output::passed(&shop.check_customers("visit", "customer-1, customer-2, customer-3, customer-4").await?);
+    Ok(())
+}
+
 async fn check_consistency(servers: &Servers, shop: &Shop) -> Result<()> {
     output::section("Consistency check");
     for line in shop.check().await? {
@@ -141,7 +175,12 @@ fn cli(servers: &Servers, args: &[&str]) -> Result<()> {
 }
 
 async fn keep_running(servers: &Servers) -> Result<()> {
+    step("preparing something to look at", scene::start(servers).await)?;
     output::section("The servers stay up until you press Ctrl-C");
+    output::event("console", &format!("{}/", servers.coordinator.url()));
+    output::note(
+        "It shows a blocked rollback to resolve, a lock with a waiter, and traffic through the gateway.",
+    );
     let ((user, password), schema) = (APP, shop::SCHEMA);
     let [mariadb_port, postgres_port] = servers.proxy_ports();
     let [mariadb, psql] = [&servers.mariadb, &servers.postgres]
@@ -155,12 +194,8 @@ async fn keep_running(servers: &Servers) -> Result<()> {
     output::note("In PostgreSQL:  SELECT atone_join('<the xid>'); UPDATE stock SET quantity = 0;");
     output::note("Then in either: SELECT atone_rollback();");
     output::note("Inspect the coordinator:");
-    for what in ["tx", "locks"] {
-        output::line(&format!(
-            "{} --server {} {what} list",
-            servers.cli.display(),
-            servers.coordinator.url()
-        ));
+    for what in ["top", "locks tree"] {
+        output::line(&format!("{} --server {} {what}", servers.cli.display(), servers.coordinator.url()));
     }
     tokio::signal::ctrl_c().await.or_fail("waiting for Ctrl-C")?;
     output::note("Stopping the servers.");

@@ -2,7 +2,7 @@
 
 use super::output;
 use crate::servers::binaries::{Profile, binaries};
-use crate::servers::{Coordinator, Database, Durability, Kind, Proxy, temp_dir};
+use crate::servers::{Coordinator, Database, Durability, Kind, Proxy, ports, temp_dir};
 use crate::{Result, install};
 use std::path::PathBuf;
 
@@ -13,6 +13,9 @@ pub(super) struct Servers {
     pub postgres: Database,
     pub coordinator: Coordinator,
     pub proxy: Proxy,
+    /// The ports of the proxy's HTTP gateway, and of the web service behind it.
+    pub gateway: u16,
+    pub web: u16,
     /// The path of `atone`.
     pub cli: PathBuf,
 }
@@ -29,14 +32,18 @@ impl Servers {
         install::step("starting private servers in a temporary directory");
         let [mariadb, postgres] = Database::each(KINDS, |kind| Database::start_with(kind, Durability::Full))?;
         let coordinator = Coordinator::start(profile)?;
-        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&mariadb, &postgres])?;
+        let (gateway, web) = (ports::free(), ports::free());
+        let section = format!(
+            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{web}\"\nroutes = [\"POST /reviews/*\"]"
+        );
+        let proxy = Proxy::start_with(profile, Some(&coordinator.grpc()), &[&mariadb, &postgres], &section)?;
         for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
             let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));
             output::event(&installation.to_string(), &ports);
         }
         output::event("atone-tc", &format!("the coordinator, with its HTTP API at {}", coordinator.url()));
         output::note("The shop's services use ordinary drivers, and connect only to the proxy's ports.");
-        Ok(Self { mariadb, postgres, coordinator, proxy, cli })
+        Ok(Self { mariadb, postgres, coordinator, proxy, gateway, web, cli })
     }
 
     /// The proxy's ports for MariaDB and PostgreSQL.

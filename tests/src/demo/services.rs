@@ -1,5 +1,5 @@
-//! The shop's programs. Each connects with an ordinary driver and sends SQL. They share only the xid, which is an
-//! argument here and would be an HTTP header in a real application.
+//! The shop's programs. Each connects with an ordinary driver and tags its statements. They share only the xid, which
+//! is an argument here and would be an HTTP header in a real application.
 
 use super::checkout::{BEGAN, ENDED, PAUSED};
 use super::shop::SCHEMA;
@@ -11,6 +11,11 @@ use std::process::Command;
 
 /// The shipping service cannot deliver to this customer.
 pub(super) const UNREACHABLE: &str = "customer-2";
+
+/// Puts a statement, and the local transaction that it is part of, into a global transaction.
+pub(super) fn tagged(xid: &str, statement: &str) -> String {
+    format!("/*atone_xid='{xid}'*/ {statement}")
+}
 
 fn port(text: &str) -> Result<u16> {
     text.parse().or_fail(format!("'{text}' is not a port"))
@@ -24,8 +29,8 @@ pub async fn checkout(args: &[&str]) -> Result<()> {
     };
     let mut conn = sql::connect_app(port(mariadb)?, SCHEMA).await?;
     let xid =
-        sql::one(&mut conn, &format!("SELECT atone_begin('order of {customer}', {timeout_ms})")).await?;
-    let xid = xid.or_fail("atone_begin() returned NULL")?;
+        sql::one(&mut conn, &format!("SELECT atone_create('order of {customer}', {timeout_ms})")).await?;
+    let xid = xid.or_fail("atone_create() returned NULL")?;
     println!("checkout: {BEGAN}{xid}");
     let price = format!("SELECT price * {count} FROM item WHERE name = '{item}'");
     let price = sql::one(&mut conn, &price).await?.or_fail(format!("there is no {item}"))?;
@@ -37,7 +42,12 @@ pub async fn checkout(args: &[&str]) -> Result<()> {
     std::io::stdin().read_line(&mut String::new()).or_fail("waiting to resume")?;
     let shipped = written && call(&["shipping-service", customer])?;
 
-    let status = if shipped { sql::commit(&mut conn).await? } else { sql::rollback(&mut conn).await? };
+    let decide = format!("SELECT {}('{xid}')", if shipped { "atone_commit" } else { "atone_rollback" });
+    let mut status = sql::one(&mut conn, &decide).await?.unwrap_or_default();
+    // On a busy machine, the undo may outlast the first call.
+    while status == "rolling_back" {
+        status = sql::one(&mut conn, &decide).await?.unwrap_or_default();
+    }
     println!("checkout: {ENDED}{status}");
     Ok(())
 }
@@ -59,9 +69,8 @@ pub async fn order_service(args: &[&str]) -> Result<()> {
         return Err(Failure::new("order-service takes six arguments"));
     };
     let mut conn = sql::connect_app(port(mariadb)?, SCHEMA).await?;
-    sql::join(&mut conn, xid).await?;
     let insert = "INSERT INTO orders (customer, item, quantity, amount) VALUES (?, ?, ?, ?)";
-    conn.exec_drop(insert, (customer, item, count, amount)).await?;
+    conn.exec_drop(tagged(xid, insert), (customer, item, count, amount)).await?;
     let id = conn.last_insert_id().or_fail("the order has no id")?;
     println!("order service: inserted order #{id}, committed in MariaDB");
     Ok(conn.disconnect().await?)
@@ -73,10 +82,9 @@ pub async fn payment_service(args: &[&str]) -> Result<()> {
         return Err(Failure::new("payment-service takes four arguments"));
     };
     let mut conn = sql::connect_app(port(mariadb)?, SCHEMA).await?;
-    sql::join(&mut conn, xid).await?;
     conn.query_drop("START TRANSACTION").await?;
     let debit = "UPDATE account SET balance = balance - ? WHERE owner = ? AND balance >= ?";
-    conn.exec_drop(debit, (amount, customer, amount)).await?;
+    conn.exec_drop(tagged(xid, debit), (amount, customer, amount)).await?;
     if conn.affected_rows() == 0 {
         fail("payment service", &format!("{customer} has less than {amount}"));
     }
@@ -93,10 +101,9 @@ pub async fn stock_service(args: &[&str]) -> Result<()> {
     };
     let quantity: i32 = count.parse().or_fail(format!("'{count}' is not a number"))?;
     let mut client = pg::connect(port(postgres)?, APP, None).await?;
-    pg::join(&client, xid).await?;
     let local = client.transaction().await?;
     let take = "UPDATE stock SET quantity = quantity - $1 WHERE item = $2 AND quantity >= $1";
-    if local.execute(take, &[&quantity, item]).await? == 0 {
+    if local.execute(&tagged(xid, take), &[&quantity, item]).await? == 0 {
         fail("stock service", &format!("{item} is out of stock"));
     }
     let pack = "INSERT INTO parcel (customer, item, quantity) VALUES ($1, $2, $3) RETURNING id";

@@ -18,6 +18,9 @@ const MARIADB_TABLES: &[&str] = &[
        amount DECIMAL(10,2), created TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3))",
     "CREATE TABLE account (owner VARCHAR(20) PRIMARY KEY, balance DECIMAL(10,2) NOT NULL)",
     "INSERT INTO account VALUES ('customer-1', 100), ('customer-2', 70), ('customer-3', 80), ('shop', 0)",
+    "CREATE TABLE review (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20), stars INT)",
+    "CREATE TABLE voucher (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20))",
+    "CREATE TABLE visit (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20))",
 ];
 
 const POSTGRES_TABLES: &str = "
@@ -71,6 +74,12 @@ impl Shop {
         let mut mariadb = sql::connect(self.mariadb, SERVICE, None).await?;
         let postgres = pg::connect(self.postgres, SERVICE, None).await?;
         Ok([sql::dump(&mut mariadb, SCHEMA).await?, pg::dump(&postgres, "public").await?])
+    }
+
+    /// Checks which customers have a row in a table of the web service.
+    pub async fn check_customers(&self, table: &str, expected: &str) -> Result<String> {
+        let query = format!("SELECT GROUP_CONCAT(customer ORDER BY customer SEPARATOR ', ') FROM {table}");
+        verify((&format!("the rows in {table}"), self.mariadb_value(&query).await?, expected.to_owned()))
     }
 
     /// Checks that no money or item was created or lost. Returns one line per check.

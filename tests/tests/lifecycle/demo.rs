@@ -1,5 +1,6 @@
 //! `cargo demo` succeeds, and `--keep` prints commands that work.
 
+use atone_tests::api::Api;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
@@ -36,10 +37,15 @@ fn the_demo_shows_every_step_and_keep_prints_working_commands() {
         "kill -9",
         "atone locks list",
         "both databases are restored, byte for byte",
+        "rolled back by the gateway",
         "no global lock is held",
     ] {
         assert!(text.contains(expected), "'{expected}' is missing from:\n{text}");
     }
+    let console = lines.next().unwrap();
+    let console = Api::at(console.split("http://").nth(1).unwrap().trim_end_matches('/'));
+    assert!(console.get_text("/").unwrap().1.contains("<title>Atone</title>"));
+    assert_eq!(console.get("/v1/transactions?name=price").unwrap().1["transactions"][0]["branches"], 2);
     // Two database clients and two `atone` commands. The demo keeps running, so its output never ends.
     let commands: Vec<String> = lines.by_ref().filter(|line| line.starts_with("    ")).take(4).collect();
     assert_eq!(commands.len(), 4, "{commands:?}");
