@@ -226,7 +226,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "isolation",
             "phase_two",
             "backend",
-            "net metrics",
+            "net metrics activity",
             "wire config ids tasks",
         ],
     ),
