@@ -1,7 +1,7 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Format: a version byte (1, 2 if keys changed, or 3 if a column has labels), a flag byte (1 = LZ4), the
-//! body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
+//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, or 5 if a row was an orphan), a flag byte
+//! (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
 mod codec;
@@ -19,6 +19,9 @@ pub struct UndoRecord {
     pub rows: Vec<RowEntry>,
     /// Every change in the order it was made; undone from the last to the first.
     pub changes: Vec<Change>,
+    /// Indexes into `rows`, ascending: those that already referenced a missing parent before the branch. The undo
+    /// restores them although their foreign keys do not hold.
+    pub orphans: Vec<u32>,
 }
 
 /// The description of a table on which an undo depends.
@@ -30,11 +33,11 @@ pub struct Shape {
     pub name: String,
     /// Its stored columns.
     pub columns: Vec<Column>,
-    /// The key's columns, as indexes into `columns`.
+    /// The key's columns, as indexes into `columns`. Empty if the whole row is the key.
     pub key: Vec<u32>,
 }
 
-/// A row that the branch wrote.
+/// A row that the branch wrote. In a table without a key, one copy that it added or removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowEntry {
     /// Index into [`UndoRecord::tables`].
@@ -64,7 +67,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
-    #[error("undo record of version {0}; this program reads versions 1 to 3 only")]
+    #[error("undo record of version {0}; this program reads versions 1 to 5 only")]
     Version(u8),
     /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]

@@ -99,8 +99,10 @@ fn plan<'r>(record: &'r UndoRecord, tables: &[Table], current: &[Option<Row>], f
     for ((row_entry, current), first) in record.rows.iter().zip(current).zip(&first) {
         let as_left = row_entry.after == *current;
         skip.push(!as_left);
-        if !as_left && current.as_ref() != *first {
-            dirty.push(describe(&tables[row_entry.table as usize], row_entry, current.as_ref()));
+        let table = &tables[row_entry.table as usize];
+        // Without a key, a missing copy may have been changed rather than deleted.
+        if !as_left && (current.as_ref() != *first || table.is_keyless() && !forced) {
+            dirty.push(describe(table, row_entry, current.as_ref()));
         }
     }
     if !forced {
@@ -229,6 +231,7 @@ fn describe(table: &Table, row_entry: &RowEntry, current: Option<&Row>) -> Dirty
                 (0..table.columns.len()).filter(differs).map(|n| table.columns[n].name.clone()).collect();
             ("was changed by someone else", columns)
         }
+        (Some(_), None) if table.is_keyless() => ("was changed or deleted by someone else", Vec::new()),
         (Some(_), None) => ("was deleted by someone else", Vec::new()),
         (None, _) => ("was inserted again by someone else", Vec::new()),
     };

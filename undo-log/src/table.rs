@@ -2,6 +2,7 @@
 
 mod column;
 mod derived;
+mod whole_row;
 
 pub use column::ColumnKind;
 pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
@@ -17,7 +18,7 @@ pub struct Table {
     pub name: String,
     /// The stored columns, in the table's order.
     pub columns: Vec<Column>,
-    /// The key that identifies a row: the primary key, or a NOT NULL unique key.
+    /// The key that identifies a row: the primary key, a NOT NULL unique key, or else [`Key::whole_row`].
     pub key: Key,
     /// The other unique keys: their values are locked as well.
     pub uniques: Vec<Key>,
@@ -32,8 +33,8 @@ pub struct Table {
     pub auto_increment: Option<usize>,
     /// The visible columns' names, generated ones too, in the order of INSERT without a column list.
     pub insert_order: Vec<String>,
-    /// Each column's default as a literal, where the catalog gives it unambiguously. May be empty.
-    pub defaults: Vec<Option<String>>,
+    /// Each column's default, if it has one. May be empty.
+    pub defaults: Vec<Option<ColumnDefault>>,
     /// Each column's storage conversion. Empty means none.
     pub storage: Vec<Storage>,
     /// PostgreSQL: statements use ONLY, because other tables may inherit from it. False for a partitioned
@@ -48,6 +49,15 @@ pub struct Column {
     pub name: String,
     /// How it is read and written.
     pub kind: ColumnKind,
+}
+
+/// A column's default, as SQL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ColumnDefault {
+    /// A literal that finds the stored value.
+    Literal(String),
+    /// Anything else. The server must evaluate it.
+    Expression(String),
 }
 
 /// How a column converts a value when storing it, where that affects lookups.
@@ -176,15 +186,12 @@ impl Table {
         self.key.parts.iter().map(|p| row.0[p.column].as_deref().unwrap_or_default()).collect()
     }
 
-    /// A column whose value in this row could not be written back as it was.
-    pub fn inexact(&self, row: &Row) -> Option<&Column> {
-        let inexact = |(c, v): &(&Column, &Option<Vec<u8>>)| v.as_ref().is_some_and(|v| !c.kind.is_exact(v));
-        self.columns.iter().zip(&row.0).find(inexact).map(|(c, _)| c)
-    }
-
     /// The table reduced to its key columns.
     pub fn keys_only(&self) -> Self {
-        let used: BTreeSet<usize> = self.keys().flat_map(|k| &k.parts).map(|p| p.column).collect();
+        let used: BTreeSet<usize> = match self.is_keyless() {
+            true => (0..self.columns.len()).collect(),
+            false => self.keys().flat_map(|k| &k.parts).map(|p| p.column).collect(),
+        };
         let place = |column: usize| used.iter().position(|c| *c == column);
         let key = |key: &Key| {
             let part =

@@ -24,8 +24,8 @@ pub struct Entry {
     /// PostgreSQL: a write to it has no side effects. It has no triggers, no cascading foreign keys, and no
     /// user functions in its defaults, constraints, indexes or types.
     pub alone: bool,
-    /// PostgreSQL: set if its triggers can be suppressed. That also turns off the server's checks of these
-    /// foreign keys.
+    /// Its foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
+    /// triggers can be suppressed.
     pub quiet: Option<ForeignKeys>,
     /// Foreign keys of other tables that reference this one and cascade.
     pub cascades: Vec<Reference>,
@@ -40,6 +40,17 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// MySQL: the table's description, or the reason why no write to it can be undone.
+    pub fn protectable(&self) -> Result<&Table, String> {
+        let table = self.table.as_ref().map_err(String::clone)?;
+        match self.triggers.first() {
+            Some(event) => Err(format!(
+                "it has a trigger on {event}, whose writes are not captured (do its work in the application)"
+            )),
+            None => Ok(table),
+        }
+    }
+
     /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.fires) == (&other.table, &other.triggers, other.fires)
@@ -129,6 +140,8 @@ pub struct Reference {
     pub columns: Vec<(String, String)>,
     /// A DELETE cascades to the child.
     pub on_delete: bool,
+    /// That cascade updates the child's foreign key, and does not delete the child.
+    pub sets_null: bool,
     /// An UPDATE of the referenced columns cascades to the child.
     pub on_update: bool,
 }

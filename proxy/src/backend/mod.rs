@@ -25,7 +25,7 @@ pub use doctor::{Finding, examine};
 pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
 pub use hold::Hold;
-pub use mysql::{Login, MySql};
+pub use mysql::{Login, MySql, Visibility};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict};

@@ -94,6 +94,24 @@ impl Tx {
         on!(&mut self.side, tx => tx.rows(entry, keys).await)
     }
 
+    /// Like [`Self::rows`] for a table without a key: every copy of these rows, and perhaps other rows too.
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.copies(entry, rows).await,
+            // Its catalog describes no such table.
+            Open::Postgres(_) => Ok(None),
+        }
+    }
+
+    /// Whether a step that is taken `quiet` cannot cascade either.
+    pub fn quiet_steps_never_cascade(&self) -> bool {
+        matches!(self.side, Open::MySql(_))
+    }
+
     /// Locks these rows with SKIP LOCKED. `table` must describe at least their keys. `weak` means that the
     /// lock must conflict with FOR KEY SHARE too.
     pub(super) async fn hold(
@@ -129,18 +147,14 @@ impl Tx {
     /// transaction is as it was before the step.
     pub async fn take(&mut self, entry: &Entry, step: &Step<'_>, quiet: bool) -> Result<(), BackendError> {
         match &mut self.side {
-            Open::MySql(tx) => tx.take(step).await,
+            Open::MySql(tx) => tx.take(step, quiet).await,
             Open::Postgres(tx) => tx.take(entry, step, quiet).await,
         }
     }
 
-    /// A parent table that lacks the row which this row references. Parents that exist are locked. Does
-    /// nothing where the server checks foreign keys itself.
+    /// A parent table that lacks the row which this row references. Parents that exist are locked.
     pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
-        match &mut self.side {
-            Open::MySql(_) => Ok(None),
-            Open::Postgres(tx) => tx.missing_parent(entry, row).await,
-        }
+        on!(&mut self.side, tx => tx.missing_parent(entry, row).await)
     }
 
     /// Retries a DELETE that a foreign key refused, if the row is referenced only by itself. Returns whether

@@ -319,6 +319,7 @@ impl Session {
         let (resource, lock_wait, session) = (self.resource.clone(), self.lock_wait(), self.server.id);
         let mut local = LocalTransaction {
             server: &mut self.server,
+            mysql: &self.frontend.mysql,
             client: &mut self.client,
             commit,
             max_allowed_packet,

@@ -387,7 +387,9 @@ pub fn one_row(query: &str) -> String {
 
 /// Inserts [`FOUND_ROWS`] before the first SELECT, unless the value is `known`. Returns its position.
 pub fn with_found(queries: &mut Vec<&str>, known: Option<i64>) -> Option<usize> {
-    let counts = |query: &&str| query.starts_with("SELECT");
+    let counts = |query: &&str| {
+        query.starts_with("SELECT") || query.get(..4).is_some_and(|w| w.eq_ignore_ascii_case("WITH"))
+    };
     let at = queries.iter().position(counts).filter(|_| known.is_none())?;
     queries.insert(at, FOUND_ROWS);
     Some(at)

@@ -84,7 +84,12 @@ async fn add_rows(
     let (mut asked, mut others) = (Vec::new(), Vec::new());
     for (at, (row_entry, before)) in record.rows.iter().zip(first_images(record)).enumerate() {
         let images = Images { before, after: row_entry.after.as_ref(), current: current[at].as_ref() };
-        let state = if known[row_entry.table as usize] { state(&images) } else { "unknown" };
+        let state = match state(&images) {
+            _ if !known[row_entry.table as usize] => "unknown",
+            // Without a key, a missing copy blocks the undo.
+            "as_before" if row_entry.key.is_empty() => "deleted",
+            state => state,
+        };
         let fine = match state {
             "as_left" => &mut inspection.as_left,
             "as_before" => &mut inspection.as_before,

@@ -1,6 +1,7 @@
 //! Phase two: deletes undo records after a commit, or restores rows after a rollback. It is idempotent, and
 //! any proxy that serves the database can run it on its service connections.
 
+mod copies;
 mod forget;
 mod guard;
 mod in_flight;

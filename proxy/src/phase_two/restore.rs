@@ -3,6 +3,7 @@
 
 use super::{
     Signer,
+    copies::Copies,
     guard::{self, Probe},
 };
 use crate::backend::{Backend, BackendError, Entry, Tx};
@@ -152,11 +153,24 @@ impl Undo<'_> {
             }
             Verdict::Damaged(why) => return Err(Stop::Blocked(why)),
         };
+        let mut expected = Vec::new();
+        for (at, entry) in entries.iter().enumerate().filter(|(at, _)| tables[*at].is_keyless()) {
+            let copies = Copies::count(self.tx, &record, (at, entry)).await?;
+            expected.push((at, copies.map(|copies| copies.after(&record, at, &steps))));
+        }
         self.tx.defer_constraints().await?;
         self.take(&record, &entries, &tables, &steps).await?;
         self.tx.check_constraints().await?;
         if !steps.is_empty() {
             self.check_restored(&record, &entries).await?;
+            for (at, expected) in expected {
+                if Copies::count(self.tx, &record, (at, &entries[at])).await? != expected {
+                    let name = &entries[at].name;
+                    return Err(Stop::Blocked(format!(
+                        "rows of {name} do not match their before images after the undo"
+                    )));
+                }
+            }
             self.check_references(&record, &entries).await?;
         }
         Ok(self.tx.mark_undone(self.signer.xid, self.signer.branch).await?)
@@ -196,11 +210,14 @@ impl Undo<'_> {
         Ok(current)
     }
 
-    /// Reads the rows again before the commit, to verify that they were restored exactly.
+    /// Reads the rows with keys again before the commit, to verify that they were restored exactly.
     async fn check_restored(&mut self, record: &UndoRecord, entries: &[Arc<Entry>]) -> Result<(), Stop> {
-        let now = self.current(record, entries).await?;
+        let mut now = vec![None; record.rows.len()];
+        for (at, entry) in entries.iter().enumerate().filter(|(at, _)| !record.tables[*at].key.is_empty()) {
+            rows_of(self.tx, record, (at, entry), &mut now).await?.map_err(Stop::Blocked)?;
+        }
         for ((row_entry, now), first) in record.rows.iter().zip(&now).zip(first_images(record)) {
-            if now.as_ref() != first {
+            if now.as_ref() != first && !row_entry.key.is_empty() {
                 let shape = &record.tables[row_entry.table as usize];
                 return Err(Stop::Blocked(format!(
                     "{}.{} row {} does not match its before image after the undo",
@@ -248,6 +265,11 @@ pub(super) async fn rows_of(
     (at, entry): (usize, &Entry),
     current: &mut [Option<Row>],
 ) -> Result<Result<(), String>, BackendError> {
+    if record.tables[at].key.is_empty() {
+        let copies = Copies::count(tx, record, (at, entry)).await?;
+        let damaged = || format!("a row of {} in the undo record is damaged", entry.name);
+        return Ok(copies.map(|copies| copies.assign(record, at, current)).ok_or_else(damaged));
+    }
     let rows: Vec<usize> = (0..record.rows.len()).filter(|r| record.rows[*r].table as usize == at).collect();
     let keys: Vec<Vec<Vec<u8>>> = rows.iter().map(|r| record.rows[*r].key.clone()).collect();
     let Some(read) = tx.rows(entry, &keys).await? else {

@@ -7,7 +7,11 @@ use atone_undo_log::{
     reverse::{Step, apart, first_images},
     table::{Row, Table},
 };
-use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// How steps are run. Each later strategy is used only when the earlier ones make no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,8 +20,8 @@ enum Strategy {
     Plain,
     /// A cascade may change rows of the record, which are restored afterwards.
     AllowOwnCascades,
-    /// For cyclic references: foreign keys are checked after all rows are restored.
-    ReplicaRole,
+    /// For cyclic references and orphans: foreign keys are checked after all rows are restored.
+    Unchecked,
 }
 
 impl Undo<'_> {
@@ -61,7 +65,7 @@ impl Undo<'_> {
                     let quiet = later.iter().any(|step| entry_of(record, entries, step).1.quiet.is_some());
                     how = match (how, &why) {
                         (Strategy::Plain, Stop::Blocked(_)) => Strategy::AllowOwnCascades,
-                        (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::ReplicaRole,
+                        (Strategy::Plain | Strategy::AllowOwnCascades, _) if quiet => Strategy::Unchecked,
                         _ => {
                             let mut places = later.iter().enumerate();
                             let found = places.find_map(|(at, step)| {
@@ -90,7 +94,7 @@ impl Undo<'_> {
         how: Strategy,
     ) -> Result<Option<Stop>, Stop> {
         let (at, entry) = entry_of(record, entries, step);
-        let quiet = entry.quiet.is_some() && (entry.fires || how == Strategy::ReplicaRole);
+        let quiet = entry.quiet.is_some() && (entry.fires || how == Strategy::Unchecked);
         match self.tx.take(entry, step, quiet).await {
             Ok(()) => {
                 if quiet {
@@ -118,6 +122,9 @@ impl Undo<'_> {
     ) -> Result<Option<String>, Stop> {
         let Some(row_entry) = step.rows.last().and_then(|row| record.rows.get(*row)) else { return Ok(None) };
         let entry = &entries[row_entry.table as usize];
+        if how == Strategy::Unchecked && entry.quiet.is_some() && self.tx.quiet_steps_never_cascade() {
+            return Ok(None);
+        }
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
         let differs =
             |to: &Row, column: &String| table.column(column).is_some_and(|at| from.0.get(at) != to.0.get(at));
@@ -154,20 +161,33 @@ impl Undo<'_> {
         Ok(None)
     }
 
-    /// Checks foreign keys where triggers were suppressed, because the server then skips those checks too.
+    /// Checks the foreign keys of the tables for which the server did not.
     pub(super) async fn check_references(
         &mut self,
         record: &UndoRecord,
         entries: &[Arc<Entry>],
     ) -> Result<(), Stop> {
-        for (row_entry, first) in record.rows.iter().zip(first_images(record)) {
+        let firsts = first_images(record);
+        // For each table and foreign key to it, the referenced values that the record's rows have again.
+        let mut restored = BTreeMap::new();
+        for (at, (row_entry, first)) in record.rows.iter().zip(firsts.iter().copied()).enumerate() {
             let entry = &entries[row_entry.table as usize];
             let (Some(keys), Ok(table)) = (&entry.quiet, &entry.table) else { continue };
             if !self.unchecked.contains(&(row_entry.table as usize)) {
                 continue;
             }
             let row = format!("{} row {}", table.full_name(), row_entry.shown);
-            if let Some(first) = first
+            let values = |row: &Row, columns: &mut dyn Iterator<Item = &String>| -> Vec<_> {
+                columns.map(|column| table.column(column).and_then(|at| row.0.get(at).cloned())).collect()
+            };
+            let parents = |row: &Row| {
+                values(row, &mut keys.parents.iter().flat_map(|key| &key.columns).map(|(own, _)| own))
+            };
+            // A reference that the branch did not change may never have held, and is not made worse.
+            let unchanged =
+                first.zip(row_entry.after.as_ref()).is_some_and(|(a, b)| parents(a) == parents(b));
+            if let Some(first) =
+                first.filter(|_| !unchanged && record.orphans.binary_search(&(at as u32)).is_err())
                 && let Some(parent) = self.tx.missing_parent(entry, first).await?
             {
                 return Err(Stop::Blocked(format!(
@@ -175,13 +195,15 @@ impl Undo<'_> {
                 )));
             }
             let Some(after) = &row_entry.after else { continue };
-            let value =
-                |row: &Row, column: &String| table.column(column).and_then(|at| row.0.get(at).cloned());
-            for reference in &keys.children {
-                let stays = |(_, mine): &(String, String)| {
-                    first.is_some_and(|first| value(first, mine) == value(after, mine))
-                };
-                if !reference.columns.iter().all(stays) && self.tx.has_child(entry, reference, after).await? {
+            for (key, reference) in keys.children.iter().enumerate() {
+                let referenced = |row: &Row| values(row, &mut reference.columns.iter().map(|(_, mine)| mine));
+                let restored: &BTreeSet<_> = restored.entry((row_entry.table, key)).or_insert_with(|| {
+                    let own = record.rows.iter().zip(&firsts).filter(|(row, _)| row.table == row_entry.table);
+                    own.filter_map(|(_, first)| first.map(referenced)).collect()
+                });
+                if !restored.contains(&referenced(after))
+                    && self.tx.has_child(entry, reference, after).await?
+                {
                     let (schema, name) = &reference.child;
                     return Err(Stop::Blocked(format!("rows of {schema}.{name} now reference {row}")));
                 }

@@ -4,7 +4,7 @@ use crate::backend::Entry;
 use atone_protocol::BranchId;
 use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -46,10 +46,13 @@ pub struct Branch {
     pub named: Vec<String>,
     /// PostgreSQL: tables with foreign keys were created, and have no known rows yet.
     pub links: bool,
+    /// Rows that referenced a missing parent before the branch, by table index and canonical key.
+    pub orphans: BTreeSet<(usize, Vec<u8>)>,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
 
+/// A table without a key has only `Deleted` and `Resolved`, for each copy that was removed or added.
 #[derive(Debug, Clone)]
 pub enum Change {
     /// An updated row, with its before image.
@@ -87,6 +90,20 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// The index of its table.
+    pub fn table(&self) -> usize {
+        let (Self::Updated(table, _)
+        | Self::Deleted(table, _)
+        | Self::Moved(table, ..)
+        | Self::Inserted(table, _)
+        | Self::Resolved(table, _)
+        | Self::Locked { table, .. }
+        | Self::Left { table, .. }) = self;
+        *table
+    }
+}
+
 impl Branch {
     pub fn new(id: BranchId) -> Self {
         Self {
@@ -103,6 +120,7 @@ impl Branch {
             takes_tables: false,
             named: Vec::new(),
             links: false,
+            orphans: BTreeSet::new(),
             statements: 0,
             savepoints: Vec::new(),
         }
@@ -130,16 +148,7 @@ impl Branch {
     /// Drops the changes to some tables, so that they are neither locked nor undone. Savepoints become invalid.
     pub fn exclude(&mut self, excluded: impl Fn(&str) -> bool) {
         let tables = &self.tables;
-        self.changes.retain(|change| {
-            let (Change::Updated(table, _)
-            | Change::Deleted(table, _)
-            | Change::Moved(table, ..)
-            | Change::Inserted(table, _)
-            | Change::Resolved(table, _)
-            | Change::Locked { table, .. }
-            | Change::Left { table, .. }) = change;
-            !excluded(&tables[*table].name)
-        });
+        self.changes.retain(|change| !excluded(&tables[change.table()].name));
     }
 
     /// The number of row changes. A row counts each time it is changed.
@@ -207,6 +216,48 @@ impl Branch {
                 false => Change::Moved(table, from, to),
             });
         }
+    }
+
+    /// For each row of this table that was written and read: its key, and whether it exists now.
+    pub fn existence(&self, name: &str) -> HashMap<&[u8], bool> {
+        let mut exists = HashMap::new();
+        for change in self.changes.iter().filter(|change| self.tables[change.table()].name == name) {
+            match change {
+                Change::Updated(_, row) => exists.extend([(&*row.key.bytes, true)]),
+                Change::Deleted(_, row) => exists.extend([(&*row.key.bytes, false)]),
+                Change::Moved(_, from, to) => {
+                    exists.extend([(&*from.key.bytes, false), (&*to.key.bytes, true)])
+                }
+                Change::Resolved(_, rows) => exists.extend(rows.iter().map(|row| (&*row.key.bytes, true))),
+                Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
+            }
+        }
+        exists
+    }
+
+    /// The before images whose foreign keys the undo will write, each with its table index.
+    pub fn relinked_rows<'b>(&'b self, after: &AfterImages) -> Vec<(usize, &'b Captured)> {
+        let (mut seen, mut rows) = (BTreeSet::new(), Vec::new());
+        for change in &self.changes {
+            match change {
+                Change::Updated(table, row) | Change::Deleted(table, row) | Change::Moved(table, row, _) => {
+                    let parents = &row.references.parents;
+                    if parents.is_empty() || !seen.insert((*table, &row.key.bytes)) {
+                        continue;
+                    }
+                    let now = after.get(&(*table, row.key.bytes.clone()));
+                    if now.is_none_or(|now| now.references.parents != *parents) {
+                        rows.push((*table, row));
+                    }
+                }
+                Change::Resolved(table, new) if self.description(*table).is_some_and(|t| !t.is_keyless()) => {
+                    seen.extend(new.iter().map(|row| (*table, &row.key.bytes)));
+                }
+                Change::Resolved(..) | Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {
+                }
+            }
+        }
+        rows
     }
 
     /// The inserts that have not been read yet: change index, table index and keys.

@@ -12,7 +12,7 @@ use super::{
     branch::{Branch, Change},
 };
 use crate::isolation::locks::{Locks, lock_key};
-use atone_undo_log::table::Captured;
+use atone_undo_log::table::{Captured, Table};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 impl Locks {
@@ -27,7 +27,7 @@ impl Locks {
         for change in &branch.changes {
             let mut first = |table: usize, row, was: bool| match before.entry((table, key_of(row))) {
                 Entry::Vacant(place) => drop(place.insert(was.then_some(row))),
-                Entry::Occupied(first) if branch.tables[table].quiet.is_none() => {
+                Entry::Occupied(first) if checked_by_step(&branch.tables[table]) => {
                     between.push((table, *first.get(), row));
                 }
                 Entry::Occupied(_) => {}
@@ -41,7 +41,9 @@ impl Locks {
                 Change::Resolved(table, rows) => rows.iter().for_each(|row| first(*table, row, false)),
                 Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => {}
             }
-            locks.add(name, change, after.is_none());
+            // Rows without a key have no after image: each change adds or removes a whole row.
+            let keyless = branch.description(change.table()).is_some_and(Table::is_keyless);
+            locks.add(name, change, after.is_none() || keyless);
         }
         if let Some(after) = after {
             for ((table, _), row) in after {
@@ -90,6 +92,11 @@ impl Locks {
             }
         }
     }
+}
+
+/// Whether the undo relies on the server's checks at each step.
+fn checked_by_step(entry: &crate::backend::Entry) -> bool {
+    entry.quiet.is_none() || entry.layout.is_none()
 }
 
 fn key_of(row: &Captured) -> &[u8] {

@@ -7,7 +7,7 @@ use super::{
 };
 use atone_undo_log::{
     record::{Change as Undo, RowEntry, Shape, UndoRecord},
-    table::{Captured, Row},
+    table::{Captured, Row, Table},
 };
 use std::collections::BTreeMap;
 
@@ -21,7 +21,12 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Commit
         rows: BTreeMap::new(),
         tables: BTreeMap::new(),
     };
+    let mut surplus = surplus(branch);
     for change in &branch.changes {
+        if branch.description(change.table()).is_some_and(Table::is_keyless) {
+            builder.copies(change, &mut surplus)?;
+            continue;
+        }
         match change {
             Change::Updated(table, row) => builder.add(*table, row, Some(row.row.clone()), true)?,
             Change::Deleted(table, row) => builder.add(*table, row, Some(row.row.clone()), false)?,
@@ -51,6 +56,33 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Commit
     }
 }
 
+/// For each row of a table without a key: the copies that the branch added, less those that it removed.
+type Surplus<'a> = BTreeMap<(usize, &'a [u8]), i64>;
+
+/// The copies that a change adds (1) or removes (-1).
+fn copies(change: &Change) -> (&[Captured], i64) {
+    match change {
+        Change::Resolved(_, rows) => (rows, 1),
+        Change::Deleted(_, row) => (std::slice::from_ref(row), -1),
+        Change::Updated(..)
+        | Change::Moved(..)
+        | Change::Inserted(..)
+        | Change::Left { .. }
+        | Change::Locked { .. } => (&[], 0),
+    }
+}
+
+fn surplus(branch: &Branch) -> Surplus<'_> {
+    let mut surplus = Surplus::new();
+    for change in
+        branch.changes.iter().filter(|c| branch.description(c.table()).is_some_and(Table::is_keyless))
+    {
+        let (rows, sign) = copies(change);
+        rows.iter().for_each(|row| *surplus.entry((change.table(), &row.key.bytes)).or_default() += sign);
+    }
+    surplus
+}
+
 struct Builder<'a> {
     branch: &'a Branch,
     after: &'a AfterImages,
@@ -61,6 +93,25 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
+    /// Adds an entry for each copy that no other change cancels.
+    fn copies<'c>(&mut self, change: &'c Change, surplus: &mut Surplus<'c>) -> Result<(), CommitError> {
+        let (table, (rows, sign)) = (change.table(), copies(change));
+        if sign == 0 && !matches!(change, Change::Locked { .. }) {
+            return Err(CommitError::Malformed("a row without a key was captured by key"));
+        }
+        for row in rows {
+            let left = surplus.entry((table, &row.key.bytes)).or_default();
+            if left.signum() == sign {
+                *left -= sign;
+                let image = Some(row.row.clone());
+                let (before, after) = if sign > 0 { (None, image) } else { (image, None) };
+                let row = self.new_entry(table, row, after)?;
+                self.record.changes.push(Undo { row, before, moved_to: None });
+            }
+        }
+        Ok(())
+    }
+
     fn add(
         &mut self,
         table: usize,
@@ -75,26 +126,33 @@ impl Builder<'_> {
 
     /// Returns the row's index in the record. `stays`: the row exists after this change.
     fn place(&mut self, table: usize, row: &Captured, stays: bool) -> Result<u32, CommitError> {
+        let id = (table, row.key.bytes.clone());
+        let place = match self.rows.get(&id) {
+            Some((place, _)) => *place,
+            None => self.new_entry(table, row, self.after.get(&id).map(|c| c.row.clone()))?,
+        };
+        self.rows.insert(id, (place, stays));
+        Ok(place)
+    }
+
+    fn new_entry(&mut self, table: usize, row: &Captured, after: Option<Row>) -> Result<u32, CommitError> {
         let description = self.branch.description(table).ok_or(CommitError::Malformed("an unknown table"))?;
         let tables = &mut self.record.tables;
         let shape = *self.tables.entry(table).or_insert_with(|| {
             tables.push(Shape::of(description));
             tables.len() as u32 - 1
         });
-        let id = (table, row.key.bytes.clone());
-        let after = self.after.get(&id).map(|c| c.row.clone());
-        let rows = &mut self.record.rows;
-        let place = self.rows.entry(id).or_insert_with(|| {
-            rows.push(RowEntry {
-                table: shape,
-                key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
-                canonical: row.key.bytes.clone(),
-                shown: row.key.shown.clone(),
-                after,
-            });
-            (rows.len() as u32 - 1, stays)
+        let place = self.record.rows.len() as u32;
+        self.record.rows.push(RowEntry {
+            table: shape,
+            key: description.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect(),
+            canonical: row.key.bytes.clone(),
+            shown: row.key.shown.clone(),
+            after,
         });
-        place.1 = stays;
-        Ok(place.0)
+        if !self.branch.orphans.is_empty() && self.branch.orphans.contains(&(table, row.key.bytes.clone())) {
+            self.record.orphans.push(place);
+        }
+        Ok(place)
     }
 }

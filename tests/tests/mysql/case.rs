@@ -49,6 +49,27 @@ pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &
     }
 }
 
+/// Runs a case in every mode on one server, for syntax that the other lacks.
+pub async fn check_on(kind: Kind, name: &str, tables: &str, statements: &[&str]) {
+    for mode in tier::pick(&Mode::ALL[1..], &Mode::ALL) {
+        check_one(name, tables, statements, kind, *mode).await;
+    }
+}
+
+/// Checks only that a rollback restores the rows, for statements whose results differ from run to run.
+pub async fn check_rollback(schema: &Schema<'_>, kind: Kind, conn: &mut Conn, statements: &[&str]) {
+    let before = schema.dump(kind).await;
+    for mode in Mode::ALL {
+        sql::begin(conn).await.unwrap();
+        for (statement, outcome) in statements.iter().zip(run(conn, statements, mode).await) {
+            assert!(matches!(outcome, Outcome::Done { .. }), "{kind:?}, {mode:?}: {statement}: {outcome:?}");
+        }
+        assert_ne!(schema.dump(kind).await, before, "{kind:?}, {mode:?}: the case changes nothing");
+        assert_eq!(sql::rollback(conn).await.unwrap(), "rolled_back", "{kind:?}, {mode:?}");
+        assert_eq!(schema.dump(kind).await, before, "{kind:?}, {mode:?}");
+    }
+}
+
 async fn check_one(name: &str, tables: &str, statements: &[&str], kind: Kind, mode: Mode) {
     let place = format!("{name} on {kind:?}, {mode:?}");
     let schema = Schema { fixture: Fixture::shared(), name: format!("shop_{name}") };
@@ -163,4 +184,17 @@ pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> Conn {
     sql::begin(&mut conn).await.unwrap();
     assert_eq!(error_of(&mut conn, script).await, Default::default(), "{kind:?}: {script}");
     conn
+}
+
+/// Has the blocked branches of a transaction tried again.
+pub fn retry(schema: &Schema<'_>, xid: &str) {
+    let api = schema.fixture.api();
+    for branch in api.transaction(xid).unwrap().1["branches"].as_array().unwrap() {
+        let id = branch["branch"].as_str().unwrap();
+        let path = format!("/v1/transactions/{xid}/branches/{id}/resolve");
+        let (code, body) = api
+            .post(&path, &serde_json::json!({ "how": "retry", "by": "anna", "reason": "the row is back" }))
+            .unwrap();
+        assert_eq!(code, 200, "{body}");
+    }
 }

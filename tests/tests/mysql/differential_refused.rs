@@ -11,19 +11,8 @@ pub const TEXT: Refused = &[
     ("wrong arguments", &["Q CALL sums(1)"]),
     ("warnings", &["Q DROP TABLE IF EXISTS nothing", "Q GET DIAGNOSTICS @n = NUMBER"]),
     (
-        "loose mode",
-        &["Q INSERT IGNORE INTO t VALUES (1, 1, 'x'), (", "Q UPDATE IGNORE t SET id = 1 WHERE id = 2"],
-    ),
-    (
         "info strings",
-        &[
-            "Q INSERT INTO t SELECT id + 50, v, s FROM t",
-            "Q REPLACE INTO t VALUES (3, 5, 'n'), (90, 6,",
-            "Q ALTER TABLE t ADD z INT",
-            "Q INSERT INTO t (id, v) VALUES (1, 7) ON DUP",
-            "Q CREATE TABLE made AS SELECT id FROM t",
-            "Q TRUNCATE made",
-        ],
+        &["Q ALTER TABLE t ADD z INT", "Q CREATE TABLE made AS SELECT id FROM t", "Q TRUNCATE made"],
     ),
     ("last ids and counts", &["Q UPDATE t SET id = LAST_INSERT_ID(id + 100)"]),
     ("several statements", &["Q SELECT 'a;b'; SELECT \";\"; SELECT `id` FR"]),
@@ -146,24 +135,7 @@ pub const TRANSACTIONS: Refused = &[
 
 /// For the sessions that test local writes.
 pub const GUARDED: Refused = &[
-    ("what writes leave to be asked for", &["Q REPLACE INTO t VALUES (1, 1, 'x')"]),
-    (
-        "writes that match nothing or change nothing",
-        &["Q INSERT INTO t SELECT id + 9, v, s FROM t WHERE FAL"],
-    ),
-    (
-        "writes that warn",
-        &["Q INSERT IGNORE INTO t VALUES (1, 1, 'x'), (80", "Q REPLACE INTO t VALUES (80, 'y', 'y')"],
-    ),
-    (
-        "keys that are taken, given, and replaced",
-        &[
-            "Q INSERT INTO t (id, v) VALUES (1, 7) ON DUPL",
-            "Q INSERT INTO t (v) VALUES (8) ON DUPLICATE K",
-            "Q REPLACE INTO t VALUES (2, 2, 'x')",
-            "Q UPDATE t SET id = LAST_INSERT_ID(300) WHERE",
-        ],
-    ),
+    ("keys that are taken, given, and replaced", &["Q UPDATE t SET id = LAST_INSERT_ID(300) WHERE"]),
     ("local transactions and savepoints", &["Q CREATE TABLE implied (a INT)"]),
     (
         "tables that are locked",
@@ -176,10 +148,9 @@ pub const GUARDED: Refused = &[
             "Q CREATE TABLE m (id INT PRIMARY KEY) ENGINE ",
             "Q CREATE TABLE n (a INT)",
             "Q UPDATE w SET s = 'seen' WHERE id = 1",
-            "Q DELETE n, x FROM n JOIN x ON n.a = x.v",
         ],
     ),
-    ("prepared", &["E r 3", "E r 4", "E x"]),
+    ("prepared", &["E x"]),
     (
         "several that write",
         &["Q CALL two(); UPDATE t SET v = 6 WHERE id = 1", "Q UPDATE t SET v = 8 WHERE id = 1;;SELECT 1"],
@@ -190,5 +161,4 @@ pub const GUARDED: Refused = &[
     ),
     ("a procedure that turns autocommit off", &["Q CREATE PROCEDURE off()", "Q CALL off()"]),
     ("reads that lock", &["O a 1", "Q SELECT * FROM w FOR UPDATE"]),
-    ("writes of several warnings", &["Q REPLACE INTO k (id, i8, ch) VALUES (9,"]),
 ];

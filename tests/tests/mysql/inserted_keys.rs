@@ -216,9 +216,7 @@ INSERT INTO kv VALUES (10, 0, 0);
 async fn keys_that_cannot_be_determined_are_refused() {
     let tables = "CREATE TABLE t (id BIGINT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 1);
-CREATE TABLE s (k VARCHAR(40) PRIMARY KEY, v INT);
 CREATE TABLE n (id INT PRIMARY KEY, v INT);
-CREATE TABLE e (k ENUM('a', 'b') PRIMARY KEY);
 CREATE TABLE x (k VARCHAR(40) DEFAULT (UUID()) PRIMARY KEY, v INT);
 CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user));
 ";
@@ -227,20 +225,15 @@ CREATE TABLE mp (id INT AUTO_INCREMENT, user VARCHAR(9), PRIMARY KEY (id, user))
         let before = schema.dump(kind).await;
         let mut app = schema.app(kind).await;
         for (statement, named) in [
-            ("INSERT INTO s VALUES (UUID(), 1)", "key column k from UUID"),
-            ("INSERT INTO t VALUES (RAND() * 1000, 1)", "key column id from RAND"),
-            ("INSERT INTO t VALUES ((SELECT MAX(a.id) + 1 FROM t a), 1)", "key column id from SELECT"),
-            ("INSERT INTO t VALUES (UNIX_TIMESTAMP(), 1)", "key column id from UNIX_TIMESTAMP"),
             ("INSERT INTO t (v, id) VALUES (5, v + 1)", "cannot be evaluated in advance"),
-            ("INSERT INTO t VALUES (@a := 5, 1)", "key column id from @a"),
-            ("INSERT INTO t VALUES (LAST_INSERT_ID(7), 1)", "key column id from LAST_INSERT_ID"),
+            ("INSERT INTO t VALUES (@a := 5, 1)", "id cannot be known in advance"),
+            ("INSERT INTO t VALUES (LAST_INSERT_ID(7), 1)", "id cannot be known in advance"),
             ("INSERT INTO t VALUES (NULLIF(1, 1), 1)", "gives no value for its key column id"),
             ("INSERT INTO t VALUES (CONCAT('x', 'y'), 1)", "key column id that does not match"),
             ("INSERT INTO t VALUES (2.5 + 1, 1)", "found by the keys"),
             // The server stores 49, but a cast gives '1'.
             ("INSERT INTO n VALUES ((0x31), 1)", "found by the keys"),
-            ("INSERT INTO e VALUES (CONCAT('a', ''))", "computes its key column k"),
-            ("INSERT INTO x (v) VALUES (1)", "gives no value for its key column k"),
+            ("INSERT INTO x (v) SELECT v FROM t", "k cannot be known in advance"),
             ("INSERT INTO mp VALUES (NULL, 'a'), (5, 'b')", "give all or none"),
         ] {
             sql::begin(&mut app).await.unwrap();

@@ -279,9 +279,7 @@ INSERT INTO y VALUES (0, 1), (1999, 1);
             // The server stores 49, and its row 1 resembles the moved row.
             ("UPDATE twins SET id = 0x31 WHERE id = 2", "shop_key_refused.twins"),
             ("UPDATE y SET y = '0' WHERE y = 1999", "shop_key_refused.y"),
-            ("INSERT INTO y VALUES ('0', 1)", "a string of zeros"),
             ("UPDATE p SET k = 'abce'", "assigns k, whose key is a prefix"),
-            ("UPDATE parent SET id = 5", "foreign key of shop_key_refused.child"),
         ] {
             let xid = sql::begin(&mut app).await.unwrap();
             let (code, message) = sql::error_of(&mut app, statement).await;

@@ -10,7 +10,7 @@ const TABLES: &str =
 INSERT INTO kv VALUES (3002, 'dup', 1), (3003, 'x', 2);
 CREATE TABLE other (id INT PRIMARY KEY, v INT);
 INSERT INTO other VALUES (1, 1);
-CREATE TABLE nopk (a INT, b INT);
+CREATE TABLE nopk (a INT UNIQUE, b INT);
 INSERT INTO nopk VALUES (1, 1);
 CREATE TABLE hot (id INT PRIMARY KEY, v INT);
 INSERT INTO hot VALUES (1, 1);
@@ -19,10 +19,12 @@ CREATE TABLE parent (id INT PRIMARY KEY);
 INSERT INTO parent VALUES (1), (2);
 CREATE TABLE child (id INT PRIMARY KEY, pid INT, FOREIGN KEY (pid) REFERENCES parent (id) ON DELETE CASCADE);
 INSERT INTO child VALUES (1, 1);
+CREATE TRIGGER gone AFTER DELETE ON child FOR EACH ROW SET @gone = 1;
 CREATE TABLE `größe \"名\"/1` (id INT PRIMARY KEY);
 INSERT INTO `größe \"名\"/1` VALUES (1), (2);
 CREATE TABLE `enfant à-b` (id INT PRIMARY KEY, pid INT, FOREIGN KEY (pid) REFERENCES `größe \"名\"/1` (id) ON DELETE CASCADE);
 INSERT INTO `enfant à-b` VALUES (1, 1);
+CREATE TRIGGER parti AFTER DELETE ON `enfant à-b` FOR EACH ROW SET @gone = 1;
 CREATE TABLE made_of (id INT PRIMARY KEY, v INT, g INT AS (v + 1) STORED UNIQUE);
 INSERT INTO made_of (id, v) VALUES (1, 1);
 CREATE TABLE of_made (id INT PRIMARY KEY, g INT, FOREIGN KEY (g) REFERENCES made_of (g) ON DELETE CASCADE);
@@ -33,15 +35,8 @@ BEGIN UPDATE other SET v = v + 1; RETURN 1; END;
 
 /// Statements that this version refuses. All work on a direct connection.
 const REFUSED: &[&str] = &[
-    "INSERT IGNORE INTO kv (id, name, v) VALUES (3002, 'y', 9), (7, 'new', 9)",
-    "REPLACE INTO kv (id, name, v) VALUES (50, 'dup', 2)",
-    "REPLACE INTO kv SET id = 50, name = 'dup'",
-    "INSERT INTO kv (id, name, v) VALUES (1, 'dup', 5) ON DUPLICATE KEY UPDATE v = VALUES(v)",
-    "INSERT INTO kv (name, v) SELECT CONCAT(name, '_c'), v FROM (SELECT * FROM kv) z",
-    "UPDATE kv, other SET kv.v = 9, other.v = 9 WHERE other.id = 1",
-    "UPDATE kv JOIN other ON kv.id = other.id + 3001 SET kv.v = 9",
-    "DELETE kv FROM kv JOIN other ON kv.id = other.id + 3001",
-    "DELETE FROM kv USING kv JOIN other ON kv.id = other.id + 3001",
+    "INSERT INTO kv (id, name, v) VALUES (1, 'dup', 5) ON DUPLICATE KEY UPDATE id = id + 7",
+    "UPDATE kv JOIN other ON kv.id = other.id + 3001 SET kv.id = 9",
     "CALL p_bump()",
     "SELECT f_bump()",
     "DO f_bump()",
@@ -52,9 +47,7 @@ const REFUSED: &[&str] = &[
     "RENAME TABLE other TO another",
     "CREATE INDEX more ON kv (v)",
     "UPDATE hot SET v = 9",
-    "INSERT INTO nopk VALUES (2, 2)",
-    "UPDATE nopk SET b = 9",
-    "DELETE FROM nopk",
+    "REPLACE INTO nopk VALUES (1, 2)",
     "DELETE FROM parent WHERE id = 1",
     "INSERT INTO made_of (id, v) VALUES (2, 2)",
     "DELETE FROM `größe \"名\"/1` WHERE id = 1",
@@ -100,16 +93,13 @@ async fn inside_a_global_transaction_when_prepared() {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
         sql::begin(&mut conn).await.unwrap();
-        for statement in [
-            "REPLACE INTO kv (id, name) VALUES (?, 'dup')",
-            "INSERT IGNORE INTO kv (id, name) VALUES (?, 'n')",
-        ] {
+        for statement in ["REPLACE INTO nopk VALUES (1, ?)", "UPDATE hot SET v = ?"] {
             let result = conn.exec_drop(statement, (60,)).await;
             assert_eq!(sql::errno(&result), 1235, "{kind:?} {statement}: {result:?}");
         }
         sql::rollback(&mut conn).await.unwrap();
         // Prepared outside, executed inside.
-        let statement = conn.prep("REPLACE INTO kv (id, name) VALUES (?, 'dup')").await.unwrap();
+        let statement = conn.prep("REPLACE INTO nopk VALUES (1, ?)").await.unwrap();
         sql::begin(&mut conn).await.unwrap();
         let result = conn.exec_drop(&statement, (60,)).await;
         assert_eq!(sql::errno(&result), 1235, "{kind:?}: {result:?}");

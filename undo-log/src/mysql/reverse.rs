@@ -1,6 +1,9 @@
 //! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
 
-use super::{capture::where_key, sql::identifier};
+use super::{
+    capture::{is_row, where_key},
+    sql::identifier,
+};
 use crate::{
     record::RowEntry,
     table::{Column, ColumnKind, Row, Table},
@@ -17,7 +20,10 @@ pub(crate) fn statement(
         format!("a value of {} row {} does not match its column's type", table.full_name(), row_entry.shown)
     };
     let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
-    let key = || where_key(table, &row_entry.key).ok_or_else(damaged);
+    let key = || match from.filter(|_| table.is_keyless()) {
+        Some(row) => is_row(table, "", row).map(|row| row + " LIMIT 1").ok_or_else(damaged),
+        None => where_key(table, &row_entry.key).ok_or_else(damaged),
+    };
     let literal = |column: &Column, value: &Option<Vec<u8>>| match value {
         None => Ok("NULL".to_owned()),
         Some(value) => column.kind.literal(value).ok_or_else(damaged),

@@ -1,7 +1,8 @@
 //! The stored format of an undo record. The meaning of versions 1 to 3 never changes.
 //!
-//! Version 2 adds each change's new key. Version 3 adds columns with labels. A record is written in the
-//! lowest version that can express it, so that older proxies can read it.
+//! Version 2 adds each change's new key. Version 3 adds columns with labels, and version 5 the orphans. The proxy uses
+//! 4 for a signed record. A record is written in the lowest version that can express it, so that older proxies can
+//! read it.
 
 use super::{Change, DecodeError, RowEntry, Shape, UndoRecord};
 use crate::table::{Column, ColumnKind, Row};
@@ -9,6 +10,7 @@ use crate::table::{Column, ColumnKind, Row};
 const PLACES: u8 = 1;
 const MOVES: u8 = 2;
 const LABELS: u8 = 3;
+const ORPHANS: u8 = 5;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -47,6 +49,9 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
             change.moved_to.iter().for_each(|to| w.number(*to));
         }
     });
+    if version >= ORPHANS {
+        body.list(&record.orphans, |w, row| w.number(*row));
+    }
     let body = body.0;
     let packed = if body.len() >= COMPRESS_FROM { Some(lz4_flex::compress(&body)) } else { None };
     let (flag, stored) = match &packed {
@@ -62,6 +67,9 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
 
 /// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
+    if !record.orphans.is_empty() {
+        return ORPHANS;
+    }
     let mut columns = record.tables.iter().flat_map(|shape| &shape.columns);
     if columns.any(|column| matches!(column.kind, ColumnKind::Labels(_))) {
         return LABELS;
@@ -72,7 +80,7 @@ fn version(record: &UndoRecord) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS) {
+    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;
@@ -89,7 +97,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     if body.len() != length || crc32fast::hash(&body) != checksum {
         return Err(damaged("checksum mismatch"));
     }
-    let record = Reader(&body).record(version >= MOVES).ok_or(damaged("malformed body"))?;
+    let record = Reader(&body).record(version).ok_or(damaged("malformed body"))?;
     consistent(&record).then_some(record).ok_or(damaged("inconsistent body"))
 }
 
@@ -110,6 +118,7 @@ fn consistent(record: &UndoRecord) -> bool {
     let changes = record.changes.iter();
     shapes
         && rows
+        && record.orphans.iter().all(|row| (*row as usize) < record.rows.len())
         && changes.clone().all(|c| shape_of(c.row).is_some_and(|s| fits(&c.before, s)))
         && changes.clone().all(moves)
 }
@@ -151,7 +160,8 @@ impl Writer {
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
-    fn record(mut self, moves: bool) -> Option<UndoRecord> {
+    fn record(mut self, version: u8) -> Option<UndoRecord> {
+        let moves = version >= MOVES;
         let tables = self.list(|r| {
             Some(Shape {
                 schema: r.text()?,
@@ -174,7 +184,8 @@ impl Reader<'_> {
             let moved_to = if moves && r.flag()? { Some(r.number()?) } else { None };
             Some(Change { row, before, moved_to })
         })?;
-        self.0.is_empty().then_some(UndoRecord { tables, rows, changes })
+        let orphans = if version >= ORPHANS { self.list(Self::number)? } else { Vec::new() };
+        self.0.is_empty().then_some(UndoRecord { tables, rows, changes, orphans })
     }
 
     fn column(&mut self) -> Option<Column> {

@@ -44,6 +44,7 @@ fn record() -> impl Strategy<Value = UndoRecord> {
                 tables: vec![shape.clone()],
                 rows: rows.clone(),
                 changes,
+                orphans: Vec::new(),
             })
         })
     })
@@ -94,6 +95,7 @@ fn golden() -> UndoRecord {
             after: Some(image(Some(b"new"))),
         }],
         changes: vec![Change { row: 0, before: Some(image(None)), moved_to: None }],
+        orphans: Vec::new(),
     }
 }
 
@@ -156,6 +158,18 @@ fn the_golden_sample_of_version_3_is_still_read() {
     let text: String = golden_labels().encode().iter().map(|b| format!("{b:02x}")).collect();
     assert_eq!(text, GOLDEN_V3);
     assert_eq!(UndoRecord::decode(&golden_labels().encode()), Ok(golden_labels()));
+}
+
+/// Stored in databases since version 5, for records with orphans.
+const GOLDEN_V5: &str = "05008b000000694a8972010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e65770100000000000000010200000001010000003700000100000000000000";
+
+#[test]
+fn the_golden_sample_of_version_5_is_still_read() {
+    let record = UndoRecord { orphans: vec![0], ..golden() };
+    let text: String = record.encode().iter().map(|b| format!("{b:02x}")).collect();
+    assert_eq!(text, GOLDEN_V5);
+    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+    assert!(UndoRecord::decode(&UndoRecord { orphans: vec![1], ..golden() }.encode()).is_err());
 }
 
 #[test]

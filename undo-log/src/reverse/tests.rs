@@ -42,6 +42,7 @@ fn record(after: Vec<Option<Row>>, changes: Vec<(u32, Option<Row>, Option<u32>)>
             .into_iter()
             .map(|(row, before, moved_to)| Change { row, before, moved_to })
             .collect(),
+        orphans: Vec::new(),
     }
 }
 
@@ -158,6 +159,7 @@ fn values_of_postgresql_are_parameters() {
             tables: vec![Shape::of(&postgres_table())],
             rows: vec![row_entry(&after)],
             changes: vec![Change { row: 0, before: before.cloned(), moved_to: None }],
+            orphans: Vec::new(),
         };
         let Verdict::Undo(steps) = reverse(&record, &[postgres_table()], &[after]) else { panic!() };
         undone.extend(steps.into_iter().map(|s| (s.sql, s.params)));

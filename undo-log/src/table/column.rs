@@ -38,6 +38,11 @@ impl ColumnKind {
         *self != Self::Json || value.first() != Some(&0)
     }
 
+    /// Whether it is a date or a time.
+    pub fn is_temporal(&self) -> bool {
+        matches!(self, Self::Temporal | Self::Timestamp)
+    }
+
     /// Whether a recorded value of this kind means the same in the column's current kind.
     pub(crate) fn means_the_same_as(&self, now: &Self) -> bool {
         match (self, now) {

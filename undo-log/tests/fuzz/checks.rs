@@ -27,7 +27,7 @@ pub fn mysql_sql(input: &[u8]) {
     assert_ordered(text, sql::tokens(text, mode).iter().flatten().map(Token::span));
     assert_ordered(text, analyze::split(text, mode).into_iter().flatten());
     let _ = (analyze::classify(text, mode), analyze::names_in(text, mode), analyze::may_commit(text, mode));
-    let _ = (analyze::locks(text, mode), analyze::taken(text, mode), analyze::upsert(text, mode));
+    let _ = (analyze::locks(text, mode), analyze::taken(text, mode));
     let _ = (analyze::may_be_syntax_error(text, mode), sql::in_utf8(text, mode, "utf8mb4"));
     let (Ok(write), Ok(utf8)) = (analyze::analyze_write(text, mode), str::from_utf8(text)) else { return };
     for span in [Some(&write.target), write.tail.as_ref(), write.order.as_ref()].into_iter().flatten() {
@@ -40,6 +40,7 @@ pub fn mysql_sql(input: &[u8]) {
             let _ = analyze::check_insert_key(utf8, mode, &write, value, "id");
         }
     }
+    let _ = (analyze::assigned_on_conflict(utf8, mode, &write), analyze::evaluation(utf8, mode, &write));
     for at in 0..write.values.len() {
         let _ = analyze::assigns_itself(utf8, mode, &write, at);
         let _ = analyze::check_update_key(utf8, mode, &write, at);
@@ -65,7 +66,7 @@ pub fn postgres_sql(input: &[u8]) {
 pub fn undo_record(input: &[u8]) {
     let Some((version, body)) = input.split_first() else { return };
     let (length, checksum) = ((body.len() as u32).to_le_bytes(), crc32fast::hash(body).to_le_bytes());
-    for bytes in [input, &[&[version % 4, 0][..], &length, &checksum, body].concat()] {
+    for bytes in [input, &[&[version % 6, 0][..], &length, &checksum, body].concat()] {
         if let Ok(record) = UndoRecord::decode(bytes) {
             assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
         }

@@ -3,9 +3,11 @@
 use super::{derived, footprint::Footprint, foreign_keys::of_table, writers::Writers};
 use crate::backend::{Entry, ForeignKeys, Reference, ttl_cache::TtlCache};
 use atone_undo_log::{
-    mysql::sql::identifier,
+    mysql::sql::{hex, identifier, without_escapes},
     postgres::IndexValues,
-    table::{Column, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key},
+    table::{
+        Column, ColumnDefault, ColumnKind, Key, KeyPart, Moment, Parent, Storage, Table, referenced_key,
+    },
 };
 use mysql_async::{Conn, prelude::Queryable};
 use quick_cache::sync::Cache;
@@ -133,7 +135,7 @@ pub(super) async fn read(
     let mut table = match (kind.as_str(), engine.as_deref()) {
         ("BASE TABLE", Some("InnoDB")) => describe(&schema, &table, &columns, &keys, mariadb),
         ("BASE TABLE", engine) => {
-            Err(format!("its engine {} is not transactional", engine.unwrap_or("(none)")))
+            Err(format!("its engine {} is not transactional (use ENGINE=InnoDB)", engine.unwrap_or("(none)")))
         }
         ("SYSTEM VERSIONED", _) => {
             Err("it is system-versioned: its history would keep rolled-back rows".into())
@@ -148,6 +150,9 @@ pub(super) async fn read(
         }
     }
     let parents = keys_across.parents.iter().map(locked_as).collect();
+    // An undo can check only those foreign keys itself whose columns are in its images.
+    let checkable =
+        table.as_ref().is_ok_and(|table| derived::links(table, &keys_across, &columns).is_empty());
     Ok(Some(Entry {
         non_transactional,
         name,
@@ -158,7 +163,7 @@ pub(super) async fn read(
         parents,
         fires: false,
         alone: false,
-        quiet: None,
+        quiet: checkable.then_some(keys_across),
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
@@ -246,7 +251,7 @@ fn describe(
         }
         storage.push(stored(data_type, full_type));
         nullable.push(is_nullable == "YES");
-        defaults.push(default.as_deref().and_then(|text| default_literal(&kind, text, extra, mariadb)));
+        defaults.push(default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)));
         columns.push(Column { name: column.clone(), kind });
     }
     let mut uniques: Vec<Key> = Vec::new();
@@ -266,18 +271,17 @@ fn describe(
     uniques.retain(|k| !unusable.contains(&&k.name));
     unusable.dedup();
     let derived = unusable.into_iter().map(|index| derived::index(index, keys, rows)).collect();
-    let names_rows = |key: &Key| {
+    let names_rows = |key: &Key, zoned: bool| {
         key.parts.iter().all(|p| {
             let kind = &columns[p.column].kind;
-            let comparable = !matches!(kind, ColumnKind::Timestamp | ColumnKind::Json | ColumnKind::Geometry);
-            !nullable[p.column] && comparable
+            let comparable = !matches!(kind, ColumnKind::Json | ColumnKind::Geometry);
+            !nullable[p.column] && comparable && (zoned || *kind != ColumnKind::Timestamp)
         })
     };
-    let chosen = uniques.iter().position(names_rows).ok_or(
-        "it has no primary key or NOT NULL unique key of a supported type (TIMESTAMP, JSON and \
-             spatial types are not supported in keys)",
-    )?;
-    let key = uniques.remove(chosen);
+    // A session cannot name every instant in its local time, so a key with a TIMESTAMP is the last choice.
+    let chosen =
+        [false, true].into_iter().find_map(|zoned| uniques.iter().position(|key| names_rows(key, zoned)));
+    let key = chosen.map_or_else(Key::whole_row, |at| uniques.remove(at));
     let visible = |extra: &str| !extra.to_uppercase().contains("INVISIBLE");
     let insert_order = rows.iter().filter(|r| visible(&r.3)).map(|r| r.0.clone()).collect();
     Ok(Table {
@@ -319,6 +323,23 @@ fn stored(data_type: &str, full_type: &str) -> Storage {
         "datetime" | "timestamp" => Storage::Moment(Moment::Both, small(0).unwrap_or_default()),
         _ => Storage::Plain,
     }
+}
+
+/// A column's default as SQL.
+fn default_of(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Option<ColumnDefault> {
+    if let Some(literal) = default_literal(kind, text, extra, mariadb) {
+        return Some(ColumnDefault::Literal(literal));
+    }
+    let expression = match kind {
+        _ if mariadb => without_escapes(text).filter(|text| text != "NULL")?,
+        _ if extra.to_uppercase().contains("DEFAULT_GENERATED") => derived::expression_of(text)?,
+        // MySQL reports these as `b'01'` and `0x0A`.
+        ColumnKind::Ordinal | ColumnKind::Binary if text.starts_with("b'") || text.starts_with("0x") => {
+            text.to_owned()
+        }
+        _ => format!("_utf8mb4 {}", hex(text.as_bytes())),
+    };
+    Some(ColumnDefault::Expression(expression))
 }
 
 /// The literal of a default. MariaDB reports SQL. MySQL reports a string without quotes, and marks

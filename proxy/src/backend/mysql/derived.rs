@@ -90,9 +90,9 @@ fn of_parts(name: String, locked: Locked, parts: Vec<DerivedPart>, rows: &[Colum
     Derived { name, locked, parts, condition: None, from, timed }
 }
 
-/// An index expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash
+/// An index or default expression as SQL that is valid in any `sql_mode`. The catalog escapes each quote and backslash
 /// in it.
-fn expression_of(text: &str) -> Option<String> {
+pub(super) fn expression_of(text: &str) -> Option<String> {
     let (mut sql, mut rest) = (String::with_capacity(text.len()), text.chars());
     while let Some(char) = rest.next() {
         sql.push(if char == '\\' { rest.next()? } else { char });

@@ -8,7 +8,8 @@ use mysql_async::{Conn, prelude::Queryable};
 use std::collections::BTreeMap;
 
 /// InnoDB's flags for CASCADE and SET NULL.
-const ON_DELETE: u32 = 1 | 2;
+const ON_DELETE_SET_NULL: u32 = 2;
+const ON_DELETE: u32 = 1 | ON_DELETE_SET_NULL;
 const ON_UPDATE: u32 = 4 | 8;
 
 /// The foreign keys in both directions.
@@ -86,6 +87,7 @@ async fn of_dictionary(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKe
             parent: (parent_schema, parent),
             columns: Vec::new(),
             on_delete: writes(&on_delete),
+            sets_null: on_delete.starts_with("SET"),
             on_update: writes(&on_update),
         });
         key.columns.push((column, referenced));
@@ -119,7 +121,8 @@ async fn of_innodb(conn: &mut Conn, named: (&str, &str)) -> Result<ForeignKeys, 
             columns = columns_in_table(conn, &child, &id).await?;
         }
         let (on_delete, on_update) = (rules & ON_DELETE != 0, rules & ON_UPDATE != 0);
-        found.push(Key { child, parent, columns, on_delete, on_update });
+        let sets_null = rules & ON_DELETE_SET_NULL != 0;
+        found.push(Key { child, parent, columns, on_delete, sets_null, on_update });
     }
     Ok(sorted(found.into_iter(), named))
 }
@@ -150,6 +153,7 @@ struct Key {
     parent: (String, String),
     columns: Vec<(String, String)>,
     on_delete: bool,
+    sets_null: bool,
     on_update: bool,
 }
 
@@ -157,12 +161,12 @@ struct Key {
 fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
     let mut found = ForeignKeys::default();
     let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;
-    for Key { child, parent, columns, on_delete, on_update } in keys {
+    for Key { child, parent, columns, on_delete, sets_null, on_update } in keys {
         if here(&child) {
             found.parents.push(Parent { table: parent.clone(), columns: columns.clone() });
         }
         if here(&parent) {
-            found.children.push(Reference { child, columns, on_delete, on_update });
+            found.children.push(Reference { child, columns, on_delete, sets_null, on_update });
         }
     }
     found

@@ -1,10 +1,13 @@
 //! A transaction of the service account on MySQL or MariaDB.
 
-use super::{MySql, server::writable};
+use super::{MySql, orphans::parent_query, server::writable};
 use crate::backend::{BackendError, Entry, Reference, UNDO_LOG, primary::Server};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    mysql::{capture, sql::identifier},
+    mysql::{
+        capture::{self, Scope},
+        sql::identifier,
+    },
     reverse::Step,
     table::{Captured, Row, Table},
 };
@@ -114,7 +117,26 @@ impl Tx {
             true => capture::image_without_lock(table, keys),
         };
         let Some(queries) = queries else { return Ok(None) };
-        let mut found = Vec::with_capacity(keys.len());
+        self.images(table, queries).await
+    }
+
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let Some(scope) = Scope::around(table, rows.iter().copied(), |_| false) else { return Ok(None) };
+        let query = scope.query(table) + if self.reading { "" } else { " FOR UPDATE" };
+        self.images(table, vec![query]).await
+    }
+
+    async fn images(
+        &mut self,
+        table: &Table,
+        queries: Vec<String>,
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let mut found = Vec::new();
         for query in queries {
             let read: Vec<mysql_async::Row> = self.conn.query(query).await.map_err(|e| self.wrap(e))?;
             for row in read {
@@ -133,8 +155,28 @@ impl Tx {
         Ok(())
     }
 
-    pub async fn take(&mut self, step: &Step<'_>) -> Result<(), BackendError> {
-        self.conn.query_drop(&step.sql).await.map_err(|e| self.wrap(e))
+    /// Runs a step. With `unchecked`, foreign keys are neither checked nor cascaded.
+    pub async fn take(&mut self, step: &Step<'_>, unchecked: bool) -> Result<(), BackendError> {
+        if unchecked {
+            self.set_foreign_key_checks(false).await?;
+        }
+        let done = self.conn.query_drop(&step.sql).await.map_err(|e| self.wrap(e));
+        if unchecked {
+            self.set_foreign_key_checks(true).await?;
+        }
+        done
+    }
+
+    pub async fn missing_parent(&mut self, entry: &Entry, row: &Row) -> Result<Option<String>, BackendError> {
+        let (Ok(table), Some(keys)) = (&entry.table, &entry.quiet) else { return Ok(None) };
+        for parent in &keys.parents {
+            let Some(query) = parent_query(table, parent, row) else { continue };
+            let found = self.conn.query_first::<u8, _>(query + " LIMIT 1 LOCK IN SHARE MODE").await;
+            if found.map_err(|e| self.wrap(e))?.is_none() {
+                return Ok(Some(super::catalog::locked_as(parent)));
+            }
+        }
+        Ok(None)
     }
 
     pub async fn has_child(
@@ -169,10 +211,7 @@ impl Tx {
             }
         }
         // No other row references it, and none can start to: the row is locked.
-        self.set_foreign_key_checks(false).await?;
-        let done = self.take(step).await;
-        self.set_foreign_key_checks(true).await?;
-        done.map(|()| true)
+        self.take(step, true).await.map(|()| true)
     }
 
     async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
@@ -192,7 +231,7 @@ impl Tx {
     }
 }
 
-fn bytes(value: Value) -> Option<Vec<u8>> {
+pub(super) fn bytes(value: Value) -> Option<Vec<u8>> {
     match value {
         Value::Bytes(bytes) => Some(bytes),
         _ => None,
@@ -214,7 +253,7 @@ fn children(table: &Table, reference: &Reference, row: &Row) -> Option<String> {
     for (child, parent) in &reference.columns {
         conditions.push(is(child, table.column(parent)?)?);
     }
-    if is_own(table, reference) {
+    if is_own(table, reference) && !table.is_keyless() {
         let own = table.key.parts.iter().map(|part| is(&table.columns[part.column].name, part.column));
         let key: Option<Vec<String>> = own.collect();
         conditions.push(format!("NOT ({})", key?.join(" AND ")));

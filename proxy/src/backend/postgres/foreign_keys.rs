@@ -15,7 +15,8 @@ fn query(here: &str, there: &str, and: &str) -> String {
             f.confdeltype IN ('c', 'n', 'd'), f.confupdtype IN ('c', 'n', 'd'), \
             NOT EXISTS (SELECT FROM pg_collation WHERE oid IN (ca.attcollation, pa.attcollation) AND NOT collisdeterministic), \
             ca.attname, ca.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid), ca.attgenerated <> '', \
-            pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '' \
+            pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '', \
+            f.confdeltype IN ('n', 'd') \
         FROM pg_constraint f JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
         JOIN pg_class r ON r.oid = coalesce(pg_partition_root(o.oid), o.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
         CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
@@ -158,7 +159,14 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
             match (of_all_rows, own) {
                 (true, true) => across.keys.parents.push(Parent { table: other, columns }),
                 (true, false) => {
-                    across.keys.children.push(Reference { child: other, columns, on_delete, on_update })
+                    let sets_null = row.try_get(16)?;
+                    across.keys.children.push(Reference {
+                        child: other,
+                        columns,
+                        on_delete,
+                        sets_null,
+                        on_update,
+                    })
                 }
                 (false, _) => {}
             }

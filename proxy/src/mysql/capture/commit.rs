@@ -2,7 +2,7 @@
 
 use super::images::{after_images, read_inserts};
 use crate::{
-    backend::UNDO_LOG,
+    backend::{MySql, UNDO_LOG},
     mysql::{QueryResult, ServerConnection},
     net::Packets,
     txn::{AfterImages, Branch, CommitAttempt, CommitError, Local, UndoRows},
@@ -16,6 +16,7 @@ const UNDO_OVERHEAD: usize = 256 << 10;
 /// An open local transaction and the statement that commits it.
 pub struct LocalTransaction<'a> {
     pub server: &'a mut ServerConnection,
+    pub mysql: &'a MySql,
     pub client: &'a mut Packets,
     /// The statement that commits.
     pub commit: &'a str,
@@ -32,7 +33,13 @@ impl Local for LocalTransaction<'_> {
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         let fresh = read_inserts(self.server, branch, None).await?;
-        after_images(self.server, branch, fresh).await
+        let after = after_images(self.server, branch, fresh).await?;
+        let relinked = branch.relinked_rows(&after);
+        let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
+        let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
+        branch.orphans =
+            orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
+        Ok(after)
     }
 
     /// A reverse statement carries a whole row in hexadecimal.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     mysql::{Diagnostics, QueryResult, Session, diagnostics::NO_ROWS},
-    txn::{self, ClientError},
+    txn::ClientError,
     wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
@@ -93,7 +93,10 @@ impl Session {
 
     /// Reads the distinct rows at these keys, after the statement that wrote them.
     async fn found(&mut self, table: &Table, keys: &[Vec<String>]) -> Result<Vec<Captured>, WriteError> {
-        let found = images::read_keys(&mut self.server, table, keys).await.map_err(abort_after_write)?;
+        let found = images::read_keys(&mut self.server, table, keys)
+            .await
+            .map_err(write_error)
+            .map_err(abort_after_write)?;
         let mut seen = BTreeSet::new();
         Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
     }
@@ -182,8 +185,8 @@ pub fn resolved_keys(plan: &Plan, table: &Table, reply: Vec<QueryResult>) -> Res
 }
 
 /// The statement has run, so an error must abort the transaction. Its rows would otherwise stay uncaptured.
-fn abort_after_write(error: txn::CommitError) -> WriteError {
-    match write_error(error) {
+pub fn abort_after_write(error: WriteError) -> WriteError {
+    match error {
         WriteError::StatementError(StatementError::Server(error)) => {
             StatementError::Aborted(ClientError::rolled_back(&error.message())).into()
         }

@@ -52,7 +52,8 @@ pub async fn after_images(
     let mut want = |table: usize, row| {
         wanted.entry(table).or_default().insert(key_of(row), row);
     };
-    for change in &branch.changes {
+    let keyed = |change: &&Change| !branch.description(change.table()).is_some_and(Table::is_keyless);
+    for change in branch.changes.iter().filter(keyed) {
         match change {
             Change::Updated(table, row) | Change::Deleted(table, row) => want(*table, row),
             Change::Moved(table, from, to) => {
@@ -94,15 +95,21 @@ fn key_of(row: &Captured) -> &[u8] {
 /// Access denied for SELECT … FOR UPDATE. MySQL returns it to an account that has only INSERT and SELECT.
 const DENIED: u16 = 1142;
 
+/// MariaDB does not return that error, and spells this differently.
+const SHARED_SKIPPING: &str = "FOR SHARE SKIP LOCKED";
+
 /// Reads rows that this transaction has written, and therefore already locks.
-async fn read_own(
+pub async fn read_own(
     server: &mut ServerConnection,
     table: &Table,
     queries: &[String],
 ) -> Result<Vec<Captured>, CommitError> {
     match read(server, table, queries).await {
         Err(CommitError::Database(error)) if error.code == DENIED => {
-            let plain = |query: &String| query.trim_end_matches(" FOR UPDATE").to_owned();
+            let plain = |query: &String| match query.strip_suffix(" FOR UPDATE SKIP LOCKED") {
+                Some(query) => format!("{query} {SHARED_SKIPPING}"),
+                None => query.trim_end_matches(" FOR UPDATE").to_owned(),
+            };
             read(server, table, &queries.iter().map(plain).collect::<Vec<_>>()).await
         }
         read => read,
@@ -110,7 +117,7 @@ async fn read_own(
 }
 
 /// Runs image queries and decodes their rows.
-async fn read(
+pub async fn read(
     server: &mut ServerConnection,
     table: &Table,
     queries: &[String],

@@ -9,7 +9,7 @@ use atone_undo_log::{
         analyze::{Value, ValueKind, Write, assigns_itself, check_insert_key, check_update_key},
         capture::{self, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
     },
-    table::{KeyPart, Storage, Table},
+    table::{ColumnDefault, KeyPart, Storage, Table},
 };
 
 /// The key parts of an INSERT's rows, and the expressions to evaluate first.
@@ -67,10 +67,11 @@ impl Planner<'_> {
     ) -> Result<KeyGiven, NoPlan> {
         let (name, kind) = (&table.columns[column].name, &table.columns[column].kind);
         let auto = table.auto_increment == Some(column);
-        let default = || table.defaults.get(column).cloned().flatten().map(KeyGiven::Literal);
         let given = match value.map(|v| (v.kind, v)) {
-            None | Some((ValueKind::Default, _)) => match default() {
-                Some(default) if !auto => return Ok(default),
+            None | Some((ValueKind::Default, _)) => match table.defaults.get(column) {
+                Some(Some(ColumnDefault::Literal(default))) if !auto => {
+                    return Ok(KeyGiven::Literal(default.clone()));
+                }
                 _ => None,
             },
             Some((ValueKind::Expression, v)) => {

@@ -1,6 +1,6 @@
 //! Plans a write: its table, image query and keys, or the reason why it cannot be protected.
 
-use super::keys::Text;
+use super::{given::GivenValues, keys::Text, watch::Effect};
 use crate::{
     backend::{BackendError, Entry, MySql},
     mysql::Settings,
@@ -9,9 +9,8 @@ use crate::{
 use atone_undo_log::{
     Unsupported,
     mysql::{
-        analyze::{TableName, Verb, Write, assigns_itself, names_in},
+        analyze::{Conflict, Source, TableName, Verb, Write, assigned_on_conflict, assigns_itself, names_in},
         capture::{self, KeyChange},
-        sql::SqlMode,
     },
     postgres::IndexValues,
     table::Table,
@@ -21,8 +20,10 @@ use std::sync::Arc;
 /// How to capture one write.
 #[derive(Debug)]
 pub struct Plan {
+    /// The table written. In a join, the first target.
     pub entry: Arc<Entry>,
     pub write: Arc<Write>,
+    pub method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub image: Option<String>,
     /// UPDATE of key columns: how to find the new keys.
@@ -41,8 +42,28 @@ pub struct Plan {
     pub params: Vec<String>,
 }
 
+/// How the rows of a write are found.
+#[derive(Debug)]
+pub enum Method {
+    /// They are the rows of the image query, or those at the inserted keys.
+    Direct,
+    /// They are among the rows that its condition matches in these tables, and their children.
+    Matching(Vec<Target>),
+    /// They are among the rows that have the values which the INSERT gives, and their children.
+    Given(GivenValues),
+}
+
+/// A table that an UPDATE or DELETE writes.
+#[derive(Debug)]
+pub struct Target {
+    pub entry: Arc<Entry>,
+    /// Its place in the join, if there is one.
+    pub source: Option<Source>,
+    pub effect: Effect,
+}
+
 /// The number of key expressions per query.
-const VALUES_PER_QUERY: usize = 500;
+pub const VALUES_PER_QUERY: usize = 500;
 
 impl Plan {
     /// The queries that evaluate an INSERT's key expressions. Each returns one row.
@@ -141,42 +162,148 @@ impl Planner<'_> {
             let what = "a text parameter when character_set_client differs from character_set_connection";
             return Err(Unsupported::new(what).into());
         }
-        let entry = self.entry(&write.table).await?;
-        let table = protectable(&entry)?;
-        refuse_cascades(&entry, sql, self.settings.mode, &write, table)?;
-        self.refuse_writers(sql.as_bytes()).await?;
         let literals = params::literals(params, &write.params, write.limit, &self.settings.charset);
         let text = Text { sql, write: &write, params, literals: &literals };
-        let (mut image, mut key_change, mut given) = (None, None, (Vec::new(), Vec::new()));
-        let (mut named, mut foreseen) = (None, None);
+        let local = self.keys_only_mode.is_some();
+        // The lock check of a local write then goes by table.
+        let by_table = || Err(Unsupported::new("a write whose rows are known only by comparison").into());
+        if local && (write.join.is_some() || write.rows.query.is_some() || write.ignore && !write.is_upsert())
+        {
+            return by_table();
+        }
+        let targets = self.targets(&text).await?;
+        self.refuse_writers(sql.as_bytes()).await?;
+        let entry = targets[0].entry.clone();
+        let table = protectable(&entry)?;
+        let cascades = targets[0].effect.cascades(&entry).next().is_some();
+        let direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
+        if local && (table.is_keyless() || cascades && !write.is_upsert()) {
+            return by_table();
+        }
+        let mut plan = Plan {
+            entry: entry.clone(),
+            write: write.clone(),
+            method: Method::Direct,
+            image: None,
+            key_change: None,
+            foreseen: false,
+            named: None,
+            inserted: Vec::new(),
+            asked: Vec::new(),
+            zero_is_zero: self.settings.no_auto_value_on_zero,
+            params: Vec::new(),
+        };
         match write.verb {
-            Verb::Insert => given = self.inserted(table, &text)?,
-            Verb::Update | Verb::Delete => {
-                key_change = self.key_change(table, &text)?;
-                named = self.named(table, &text);
-                if named.is_none() && key_change.is_none() {
-                    foreseen = self.foreseen(table, &text);
+            Verb::Insert if local => (plan.inserted, plan.asked) = self.inserted(table, &text)?,
+            Verb::Insert => {
+                let plain = direct && !write.is_upsert() && write.rows.query.is_none();
+                match plain.then(|| self.inserted(table, &text)) {
+                    Some(Ok(given)) => (plan.inserted, plan.asked) = given,
+                    Some(Err(_)) | None => plan.method = Method::Given(self.given(table, &text)?),
                 }
-                let expressions = key_change.as_ref().map(|change| &change.expressions);
+            }
+            Verb::Update | Verb::Delete if write.join.is_some() => {
+                let tables =
+                    targets.iter().filter_map(|t| Some((t.source.as_ref()?, t.entry.table.as_ref().ok()?)));
+                let (tables, by_table) = (Vec::from_iter(tables), !self.mysql.is_mariadb());
+                plan.image = Some(capture::keys_of_join(sql, &write, &literals, &tables, by_table));
+                plan.method = Method::Matching(targets);
+            }
+            Verb::Update | Verb::Delete => {
+                plan.key_change = self.key_change(table, &text)?;
+                plan.named = self.named(table, &text).filter(|_| direct);
+                let foreseen =
+                    (plan.named.is_none() && plan.key_change.is_none()).then(|| self.foreseen(table, &text));
+                let foreseen = foreseen.flatten();
+                let expressions = plan.key_change.as_ref().map(|change| &change.expressions);
                 let more = expressions.or(foreseen.as_ref()).map_or(&[][..], Vec::as_slice);
                 let most = self.keys_only_mode.map(|only| only.most);
-                image = Some(capture::image_of_write(table, sql, &write, &literals, more, most))
+                plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, most));
+                plan.foreseen = foreseen.is_some();
+                if !direct {
+                    plan.method = Method::Matching(targets);
+                }
             }
         }
-        let (inserted, asked) = given;
-        let (zero_is_zero, foreseen) = (self.settings.no_auto_value_on_zero, foreseen.is_some());
-        Ok(Plan {
-            entry,
-            write,
-            image,
-            key_change,
-            foreseen,
-            named,
-            inserted,
-            asked,
-            zero_is_zero,
-            params: literals,
-        })
+        if !matches!(plan.method, Method::Direct)
+            && self.settings.sql_mode.contains("PAD_CHAR_TO_FULL_LENGTH")
+        {
+            // A CHAR value would not find its own row.
+            let what = "an upsert, join or cascade under PAD_CHAR_TO_FULL_LENGTH (remove it from sql_mode)";
+            return Err(Unsupported::new(what).into());
+        }
+        plan.params = literals;
+        Ok(plan)
+    }
+
+    /// The tables that the statement writes, at least one.
+    async fn targets(&self, text: &Text<'_>) -> Result<Vec<Target>, NoPlan> {
+        let Text { sql, write, .. } = *text;
+        let deletes = write.verb == Verb::Delete || write.conflict == Conflict::Replace;
+        let Some(join) = &write.join else {
+            let entry = self.entry(&write.table).await?;
+            protectable(&entry)?;
+            let columns = match write.verb {
+                Verb::Insert => {
+                    assigned_on_conflict(sql, self.settings.mode, write).into_iter().map(|a| a.0).collect()
+                }
+                Verb::Update | Verb::Delete => {
+                    let assigned = write.assigned.iter().enumerate();
+                    let changed =
+                        assigned.filter(|(at, _)| !assigns_itself(sql, self.settings.mode, write, *at));
+                    changed.map(|(_, column)| column.to_lowercase()).collect()
+                }
+            };
+            return Ok(vec![Target { entry, source: None, effect: Effect { deletes, columns } }]);
+        };
+        if write.assigns_variable && !write.stable {
+            return Err(
+                Unsupported::new("a multi-table write that assigns variables in its condition").into()
+            );
+        }
+        let (mut targets, mut placed) = (Vec::new(), vec![false; write.assigned.len()]);
+        for source in &join.sources {
+            let named = |name: &String| name.to_lowercase() == source.alias.to_lowercase();
+            let own = |at: &usize| write.qualifiers[*at].as_ref().is_none_or(named);
+            let mut own: Vec<usize> = (0..write.assigned.len()).filter(own).collect();
+            if own.is_empty() && !join.deleted.iter().any(named) {
+                continue;
+            }
+            let certain = deletes || own.iter().any(|at| write.qualifiers[*at].is_some());
+            let entry = match self.entry(&source.name).await {
+                Err(NoPlan::NoTable(_)) if !certain => continue,
+                entry => entry?,
+            };
+            // An unqualified column belongs to whichever table has it.
+            let has = |at: usize| {
+                entry.table.as_ref().is_ok_and(|table| table.column(&write.assigned[at]).is_some())
+            };
+            own.retain(|at| write.qualifiers[*at].is_some() || has(*at));
+            if own.is_empty() && !certain {
+                continue;
+            }
+            own.iter().for_each(|at| placed[*at] = true);
+            let effect = Effect {
+                deletes,
+                columns: own.iter().map(|at| write.assigned[*at].to_lowercase()).collect(),
+            };
+            let table = protectable(&entry)?;
+            if effect.assigns(table, &table.key) {
+                let why = "a multi-table UPDATE assigns its key (update the key in a statement of its own)";
+                return Err(NoPlan::Table(entry.name.clone(), why.into()));
+            }
+            targets.push(Target { entry, source: Some(source.clone()), effect });
+        }
+        let is_known =
+            |name: &String| join.sources.iter().any(|s| s.alias.to_lowercase() == name.to_lowercase());
+        let column = write.assigned.iter().zip(placed).find(|(_, placed)| !placed).map(|(column, _)| column);
+        match column.or(join.deleted.iter().find(|name| !is_known(name))) {
+            None => Ok(targets),
+            Some(name) => Err(Unsupported::new(format!(
+                "a multi-table write to {name}, which is in none of its base tables,"
+            ))
+            .into()),
+        }
     }
 
     /// Expressions for the values that an UPDATE will assign to unique columns and foreign keys.
@@ -255,47 +382,8 @@ impl Planner<'_> {
 
 /// The table's definition, if its rows can be captured and restored.
 fn protectable(entry: &Entry) -> Result<&Table, NoPlan> {
-    let table = match &entry.table {
-        Ok(table) => table,
-        Err(why) if entry.non_transactional => {
-            return Err(NoPlan::NonTransactional(entry.name.clone(), why.clone()));
-        }
-        Err(why) => return Err(NoPlan::Table(entry.name.clone(), why.clone())),
-    };
-    if let Some(event) = entry.triggers.first() {
-        let why = format!("it has a trigger on {event}, whose writes are not captured");
-        return Err(NoPlan::Table(table.full_name(), why));
-    }
-    Ok(table)
-}
-
-fn refuse_cascades(
-    entry: &Entry,
-    sql: &str,
-    mode: SqlMode,
-    write: &Write,
-    table: &Table,
-) -> Result<(), NoPlan> {
-    // A generated column may change with any other column.
-    let touches = |columns: &[(String, String)]| {
-        columns.iter().any(|(_, mine)| {
-            let mut assigned = write.assigned.iter().enumerate();
-            let assigned = assigned.any(|(at, a)| {
-                a.to_lowercase() == mine.to_lowercase() && !assigns_itself(sql, mode, write, at)
-            });
-            assigned || table.column(mine).is_none()
-        })
-    };
-    let fires = entry.cascades.iter().find(|r| match write.verb {
-        Verb::Insert => false,
-        Verb::Delete => r.on_delete,
-        Verb::Update => r.on_update && touches(&r.columns),
-    });
-    match fires {
-        None => Ok(()),
-        Some(r) => {
-            let why = format!("a foreign key of {}.{} would cascade to that table", r.child.0, r.child.1);
-            Err(NoPlan::Table(table.full_name(), why))
-        }
-    }
+    entry.protectable().map_err(|why| match entry.non_transactional {
+        true => NoPlan::NonTransactional(entry.name.clone(), why),
+        false => NoPlan::Table(entry.name.clone(), why),
+    })
 }

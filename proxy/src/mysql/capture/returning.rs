@@ -4,7 +4,7 @@
 //! and, in autocommit, committed.
 
 use super::{
-    write::Ran,
+    write::{Job, Ran},
     write_error::{StatementError, WriteError},
 };
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
     txn::{ClientError, ServerError},
     wire::mysql::{
         capability::DEPRECATE_EOF,
+        command, packet,
         reply::{Expect, OkPacket},
     },
 };
@@ -68,6 +69,29 @@ impl Session {
             .ok_or_else(|| aborted(ClientError::rolled_back("its generated keys are not known")))?;
         let ok = OkPacket { affected: relayed.rows, last_insert_id, ..self.end_of_rows(&end.payload) };
         Ok((ok, end.payload, Some(Given { frames, end: end.sequence })))
+    }
+
+    /// Like [`Self::run_returning`], for a text that replaces the client's.
+    pub async fn run_returning_instead(
+        &mut self,
+        job: Job<'_>,
+        sql: &str,
+        generated: bool,
+    ) -> Result<(OkPacket, Bytes, Option<Given>), WriteError> {
+        let command = if job.command.code() == command::QUERY {
+            let payload = self.server.query_payload(sql);
+            Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() }
+        } else {
+            // The client expects binary rows.
+            let why =
+                "the server cannot prepare the INSERT with its keys filled in (give the keys as parameters)";
+            let refused = || StatementError::Refused(ClientError::table(&job.plan.entry.name, why));
+            self.prepare_once(sql).await.map_err(WriteError::End)?.ok_or_else(refused)?
+        };
+        let executed = self.server.executed;
+        let ran = self.run_returning(&command, generated, job.autocommit).await;
+        self.server.executed = executed;
+        ran
     }
 
     /// Reads the result of [`LAST_ID`].

@@ -10,22 +10,25 @@ use super::{
 };
 use crate::wire::mysql::params::Param;
 use atone_undo_log::{
-    mysql::{analyze::Upsert, capture},
+    mysql::{
+        analyze::{Conflict, assigned_on_conflict},
+        capture,
+    },
     table::{Key, Table},
 };
 
 impl Planner<'_> {
-    /// The queries for those rows, and how many rows they must return in total. `plan` is for the equivalent
-    /// INSERT. `None`: the rows cannot be identified.
-    pub fn upserted(&self, upsert: &Upsert, plan: &Plan, params: &[Param]) -> Option<(Vec<String>, usize)> {
+    /// The queries for those rows, and how many rows they must return in total. `None`: the rows cannot be identified.
+    pub fn upserted(&self, sql: &str, plan: &Plan, params: &[Param]) -> Option<(Vec<String>, usize)> {
         let table = plan.entry.table.as_ref().ok().filter(|table| table.derived.is_empty())?;
+        let on_conflict = assigned_on_conflict(sql, self.settings.mode, &plan.write);
         let assigned = |key: &Key, given: bool| {
             let mut names = key.parts.iter().map(|part| table.columns[part.column].name.to_lowercase());
-            names.any(|name| upsert.assigned.contains(&(name, given)))
+            names.any(|name| on_conflict.contains(&(name, given)))
         };
         // A row may lose a locked or referenced value, unless that is the value it conflicts on.
-        let loses =
-            upsert.replaces || table.referenced.iter().chain([&table.key]).any(|key| assigned(key, true));
+        let loses = plan.write.conflict == Conflict::Replace
+            || table.referenced.iter().chain([&table.key]).any(|key| assigned(key, true));
         let met_by_it =
             table.uniques.is_empty() && table.referenced.iter().all(|key| key.parts == table.key.parts);
         let uniques = || table.uniques.iter().chain([&table.key]);
@@ -34,9 +37,7 @@ impl Planner<'_> {
         {
             return None;
         }
-        let sql = self.settings.in_utf8(&upsert.insert.clone().into());
-        let text =
-            Text { sql: std::str::from_utf8(&sql).ok()?, write: &plan.write, params, literals: &plan.params };
+        let text = Text { sql, write: &plan.write, params, literals: &plan.params };
         let (mut queries, mut expected) = (Vec::new(), 0);
         for key in uniques() {
             let (rows, _) = self.inserted(&Table { key: key.clone(), ..table.clone() }, &text).ok()?;

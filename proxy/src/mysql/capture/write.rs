@@ -1,34 +1,28 @@
-//! One INSERT, UPDATE or DELETE in a global transaction: read the before image, run the statement, compare
-//! the row counts, and add the rows to the branch. In autocommit, phase one follows at once.
+//! One INSERT, UPDATE or DELETE in a global transaction: plan it, capture its rows for the branch, and reply. In
+//! autocommit, phase one follows at once.
 
 use super::{
-    auto_increment::{self, Key},
-    computed_keys::resolved_keys,
-    images,
-    plan::{NoPlan, Plan, Planner, Statement},
+    plan::{Method, NoPlan, Plan, Planner, Statement},
     returning::Given,
-    write_error::{StatementError, WriteError, failure, write_error},
+    write_error::{StatementError, WriteError, failure, rows_of},
 };
 use crate::{
+    backend::Entry,
     mysql::{
         Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
         isolation::local_writes::outside,
     },
     txn::{BRANCH_BYTES, Branch, ClientError},
-    wire::mysql::{
-        capability::{DEPRECATE_EOF, FOUND_ROWS},
-        params::Param,
-        reply::OkPacket,
-    },
+    wire::mysql::{capability::DEPRECATE_EOF, params::Param, reply::OkPacket},
 };
 use atone_undo_log::{
     Unsupported,
     mysql::{
-        analyze::{TableName, Verb, analyze_write},
-        capture::{self, Computed},
+        analyze::{TableName, analyze_write},
+        capture,
         sql::identifier,
     },
-    table::Captured,
+    table::{Captured, Table},
 };
 use bytes::Bytes;
 use std::sync::Arc;
@@ -41,9 +35,15 @@ pub enum Execution {
     Prepared(Vec<Param>),
 }
 
-/// A condition's value is invalid for its column, such as a zero date. MySQL raises this for a SELECT, but a
-/// write with the same condition may succeed or raise another error.
-const WRONG_VALUE: u16 = 1525;
+impl Execution {
+    /// Its parameters.
+    pub fn params(&self) -> &[Param] {
+        match self {
+            Self::Text => &[],
+            Self::Prepared(params) => params,
+        }
+    }
+}
 
 /// The result of a write.
 pub struct Ran {
@@ -53,19 +53,19 @@ pub struct Ran {
     /// The rows of RETURNING.
     pub given: Option<Given>,
     /// Its saved diagnostics, if the proxy has run queries since.
-    diagnostics: Option<Diagnostics>,
+    pub diagnostics: Option<Diagnostics>,
 }
 
-/// What is read before a write runs.
-struct Before {
-    /// UPDATE, DELETE: the before images.
-    captured: Vec<Captured>,
-    /// The new key values computed for each of them.
-    computed: Vec<Computed>,
-    /// INSERT: the keys of its rows.
-    keys: Vec<Key>,
-    /// The error of the image query, if the write may still succeed.
-    unread: Option<String>,
+/// A planned write, and how the client sent it.
+#[derive(Clone, Copy)]
+pub struct Job<'a> {
+    pub plan: &'a Plan,
+    /// Its text in UTF-8.
+    pub sql: &'a str,
+    pub command: &'a Command,
+    pub settings: &'a Settings,
+    /// It is a local transaction of its own.
+    pub autocommit: bool,
 }
 
 impl Session {
@@ -76,11 +76,8 @@ impl Session {
         execution: Execution,
         settings: Arc<Settings>,
     ) -> Result<(), End> {
-        let params = match &execution {
-            Execution::Text => &[][..],
-            Execution::Prepared(params) => params,
-        };
-        let plan = match self.plan(&text, params, &settings).await {
+        let utf8 = settings.in_utf8(&text);
+        let plan = match self.plan(&utf8, execution.params(), &settings).await {
             Ok(plan) => plan,
             Err(NoPlan::NoTable(table)) => return self.no_table(&table).await,
             Err(NoPlan::Unsupported(what)) => return self.refuse(&text, &command, &what).await,
@@ -90,7 +87,9 @@ impl Session {
         let autocommit = self.state.autocommits();
         let opened_before = self.branch.is_some();
         let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
-        let ran = self.capture_and_run(&mut branch, &plan, &text, &command, &settings, autocommit).await;
+        let sql = std::str::from_utf8(&utf8).unwrap_or_default();
+        let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
+        let ran = self.capture_and_run(&mut branch, job).await;
         self.binding.finish_write(!branch.is_empty());
         match ran {
             Ok(ran) if !autocommit => {
@@ -111,11 +110,19 @@ impl Session {
         }
     }
 
+    /// Runs the write, and adds its rows to `branch`.
+    pub async fn capture_and_run(&mut self, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
+        match &job.plan.method {
+            Method::Direct => self.capture_directly(branch, job).await,
+            Method::Matching(targets) => Box::pin(self.capture_matching(branch, job, targets)).await,
+            Method::Given(given) => Box::pin(self.capture_inserted(branch, job, given)).await,
+        }
+    }
+
     async fn plan(&mut self, text: &Bytes, params: &[Param], settings: &Settings) -> Result<Plan, NoPlan> {
         if let Some(what) = &settings.unreadable {
             return Err(what.clone().into());
         }
-        let text = &settings.in_utf8(text);
         let sql = std::str::from_utf8(text)
             .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
         let write = self
@@ -141,179 +148,95 @@ impl Session {
         }
     }
 
-    /// Reads the before image, runs the write, and adds its rows to `branch`.
-    async fn capture_and_run(
+    /// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of
+    /// these tables and, with `begin`, begins the transaction.
+    pub async fn first_queries(
         &mut self,
-        branch: &mut Branch,
-        plan: &Plan,
-        text: &Bytes,
-        command: &Command,
-        settings: &Settings,
-        autocommit: bool,
+        entries: &[&Entry],
+        begin: bool,
+        queries: &[String],
+    ) -> Result<Vec<QueryResult>, WriteError> {
+        let unchecked = entries.iter().filter(|entry| !self.settings.real_tables.contains(&entry.name));
+        let unchecked: Vec<&Table> = unchecked.filter_map(|entry| entry.table.as_ref().ok()).collect();
+        let show = |table: &&Table| {
+            format!("SHOW CREATE TABLE {}.{}", identifier(&table.schema), identifier(&table.name))
+        };
+        let shows: Vec<String> = unchecked.iter().map(show).chain(begin.then(|| "BEGIN".into())).collect();
+        let mut results = self.server.query(&Vec::from_iter(shows.iter().chain(queries))).await?.into_iter();
+        for (table, shown) in unchecked.iter().zip(results.by_ref()) {
+            refuse_temporary(&table.full_name(), shown)?;
+            self.settings.real_tables.insert(table.full_name());
+        }
+        if let Some(Some(QueryResult::Error(error))) = begin.then(|| results.next()) {
+            return Err(StatementError::Server(error).into());
+        }
+        Ok(results.collect())
+    }
+
+    /// Runs the write itself, or the `rewritten` text in its place. `generated`: the server may generate keys.
+    pub async fn run_write(
+        &mut self,
+        job: Job<'_>,
+        rewritten: Option<String>,
+        generated: bool,
     ) -> Result<Ran, WriteError> {
-        let table = branch.table(&plan.entry);
-        let Before { captured, computed, keys, unread } =
-            self.capture(branch, table, plan, autocommit).await?;
-        refuse_inexact(branch, table, plan, &captured)?;
-        let bytes = branch.bytes + captured.iter().map(|c| c.row.size()).sum::<usize>();
-        if bytes > BRANCH_BYTES {
-            let what = "the local transaction would change over 256 MiB of rows";
-            return Err(StatementError::Refused(ClientError::too_large(what)).into());
-        }
-        if branch.rows() + captured.len() + plan.inserted.len() > self.resource.max_rows {
-            let most = self.resource.max_rows;
-            return Err(StatementError::Refused(ClientError::too_large(&format!(
-                "the local transaction would change over {most} rows (max_rows)"
-            )))
-            .into());
-        }
-        let Ok(description) = &plan.entry.table else {
-            return Err(StatementError::Aborted(ClientError::rolled_back("an unknown table")).into());
+        let (ok, payload, given) = match (rewritten, job.plan.write.returning) {
+            (None, false) => reply(self.server.run_raw(&job.command.frames).await?)?,
+            (Some(sql), false) => reply(self.server.query_one(&sql).await?)?,
+            (None, true) => self.run_returning(job.command, generated, job.autocommit).await?,
+            (Some(sql), true) => self.run_returning_instead(job, &sql, generated).await?,
         };
-        let moving = self.moving(description, plan, &captured, &computed).await?;
-        let occupied = self.occupied(description, plan, &keys).await?;
-        let rewritten = if plan.write.stable || plan.image.is_none() || unread.is_some() {
-            None
-        } else {
-            rewrite(branch, table, plan, &settings.in_utf8(text), &captured)
-        };
-        let (ok, payload, given) = match rewritten {
-            _ if plan.write.returning => {
-                self.run_returning(command, auto_increment::generated(&keys) > 0, autocommit).await?
-            }
-            Some(sql) => reply(self.server.query_one(&sql).await?)?,
-            None => reply(self.server.run_raw(&command.frames).await?)?,
-        };
-        if let (Some(why), 1..) = (unread, ok.affected) {
-            return Err(StatementError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)).into());
-        }
-        self.count(branch, plan, &captured, &ok)?;
-        self.note_matched(plan.write.verb, &ok);
+        self.note_matched(job.plan.write.verb, &ok);
         self.server.tracked.wrote();
         if given.is_some() {
             self.server.tracked.read();
         }
-        let ran = Ran { payload, ok, given, diagnostics: None };
-        let asks = moving.is_some() || !plan.asked.is_empty() || auto_increment::mixes(&keys);
-        let diagnostics = if asks { Some(self.save_diagnostics(&ran).await?) } else { None };
-        match (plan.write.verb, moving) {
-            (Verb::Insert, _) => {
-                let step = settings.auto_increment_increment;
-                let keys = self.numbered(description, keys, &ran.ok, step).await?;
-                let there = match plan.asked.is_empty() {
-                    true => None,
-                    false => Some(self.inserted_there(description, &keys, occupied).await?),
-                };
-                branch.inserted(table, keys, there);
-            }
-            (Verb::Update, Some(moving)) => {
-                branch.relinked |= description.assigns_references(&plan.write.assigned);
-                branch.moved(table, self.moved(description, moving, captured, &computed).await?);
-            }
-            (Verb::Update, None) => {
-                branch.relinked |= description.assigns_references(&plan.write.assigned);
-                branch.captured(table, captured, false);
-            }
-            (Verb::Delete, _) => branch.captured(table, captured, true),
-        }
-        Ok(Ran { diagnostics, ..ran })
+        Ok(Ran { payload, ok, given, diagnostics: None })
     }
 
-    /// In one round trip: checks that no temporary table shadows the table, begins an autocommit statement's
-    /// transaction, and locks and reads the matching rows. Earlier inserts into the table are read first,
-    /// because this write may change them.
-    async fn capture(
-        &mut self,
-        branch: &mut Branch,
-        table: usize,
-        plan: &Plan,
-        autocommit: bool,
-    ) -> Result<Before, WriteError> {
-        if plan.image.is_some() {
-            images::read_inserts(&mut self.server, branch, Some(table)).await.map_err(write_error)?;
-        }
-        let lost = || StatementError::Aborted(ClientError::rolled_back("an unknown table"));
-        let description = branch.description(table).ok_or_else(lost)?;
-        let mut queries = Vec::new();
-        let unchecked = !self.settings.real_tables.contains(&plan.entry.name);
-        if unchecked {
-            let (schema, name) = (identifier(&description.schema), identifier(&description.name));
-            queries.push(format!("SHOW CREATE TABLE {schema}.{name}"));
-        }
-        if autocommit {
-            queries.push("BEGIN".into());
-        }
-        let key_queries = plan.key_queries();
-        queries.extend(key_queries.clone());
-        queries.extend(plan.image.clone());
-        let mut results = self.server.query(&queries).await?;
-        let image = if plan.image.is_some() { results.pop() } else { None };
-        let reply = results.split_off(results.len().saturating_sub(key_queries.len()));
-        if unchecked {
-            refuse_temporary(&plan.entry.name, results.remove(0))?;
-            self.settings.real_tables.insert(plan.entry.name.clone());
-        }
-        if let Some(QueryResult::Error(error)) = results.pop() {
-            return Err(StatementError::Server(error).into());
-        }
-        let rows = match image {
-            None => {
-                let keys = resolved_keys(plan, description, reply)?;
-                return Ok(Before { captured: Vec::new(), computed: Vec::new(), keys, unread: None });
-            }
-            Some(QueryResult::Rows(rows)) => rows,
-            Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => {
-                let unread = Some(error.message());
-                return Ok(Before { captured: Vec::new(), computed: Vec::new(), keys: Vec::new(), unread });
-            }
-            Some(QueryResult::Error(error)) => return Err(StatementError::Server(error).into()),
-            Some(QueryResult::TooMany) => {
-                let most = self.resource.max_rows;
-                let what = format!("the statement matches over {most} rows (max_rows) or too many bytes");
-                return Err(StatementError::Refused(ClientError::too_large(&what)).into());
-            }
-            Some(QueryResult::Ok(..)) => {
-                return Err(StatementError::Aborted(ClientError::rolled_back(
-                    "the image query returned no result set",
-                ))
-                .into());
-            }
-        };
-        let changed = "a row image does not match its table, which was altered";
-        let more = plan.key_change.as_ref().map_or(0, |change| change.expressions.len());
-        let (mut captured, mut computed) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
-        for mut row in rows {
-            computed.push(row.split_off(row.len().saturating_sub(more)));
-            let image = capture::decode(description, row);
-            captured.push(image.ok_or_else(|| StatementError::Aborted(ClientError::rolled_back(changed)))?);
-        }
-        Ok(Before { captured, computed, keys: Vec::new(), unread: None })
-    }
-
-    /// Checks that the number of rows written equals the number captured.
-    fn count(
-        &self,
-        branch: &Branch,
-        plan: &Plan,
-        captured: &[Captured],
-        ok: &OkPacket,
-    ) -> Result<(), WriteError> {
-        let found_rows = self.server.capabilities & FOUND_ROWS != 0;
-        let written = match plan.write.verb {
-            Verb::Update if found_rows => ok.affected,
-            // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
-            Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
-            Verb::Insert | Verb::Delete => ok.affected,
-        };
-        let expected = match plan.write.verb {
-            Verb::Insert => plan.inserted.len() as u64,
-            Verb::Update | Verb::Delete => captured.len() as u64,
-        };
-        debug_assert!(branch.tables.iter().any(|t| t.name == plan.entry.name));
-        if written == expected {
+    /// Refuses to add this many rows and bytes to the branch, if they exceed a limit.
+    pub fn refuse_too_large(&self, branch: &Branch, rows: usize, bytes: usize) -> Result<(), StatementError> {
+        let most = self.resource.max_rows;
+        let what = if branch.bytes + bytes > BRANCH_BYTES {
+            "256 MiB of rows".to_owned()
+        } else if branch.rows() + rows > most {
+            format!("{most} rows (max_rows)")
+        } else {
             return Ok(());
+        };
+        Err(StatementError::Refused(ClientError::too_large(&format!(
+            "the local transaction would change over {what}"
+        ))))
+    }
+
+    /// Refuses to overwrite a value that the undo could not restore exactly. `written` selects the columns.
+    pub async fn refuse_inexact(
+        &mut self,
+        table: &Table,
+        rows: &[Captured],
+        written: impl Fn(usize) -> bool,
+    ) -> Result<(), WriteError> {
+        let mut doubtful = Vec::new();
+        for (at, column) in table.columns.iter().enumerate().filter(|(at, _)| written(*at)) {
+            let inexact =
+                |row: &&Captured| row.row.0[at].as_ref().is_some_and(|value| !column.kind.is_exact(value));
+            doubtful.extend(rows.iter().filter(inexact).map(|row| (row, at)));
         }
-        Err(StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into())
+        for (row, at) in doubtful {
+            let confirmed = match capture::restorable(table, &row.row, at) {
+                Some(query) => rows_of(self.server.query_one(&query).await?)? == [[Some(b"1".to_vec())]],
+                None => false,
+            };
+            if !confirmed {
+                let why = format!(
+                    "row {} holds JSON in {} with a date, time or binary value, whose type an undo cannot \
+                     restore (store it as a string)",
+                    row.key.shown, table.columns[at].name
+                );
+                return Err(StatementError::Refused(ClientError::table(&table.full_name(), &why)).into());
+            }
+        }
+        Ok(())
     }
 
     /// Commits an autocommit write's branch, then replies.
@@ -401,44 +324,4 @@ fn refuse_temporary(table: &str, shown: QueryResult) -> Result<(), WriteError> {
             Err(StatementError::Refused(ClientError::no_table(table)).into())
         }
     }
-}
-
-/// Refuses to overwrite a value that the undo could not restore exactly.
-fn refuse_inexact(
-    branch: &Branch,
-    table: usize,
-    plan: &Plan,
-    captured: &[Captured],
-) -> Result<(), WriteError> {
-    let Some(description) = branch.description(table) else { return Ok(()) };
-    let touches = |column: &str| {
-        let assigned = |a: &String| a.to_lowercase() == column.to_lowercase();
-        plan.write.verb == Verb::Delete || plan.write.assigned.iter().any(assigned)
-    };
-    let found = captured
-        .iter()
-        .find_map(|c| description.inexact(&c.row).filter(|k| touches(&k.name)).map(|k| (c, k)));
-    match found {
-        None => Ok(()),
-        Some((row, column)) => {
-            let why = format!(
-                "row {} holds JSON in {} with a decimal, date or binary value, whose type an undo \
-                     cannot restore",
-                row.key.shown, column.name
-            );
-            Err(StatementError::Refused(ClientError::table(&plan.entry.name, &why)).into())
-        }
-    }
-}
-
-/// The statement restricted to the captured rows.
-fn rewrite(
-    branch: &Branch,
-    table: usize,
-    plan: &Plan,
-    text: &Bytes,
-    captured: &[Captured],
-) -> Option<String> {
-    let sql = std::str::from_utf8(text).ok()?;
-    capture::on_captured_rows(branch.description(table)?, sql, &plan.write, &plan.params, captured)
 }

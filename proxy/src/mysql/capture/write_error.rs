@@ -2,7 +2,8 @@
 
 use super::plan::NoPlan;
 use crate::{
-    mysql::End,
+    backend::BackendError,
+    mysql::{End, QueryResult, TextRow},
     txn::{self, ClientError, ServerError},
 };
 
@@ -32,6 +33,37 @@ impl From<StatementError> for WriteError {
     fn from(stopped: StatementError) -> Self {
         Self::StatementError(stopped)
     }
+}
+
+impl From<BackendError> for WriteError {
+    fn from(error: BackendError) -> Self {
+        StatementError::Refused(ClientError::backend(&error)).into()
+    }
+}
+
+/// The rows of one of the proxy's queries.
+pub fn rows_of(result: QueryResult) -> Result<Vec<TextRow>, WriteError> {
+    match result {
+        QueryResult::Rows(rows) => Ok(rows),
+        QueryResult::Error(error) => Err(StatementError::Server(error).into()),
+        QueryResult::TooMany => Err(too_many()),
+        QueryResult::Ok(..) => Err(aborted("an image query returned no result set")),
+    }
+}
+
+pub fn too_many() -> WriteError {
+    let what = "the statement matches too many rows (max_rows) or too many bytes";
+    StatementError::Refused(ClientError::too_large(what)).into()
+}
+
+/// Rolls the local transaction back. A retry may succeed.
+pub fn aborted(cause: &str) -> WriteError {
+    StatementError::Aborted(ClientError::rolled_back(cause)).into()
+}
+
+/// An image does not fit the table's description.
+pub fn altered() -> WriteError {
+    aborted("a row image does not match its table, which was altered")
 }
 
 /// The client's error for a write that cannot be planned.

@@ -84,7 +84,7 @@ impl Session {
 
     /// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
     /// closes it. `None`: the server rejects it, as it will usually reject the original.
-    async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
+    pub async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
         let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
         self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
         let result = buffer_reply(&mut self.server, Expect::Prepared).await?;

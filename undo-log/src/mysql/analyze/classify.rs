@@ -19,7 +19,7 @@ pub enum Class {
     Empty,
     /// Cannot write, except through a stored function (see [`super::names_in`]).
     Read,
-    /// INSERT, UPDATE or DELETE, to be analyzed by [`super::analyze_write`].
+    /// INSERT, REPLACE, UPDATE or DELETE, to be analyzed by [`super::analyze_write`].
     Write,
     /// BEGIN or START TRANSACTION. Commits any open transaction.
     Begin,
@@ -92,7 +92,7 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
         return unsupported("a multi-statement query");
     }
     if tokens.iter().any(|t| t.conditional) {
-        return unsupported("a version comment (/*! … */)");
+        return unsupported("a version comment (/*! … */; write its contents without it)");
     }
     let tokens = unwrap_parentheses(sql, tokens);
     let words = Tokens { sql, tokens };
@@ -109,7 +109,7 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
         "WITH" => words.with(),
         "SHOW" | "HELP" => Class::Read,
         "DESCRIBE" | "DESC" | "EXPLAIN" => words.explain(),
-        "INSERT" | "UPDATE" | "DELETE" => Class::Write,
+        "INSERT" | "REPLACE" | "UPDATE" | "DELETE" => Class::Write,
         "BEGIN" => words.begin(),
         "START" if words.is(1, "TRANSACTION") => words.start(),
         "COMMIT" => words.completion().map_or_else(Class::Unsupported, Class::Commit),
@@ -119,9 +119,8 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
         "SET" => words.set(),
         "USE" => Class::Use,
         "PREPARE" | "DEALLOCATE" | "DO" | "KILL" => Class::Read,
-        "REPLACE" => unsupported("REPLACE"),
-        "CALL" => unsupported("CALL of a procedure"),
-        "LOAD" => unsupported("LOAD DATA"),
+        "CALL" => unsupported("CALL of a procedure (send its statements one by one)"),
+        "LOAD" => unsupported("LOAD DATA (use multi-row INSERTs)"),
         "EXECUTE" => {
             unsupported("EXECUTE of a statement prepared in SQL (use the driver's prepared statements)")
         }
@@ -170,12 +169,12 @@ impl Tokens<'_> {
             t.is_word(self.sql, "INTO") && (self.is(at + 1, "OUTFILE") || self.is(at + 1, "DUMPFILE"))
         };
         if self.tokens.iter().enumerate().any(into_file) {
-            return unsupported("SELECT … INTO a file");
+            return unsupported("SELECT … INTO a file (run it outside the global transaction)");
         }
         Class::Read
     }
 
-    /// WITH … SELECT reads; WITH … UPDATE and DELETE are not captured.
+    /// WITH … SELECT reads; WITH … UPDATE and DELETE write.
     fn with(&self) -> Class {
         let mut depth = 0;
         for (at, token) in self.tokens.iter().enumerate() {
@@ -187,7 +186,7 @@ impl Tokens<'_> {
                     && at > 0
                     && ["UPDATE", "DELETE", "INSERT", "REPLACE"].iter().any(|w| self.is(at, w)) =>
                 {
-                    return unsupported("WITH … INSERT, UPDATE or DELETE");
+                    return Class::Write;
                 }
                 _ => {}
             }
@@ -380,9 +379,7 @@ mod tests {
     #[test]
     fn what_may_write_uncaptured_is_unsupported() {
         for sql in [
-            "REPLACE INTO t VALUES (1)",
             "CALL p()",
-            "WITH x AS (SELECT 1) UPDATE t SET a=1",
             "WITH x AS (SELECT 1) (DELETE FROM t)",
             "ANALYZE UPDATE t SET a=1",
             "EXPLAIN ANALYZE DELETE FROM t",

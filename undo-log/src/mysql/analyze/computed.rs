@@ -3,7 +3,11 @@
 //! Safety does not depend on this check: the proxy looks up the rows at the evaluated keys and counts them.
 //! The check only refuses earlier, with a clearer message.
 
-use super::{Value, ValueKind, functions, names, stability::listed_unstable, write::Write};
+use super::{
+    Value, ValueKind, functions, names,
+    stability::{is_clock, listed_unstable},
+    write::Write,
+};
 use crate::{
     Unsupported,
     mysql::sql::{SqlMode, tokens},
@@ -14,6 +18,9 @@ use crate::{
 /// function of the same name.
 const PURE: &str =
     "MD5 SHA SHA1 UUID_TO_BIN BIN_TO_UUID IS_UUID NVL NVL2 LENGTHB CHR TO_CHAR NATURAL_SORT_KEY CRC32C";
+
+/// Functions that return a new value each time.
+const RANDOM: &str = "RAND UUID UUID_SHORT UUID_V4 UUID_V7 SYS_GUID RANDOM_BYTES";
 
 /// Functions whose result keeps the collation of their arguments.
 const BLENDING: &str = "CONCAT CONCAT_WS UPPER LOWER UCASE LCASE TRIM LTRIM RTRIM REPLACE LEFT RIGHT SUBSTRING SUBSTR MID \
@@ -37,7 +44,10 @@ pub fn assigns_itself(sql: &str, mode: SqlMode, write: &Write, at: usize) -> boo
         Some((last, before)) => same(last) && before.chunks(2).all(qualified),
         None => false,
     };
-    itself && !write.assigned[..at].iter().any(|earlier| earlier.to_lowercase() == column.to_lowercase())
+    // In a join the value may be another table's column.
+    itself
+        && write.join.is_none()
+        && !write.assigned[..at].iter().any(|earlier| earlier.to_lowercase() == column.to_lowercase())
 }
 
 /// Refuses an UPDATE's key expression that cannot be evaluated in advance. `at` is the assignment's index.
@@ -95,6 +105,51 @@ pub fn check_insert_key(
             "an INSERT that computes its key column {column} from {why} (use a literal or a parameter)"
         ))
     })
+}
+
+/// Whether an expression can be evaluated before the statement that contains it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Evaluation {
+    /// It should give the same value again.
+    Repeatable,
+    /// It gives another value each time, and has no other effect that a client sees.
+    Volatile,
+    /// It advances a sequence, so it must be evaluated only once.
+    Once,
+    /// It depends on the statement's progress, or changes the session.
+    Impossible,
+}
+
+/// Classifies an expression, or a query.
+pub fn evaluation(text: &str, mode: SqlMode, write: &Write) -> Evaluation {
+    let text = text.as_bytes();
+    let Ok(found) = tokens(text, mode) else { return Evaluation::Impossible };
+    let of = |(at, token): (usize, &Token)| {
+        let (word, next) = (String::from_utf8_lossy(token.text(text)), found.get(at + 1));
+        let called =
+            |list: &str| functions::listed(list, &word) && next.is_some_and(|t| t.is_punct(text, b'('));
+        let empty = found.get(at + 2).is_some_and(|t| t.is_punct(text, b')'));
+        match token.kind {
+            Kind::Variable if word.starts_with("@@") || write.assigns_variable => Evaluation::Impossible,
+            Kind::Word if called("SLEEP GET_LOCK RELEASE_LOCK BENCHMARK SETVAL LASTVAL") => {
+                Evaluation::Impossible
+            }
+            Kind::Word if called("LAST_INSERT_ID") && !empty => Evaluation::Impossible,
+            Kind::Word if called("NEXTVAL") => Evaluation::Once,
+            Kind::Word if token.is_word(text, "NEXT") && next.is_some_and(|t| t.is_word(text, "VALUE")) => {
+                Evaluation::Once
+            }
+            Kind::Word if is_clock(&word) || called(RANDOM) => Evaluation::Volatile,
+            Kind::Word
+            | Kind::Quoted
+            | Kind::Variable
+            | Kind::String
+            | Kind::Number
+            | Kind::Param
+            | Kind::Punct => Evaluation::Repeatable,
+        }
+    };
+    found.iter().enumerate().map(of).max().unwrap_or(Evaluation::Repeatable)
 }
 
 /// Fails with the part of the expression that is not deterministic.

@@ -21,6 +21,21 @@ use sqlparser::{
     parser::{Parser, ParserError},
 };
 
+/// Interval units that sqlparser does not know. They are reserved words, so none is a name.
+const UNITS: [&str; 11] = [
+    "YEAR_MONTH",
+    "DAY_HOUR",
+    "DAY_MINUTE",
+    "DAY_SECOND",
+    "DAY_MICROSECOND",
+    "HOUR_MINUTE",
+    "HOUR_SECOND",
+    "HOUR_MICROSECOND",
+    "MINUTE_SECOND",
+    "MINUTE_MICROSECOND",
+    "SECOND_MICROSECOND",
+];
+
 pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), Unsupported> {
     let omitted = omissions(sql.as_bytes(), tokens, write)?;
     let statements = read(sql, tokens, &omitted)
@@ -74,6 +89,7 @@ fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
             {
                 plain.push('%');
             }
+            Kind::Word if UNITS.iter().any(|unit| text.eq_ignore_ascii_case(unit)) => plain.push_str("DAY"),
             Kind::String => plain.push_str("'s'"),
             Kind::Number if text.contains('\'') => plain.push_str("'s'"),
             Kind::Quoted if text.starts_with('"') => {
@@ -256,37 +272,20 @@ mod tests {
     #[test]
     fn anything_else_is_refused() {
         for sql in [
-            "UPDATE IGNORE t SET a=1",
             "UPDATE /*+ SET_VAR(time_zone='+02:00') */ t SET a=1 WHERE b='2024-05-01 12:00:00'",
-            "UPDATE LOW_PRIORITY t SET a=1",
-            "UPDATE ONLY t SET a=1",
-            "UPDATE t, u SET t.a=1",
-            "UPDATE t JOIN u ON t.a=u.a SET t.a=1",
-            "UPDATE t PARTITION (p) SET a=1",
             "UPDATE (SELECT 1) x SET a=1",
             "UPDATE t FOR PORTION OF p FROM 1 TO 2 SET a=1",
-            "DELETE QUICK FROM t",
-            "DELETE IGNORE FROM t",
-            "DELETE LOW_PRIORITY FROM t",
-            "DELETE a FROM t a",
-            "DELETE FROM a USING t a",
             "DELETE FROM t, u",
             "DELETE FROM t WHERE a=1 RETURNING a",
             "DELETE FROM t RETURNING a",
             "DELETE HISTORY FROM t",
-            "INSERT IGNORE INTO t VALUES (1)",
+            "DELETE a FROM t a WHERE 1 UNION SELECT 1",
+            "DELETE a FROM t a INTO OUTFILE 'x'",
+            "INSERT INTO t SELECT 1 INTO OUTFILE 'x'",
+            "INSERT INTO t SELECT 1) SELECT (2",
+            "REPLACE INTO t SELECT 1; DELETE FROM t",
             "INSERT DELAYED INTO t VALUES (1)",
-            "INSERT INTO t SELECT 1",
-            "INSERT INTO t (SELECT 1)",
-            "INSERT INTO t(a) SELECT 1",
-            "INSERT INTO t TABLE u",
-            "INSERT INTO t VALUES (1) ON DUPLICATE KEY UPDATE a=1",
-            "INSERT INTO t SET a=1 ON DUPLICATE KEY UPDATE a=1",
-            "INSERT INTO t VALUES (1) AS n ON DUPLICATE KEY UPDATE a=1",
-            "INSERT INTO t VALUES (1) ON DUPLICATE KEY UPDATE a=1 RETURNING a",
-            "INSERT INTO t SELECT 1 RETURNING a",
             "INSERT INTO t VALUES (1) RETURNING (SELECT v FROM u FOR UPDATE)",
-            "INSERT INTO t PARTITION (p) VALUES (1)",
             "INSERT INTO t VALUES ROW(1)",
             "INSERT INTO t VALUES (1,)",
             "INSERT INTO a.b.c VALUES (1)",

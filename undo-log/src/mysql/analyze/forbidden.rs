@@ -7,7 +7,9 @@ use crate::{Unsupported, token::Token};
 pub(super) fn refuse_session_counters(sql: &[u8], tokens: &[Token]) -> Result<(), Unsupported> {
     for name in ["ROW_COUNT", "FOUND_ROWS"] {
         if tokens.windows(2).any(|w| w[0].is_word(sql, name) && w[1].is_punct(sql, b'(')) {
-            return Err(Unsupported::new(format!("{name}() inside a write")));
+            return Err(Unsupported::new(format!(
+                "{name}() inside a write (select it into a variable first)"
+            )));
         }
     }
     Ok(())
@@ -27,7 +29,9 @@ pub(super) fn refuse_locking_subquery(
         |w: &[Token]| w[0].is_word(sql, "FROM") && own(&w[if w[2].is_punct(sql, b'.') { 3 } else { 1 }]);
     // Skip the FROM of a DELETE.
     if tokens.windows(2).any(locks) && !tokens.windows(4).skip(2).any(reads_own) {
-        return Err(Unsupported::new("a locking subquery on another table inside a write"));
+        return Err(Unsupported::new(
+            "a locking subquery on another table inside a write (lock its rows with a SELECT first)",
+        ));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Statement analysis: from SQL to a [`Class`], and for a write to a [`Write`].
 //!
-//! Two parsers must agree on every name before a write is protected: a walk over the tokens, which also finds
-//! the byte ranges to splice, and sqlparser. Nothing is re-rendered. Conditions and values are passed on as
+//! A walk over the tokens finds the names and the byte ranges to splice. For the basic forms, sqlparser must agree on
+//! every name. Nothing is re-rendered. Conditions and values are passed on as
 //! the original bytes.
 
 mod classify;
@@ -12,10 +12,13 @@ mod cross_check;
 mod ddl;
 mod forbidden;
 mod functions;
+mod insert;
+mod join;
 mod locking;
 mod names;
 mod outline;
 mod pinned;
+mod reader;
 mod rows;
 mod sole_target;
 mod stability;
@@ -25,14 +28,17 @@ mod write;
 
 pub use classify::{Class, Completion, classify, split};
 pub use commits::may_commit;
-pub use computed::{assigns_itself, check_insert_key, check_update_key, keeps_collation};
+pub use computed::{
+    Evaluation, assigns_itself, check_insert_key, check_update_key, evaluation, keeps_collation,
+};
 
 pub use ddl::{Taken, taken};
 pub use functions::{Names, names_in};
+pub use join::{Join, Source};
 pub use locking::{Locked, Locking, Locks, locks};
 pub use names::TableName;
-pub use rows::{Row, Rows, Value, ValueKind};
+pub use rows::{Query, Row, Rows, Value, ValueKind};
 pub use sole_target::sole_target;
 pub use syntax::may_be_syntax_error;
-pub use upsert::{Upsert, upsert};
-pub use write::{Verb, Write, analyze_write};
+pub use upsert::assigned_on_conflict;
+pub use write::{Conflict, Verb, Write, analyze_write};

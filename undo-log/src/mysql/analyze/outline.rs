@@ -44,11 +44,7 @@ pub(super) fn omissions(sql: &[u8], tokens: &[Token], write: &Write) -> Result<V
         omitted.extend(rest.find(|token| token.is_punct(sql, b',')).map(|comma| (comma.start..rows.end, "")));
     }
     if let Some(tail) = &write.tail {
-        let clause = |token: &&Token| CLAUSES.iter().any(|word| token.is_word(sql, word));
-        if let Some(token) = outermost(sql, &tokens[index(tail.start)..]).find(clause) {
-            let word = String::from_utf8_lossy(token.text(sql)).to_ascii_uppercase();
-            return Err(Unsupported::new(format!("a write with {word} after its WHERE clause")));
-        }
+        refuse_query_clauses(sql, tokens, write)?;
         omitted.push((tail.clone(), "WHERE 0"));
     }
     if write.returning {
@@ -63,6 +59,17 @@ pub(super) fn omissions(sql: &[u8], tokens: &[Token], write: &Write) -> Result<V
         )));
     }
     Ok(omitted)
+}
+
+/// Refuses a tail that would give an image query another meaning.
+pub(super) fn refuse_query_clauses(sql: &[u8], tokens: &[Token], write: &Write) -> Result<(), Unsupported> {
+    let Some(tail) = &write.tail else { return Ok(()) };
+    let clause =
+        |token: &&Token| sql[token.start - 1] != b'.' && CLAUSES.iter().any(|word| token.is_word(sql, word));
+    let tail = &tokens[tokens.partition_point(|token| token.start < tail.start)..];
+    let Some(token) = outermost(sql, tail).find(clause) else { return Ok(()) };
+    let word = String::from_utf8_lossy(token.text(sql)).to_ascii_uppercase();
+    Err(Unsupported::new(format!("a write with {word} after its WHERE clause")))
 }
 
 /// The tokens outside parentheses.

@@ -1,6 +1,6 @@
 //! The rows of an INSERT, and the values that statements assign.
 
-use super::write::row_of;
+use super::insert::row_of;
 use crate::{
     mysql::sql::{SqlMode, stream},
     token::Token,
@@ -17,7 +17,22 @@ pub struct Rows {
     /// The rows, or only the first if there are very many. They would need several times the statement's memory.
     pub(super) kept: Vec<Row>,
     /// The text of all rows, if they follow VALUES.
-    pub(super) span: Option<Range<usize>>,
+    pub(crate) span: Option<Range<usize>>,
+    /// The offset of the parenthesis that ends the column list.
+    pub(crate) columns_end: Option<usize>,
+    /// INSERT … SELECT: the query that gives the rows. `count` is then 0.
+    pub query: Option<Query>,
+    /// MySQL's alias for the new row.
+    pub(super) alias: Option<String>,
+}
+
+/// The query of an INSERT … SELECT.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Query {
+    /// Its text.
+    pub span: Range<usize>,
+    /// A locking clause can be appended.
+    pub lockable: bool,
 }
 
 impl Rows {

@@ -1,15 +1,17 @@
-//! Analysis of a single-table INSERT, UPDATE or DELETE.
+//! Analysis of an INSERT, REPLACE, UPDATE or DELETE: its names, and the byte ranges for image queries.
 //!
-//! It finds the names, which [`super::cross_check`] must confirm, and the byte ranges for image queries.
-//! Modifiers (IGNORE, QUICK, PARTITION …) are refused here, before a parser can mistake them for a table
-//! name.
+//! [`super::cross_check`] confirms the names of the basic forms. For the others, which sqlparser knows only in part,
+//! the server's count of written rows is the only confirmation.
 
 use super::{
     cross_check,
     forbidden::{refuse_locking_subquery, refuse_session_counters},
-    names::{self, TableName},
+    join::Join,
+    names::TableName,
+    outline::refuse_query_clauses,
     pinned::pinned,
-    rows::{self, Row, Rows, Value, ValueKind},
+    reader::Reader,
+    rows::{self, Rows, Value},
     stability::stable_token,
 };
 use crate::{
@@ -22,12 +24,23 @@ use std::ops::Range;
 /// The kind of write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
-    /// INSERT … VALUES or INSERT … SET.
+    /// INSERT or REPLACE.
     Insert,
-    /// UPDATE of one table.
+    /// UPDATE.
     Update,
-    /// DELETE from one table.
+    /// DELETE.
     Delete,
+}
+
+/// What an INSERT does to an existing row that has one of its unique values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Conflict {
+    /// Nothing: it fails or, with IGNORE, skips the new row.
+    Keep,
+    /// ON DUPLICATE KEY UPDATE.
+    Update,
+    /// REPLACE.
+    Replace,
 }
 
 /// An analyzed write. Positions are byte offsets into the statement.
@@ -35,13 +48,23 @@ pub enum Verb {
 pub struct Write {
     /// The kind of write.
     pub verb: Verb,
-    /// The target table.
+    /// The target table. In a join, the first table.
     pub table: TableName,
-    /// The table and its alias, as written: the FROM of an image query.
+    /// The tables with their aliases, partitions, hints and joins, as written: the FROM of an image query.
     pub target: Range<usize>,
-    /// UPDATE: the columns assigned, as written.
+    /// The WITH clause before the verb.
+    pub with: Option<Range<usize>>,
+    /// UPDATE, DELETE: the tables, if there are several.
+    pub join: Option<Join>,
+    /// It has IGNORE.
+    pub ignore: bool,
+    /// INSERT: its effect on existing rows.
+    pub conflict: Conflict,
+    /// UPDATE, ON DUPLICATE KEY UPDATE: the columns assigned, as written.
     pub assigned: Vec<String>,
-    /// UPDATE: the assigned values.
+    /// The table or alias that qualifies each of them.
+    pub qualifiers: Vec<Option<String>>,
+    /// The assigned values.
     pub values: Vec<Value>,
     /// UPDATE, DELETE: from WHERE, ORDER BY or LIMIT to the end. None if there is no such clause.
     pub tail: Option<Range<usize>>,
@@ -62,6 +85,15 @@ pub struct Write {
     pub params: Vec<usize>,
     /// It contains `:=`.
     pub assigns_variable: bool,
+    /// It has syntax that sqlparser may not know.
+    pub(super) extended: bool,
+}
+
+impl Write {
+    /// Whether it is an INSERT that may succeed although a row with one of its unique values exists.
+    pub fn is_upsert(&self) -> bool {
+        self.verb == Verb::Insert && (self.ignore || self.conflict != Conflict::Keep)
+    }
 }
 
 /// Analyzes a statement that [`super::classify`] classified as a write.
@@ -71,6 +103,9 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     let mut all = tokens(sql, mode).map_err(|e| Unsupported::new(e.to_string()))?;
     while all.last().is_some_and(|t| t.is_punct(sql, b';')) {
         all.pop();
+    }
+    if all.iter().any(|t| t.is_punct(sql, b';')) {
+        return Err(Unsupported::new("a multi-statement query"));
     }
     let mut reader = Reader { sql, tokens: &all, at: 0 };
     let mut write = reader.write()?;
@@ -88,84 +123,41 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
         // The hint would not apply to the image queries.
         return Err(Unsupported::new("a write with a SET_VAR optimizer hint"));
     }
-    cross_check::confirm(text, &all, &write)?;
+    match write.extended {
+        true => refuse_query_clauses(sql, &all, &write)?,
+        false => cross_check::confirm(text, &all, &write)?,
+    }
     refuse_locking_subquery(sql, &all, &write)?;
     Ok(write)
 }
 
-/// Reads one row of VALUES. `params` counts the parameters before it.
-pub(super) fn row_of(sql: &[u8], tokens: &[Token], params: &mut usize) -> Option<Row> {
-    Reader { sql, tokens, at: 0 }.row(params).ok()
-}
-
-struct Reader<'a> {
-    sql: &'a [u8],
-    tokens: &'a [Token],
-    at: usize,
-}
-
-const MODIFIERS: [&str; 8] =
-    ["IGNORE", "LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "QUICK", "ONLY", "HISTORY", "PARTITION"];
+/// Keywords after the tables of a DELETE.
+const AFTER_DELETE: [&str; 4] = ["WHERE", "ORDER", "LIMIT", "RETURNING"];
 
 impl Reader<'_> {
-    fn is(&self, word: &str) -> bool {
-        self.tokens.get(self.at).is_some_and(|t| t.is_word(self.sql, word))
-    }
-
-    fn is_punct(&self, sign: u8) -> bool {
-        self.tokens.get(self.at).is_some_and(|t| t.is_punct(self.sql, sign))
-    }
-
-    fn take(&mut self, word: &str) -> bool {
-        let found = self.is(word);
-        self.at += usize::from(found);
-        found
-    }
-
-    fn take_punct(&mut self, sign: u8) -> bool {
-        let found = self.is_punct(sign);
-        self.at += usize::from(found);
-        found
-    }
-
-    fn rest(&self) -> String {
-        match self.tokens.get(self.at) {
-            Some(t) => String::from_utf8_lossy(t.text(self.sql)).chars().take(40).collect(),
-            None => "the end".into(),
-        }
-    }
-
     fn write(&mut self) -> Result<Write, Unsupported> {
-        let verb = if self.take("INSERT") {
+        let (with, common) = self.with();
+        let conflict = if self.is("REPLACE") { Conflict::Replace } else { Conflict::Keep };
+        let verb = if self.take("INSERT") || self.take("REPLACE") {
             Verb::Insert
         } else if self.take("UPDATE") {
             Verb::Update
         } else if self.take("DELETE") {
             Verb::Delete
         } else {
-            return Err(Unsupported::new("a statement that is not INSERT, UPDATE or DELETE"));
+            return Err(Unsupported::new("a statement that is not INSERT, REPLACE, UPDATE or DELETE"));
         };
-        let name = format!("{verb:?}").to_ascii_uppercase();
-        if let Some(modifier) = MODIFIERS.iter().find(|m| self.is(m) && !self.names_a_table(verb)) {
-            return Err(Unsupported::new(format!("{name} {modifier}")));
-        }
-        match verb {
-            Verb::Insert => self.take("INTO"),
-            Verb::Delete if !self.take("FROM") => {
-                return Err(Unsupported::new("a multi-table DELETE"));
-            }
-            Verb::Update | Verb::Delete => true,
-        };
-        let start = self.tokens.get(self.at).map_or(self.sql.len(), |t| t.start);
-        let table = self.table(&name)?;
-        if self.is("PARTITION") {
-            return Err(Unsupported::new(format!("{name} … PARTITION")));
-        }
         let mut write = Write {
             verb,
-            table,
-            target: start..start,
+            table: TableName { schema: None, name: String::new() },
+            target: 0..0,
+            extended: with.is_some() || conflict == Conflict::Replace,
+            with,
+            join: None,
+            ignore: false,
+            conflict,
             assigned: Vec::new(),
+            qualifiers: Vec::new(),
             values: Vec::new(),
             tail: None,
             order: None,
@@ -177,111 +169,127 @@ impl Reader<'_> {
             params: Vec::new(),
             assigns_variable: false,
         };
+        self.modifiers(&mut write)?;
         match verb {
-            Verb::Insert => self.insert(&mut write)?,
-            Verb::Update => self.update(&mut write, start)?,
-            Verb::Delete => self.delete(&mut write, start)?,
+            Verb::Insert if write.with.is_some() => return Err(Unsupported::new("WITH before INSERT")),
+            Verb::Insert => {
+                self.take("INTO");
+                let from = self.at;
+                write.table = self.table("INSERT")?;
+                write.target = self.since(from);
+                if self.take("PARTITION") {
+                    write.extended = true;
+                    self.skip();
+                }
+                self.insert(&mut write)?;
+            }
+            Verb::Update => self.update(&mut write, &common)?,
+            Verb::Delete => self.delete(&mut write, &common)?,
         }
         Ok(write)
     }
 
-    /// `quick`, `only` and `history` are not reserved: `UPDATE only SET …` means a table of that name.
-    fn names_a_table(&self, verb: Verb) -> bool {
-        let next = self.tokens.get(self.at + 1);
-        verb == Verb::Update && next.is_some_and(|t| t.is_word(self.sql, "SET"))
-    }
-
-    fn name(&mut self) -> Option<String> {
-        let name = names::name(self.sql, self.tokens.get(self.at)?)?;
-        self.at += 1;
-        Some(name)
-    }
-
-    fn table(&mut self, verb: &str) -> Result<TableName, Unsupported> {
-        let wrong = |r: &Self| {
-            Unsupported::new(format!("{verb} of something other than one table, at '{}'", r.rest()))
-        };
-        let first = self.name().ok_or_else(|| wrong(self))?;
-        if !self.take_punct(b'.') {
-            return Ok(TableName { schema: None, name: first });
+    /// The WITH clause, and the names that it defines.
+    fn with(&mut self) -> (Option<Range<usize>>, Vec<String>) {
+        if !self.take("WITH") {
+            return (None, Vec::new());
         }
-        let name = self.name().ok_or_else(|| wrong(self))?;
-        Ok(TableName { schema: Some(first), name })
+        self.take("RECURSIVE");
+        let mut names = Vec::from_iter(self.name());
+        while !(self.is_done() || self.is_any(&["UPDATE", "DELETE", "INSERT", "REPLACE"])) {
+            match self.take_punct(b',') {
+                true => names.extend(self.name()),
+                false => self.skip(),
+            }
+        }
+        (Some(self.since(0)), names)
     }
 
-    /// `[AS] alias`, up to one of `followers`. The target ends after it.
-    fn alias(&mut self, write: &mut Write, start: usize, followers: &[&str]) -> Result<(), Unsupported> {
-        if self.take("AS") || !(self.at == self.tokens.len() || followers.iter().any(|w| self.is(w))) {
-            let rest = self.rest();
-            self.name()
-                .ok_or_else(|| Unsupported::new(format!("a multi-table UPDATE or DELETE, at '{rest}'")))?;
+    fn modifiers(&mut self, write: &mut Write) -> Result<(), Unsupported> {
+        loop {
+            let deletes = write.verb == Verb::Delete;
+            if self.is("DELAYED") {
+                return Err(Unsupported::new("INSERT DELAYED (leave out DELAYED)"));
+            }
+            if deletes && self.is("HISTORY") {
+                return Err(Unsupported::new("DELETE HISTORY"));
+            }
+            if self.take("IGNORE") {
+                write.ignore = true;
+            } else if !(self.take("LOW_PRIORITY")
+                || self.take("HIGH_PRIORITY")
+                || deletes && self.take("QUICK"))
+            {
+                return Ok(());
+            }
+            write.extended = true;
         }
-        if !(self.at == self.tokens.len() || followers.iter().any(|w| self.is(w))) {
-            return Err(Unsupported::new(format!(
-                "a multi-table UPDATE or DELETE, or an unknown clause, at '{}'",
-                self.rest()
-            )));
-        }
-        write.target = start..self.tokens[self.at - 1].end;
-        Ok(())
     }
 
-    fn update(&mut self, write: &mut Write, start: usize) -> Result<(), Unsupported> {
-        self.alias(write, start, &["SET"])?;
+    fn update(&mut self, write: &mut Write, common: &[String]) -> Result<(), Unsupported> {
+        self.tables(write, common, &["SET"])?;
         if !self.take("SET") {
             return Err(Unsupported::new("an UPDATE without SET"));
         }
+        self.assignments(write, &["WHERE", "ORDER", "LIMIT", "RETURNING"])?;
+        self.tail(write)
+    }
+
+    /// `column = value, …`, up to one of these keywords.
+    pub(super) fn assignments(&mut self, write: &mut Write, until: &[&str]) -> Result<(), Unsupported> {
         let mut params = self.params_before();
         loop {
-            write.assigned.push(self.assignment_target()?);
+            let (qualifier, column) = self.assignment_target()?;
+            write.qualifiers.push(qualifier);
+            write.assigned.push(column);
             let from = self.at;
-            self.skip_expression(&["WHERE", "ORDER", "LIMIT"]);
+            self.skip_expression(until);
             write.values.push(self.value(from, &mut params)?);
             if !self.take_punct(b',') {
-                break;
+                return Ok(());
             }
+        }
+    }
+
+    /// `FROM table`, `targets FROM tables` or `FROM targets USING tables`, and the tail.
+    fn delete(&mut self, write: &mut Write, common: &[String]) -> Result<(), Unsupported> {
+        let separator = if self.take("FROM") { "USING" } else { "FROM" };
+        let from = self.at;
+        let targets = self.delete_targets().filter(|_| self.take(separator));
+        if targets.is_none() {
+            if separator == "FROM" {
+                return Err(Unsupported::new(format!("a malformed DELETE, at '{}'", self.rest())));
+            }
+            self.at = from;
+        }
+        write.extended |= targets.is_some();
+        self.tables(write, common, &AFTER_DELETE)?;
+        if let Some(join) = &mut write.join {
+            join.deleted =
+                targets.ok_or_else(|| Unsupported::new("a DELETE from a join that names no target"))?;
         }
         self.tail(write)
     }
 
-    fn delete(&mut self, write: &mut Write, start: usize) -> Result<(), Unsupported> {
-        self.alias(write, start, &["WHERE", "ORDER", "LIMIT", "RETURNING"])?;
-        self.tail(write)
-    }
-
-    /// `[[schema.]table.]column =`
-    fn assignment_target(&mut self) -> Result<String, Unsupported> {
-        let wrong = |r: &Self| {
-            Unsupported::new(format!("an assignment that is not column = value, at '{}'", r.rest()))
-        };
-        let mut column = self.name().ok_or_else(|| wrong(self))?;
-        while self.take_punct(b'.') {
-            column = self.name().ok_or_else(|| wrong(self))?;
-        }
-        self.take_punct(b':');
-        if self.take_punct(b'=') { Ok(column) } else { Err(wrong(self)) }
-    }
-
-    /// Skips an expression, up to a comma or one of these keywords outside parentheses.
-    fn skip_expression(&mut self, until: &[&str]) {
-        let mut depth = 0_i32;
-        while let Some(token) = self.tokens.get(self.at) {
-            let text = token.text(self.sql);
-            let stops = text == b"," || text == b")" || until.iter().any(|w| self.is(w));
-            match text {
-                _ if depth == 0 && stops => return,
-                b"(" => depth += 1,
-                b")" => depth -= 1,
-                _ => {}
+    /// `[schema.]name[.*], …`, as the names without their schemas.
+    fn delete_targets(&mut self) -> Option<Vec<String>> {
+        let mut targets = Vec::new();
+        loop {
+            let mut name = self.name()?;
+            while self.take_punct(b'.') && !self.take_punct(b'*') {
+                name = self.name()?;
             }
-            self.at += 1;
+            targets.push(name);
+            if !self.take_punct(b',') {
+                return Some(targets);
+            }
         }
     }
 
     /// `[WHERE …] [ORDER BY …] [LIMIT …]` to the end.
     fn tail(&mut self, write: &mut Write) -> Result<(), Unsupported> {
         let Some(first) = self.tokens.get(self.at) else { return Ok(()) };
-        if !["WHERE", "ORDER", "LIMIT"].iter().any(|w| self.is(w)) {
+        if !self.is_any(&AFTER_DELETE) {
             return Err(Unsupported::new(format!(
                 "a clause that is not WHERE, ORDER BY or LIMIT, at '{}'",
                 self.rest()
@@ -299,7 +307,10 @@ impl Reader<'_> {
                 b"(" => depth += 1,
                 b")" => depth -= 1,
                 _ if depth != 0 => {}
-                _ if self.is("RETURNING") => return Err(Unsupported::new("DELETE … RETURNING")),
+                _ if self.is("RETURNING") => {
+                    let what = "RETURNING in an UPDATE or DELETE (read the rows with SELECT … FOR UPDATE)";
+                    return Err(Unsupported::new(what));
+                }
                 _ if self.is("ORDER") => order = Some(token.start),
                 _ if self.is("LIMIT") => limit = Some(token.start),
                 _ => {}
@@ -317,140 +328,5 @@ impl Reader<'_> {
         let params = before.iter().filter(|t| t.kind == Kind::Param).count();
         write.pinned = pinned(self.sql, tail, params);
         Ok(())
-    }
-
-    fn insert(&mut self, write: &mut Write) -> Result<(), Unsupported> {
-        write.target = write.target.start..self.tokens[self.at - 1].end;
-        if self.take("SET") {
-            return self.insert_set(write);
-        }
-        if self.is_punct(b'(') && !self.tokens.get(self.at + 1).is_some_and(|t| t.is_word(self.sql, "SELECT"))
-        {
-            write.rows.columns = Some(self.column_list()?);
-        }
-        if !(self.take("VALUES") || self.take("VALUE")) {
-            return Err(Unsupported::new(format!(
-                "INSERT … SELECT, or another INSERT without VALUES, at '{}'",
-                self.rest()
-            )));
-        }
-        let (mut params, first) = (self.params_before(), self.at);
-        loop {
-            write.rows.kept.push(self.row(&mut params)?);
-            write.rows.count += 1;
-            if write.rows.count > LISTED {
-                write.rows.kept.truncate(1);
-            }
-            if !self.take_punct(b',') {
-                break;
-            }
-        }
-        write.rows.span = Some(self.tokens[first].start..self.tokens[self.at - 1].end);
-        self.end_of_insert(write)
-    }
-
-    fn end_of_insert(&self, write: &mut Write) -> Result<(), Unsupported> {
-        write.returning = self.is("RETURNING");
-        let has = |word| self.tokens[self.at..].iter().any(|t| t.is_word(self.sql, word));
-        match self.at == self.tokens.len() || write.returning {
-            // A subquery there could lock rows and return them.
-            true if has("SELECT") => Err(Unsupported::new("INSERT … RETURNING of a subquery")),
-            true => Ok(()),
-            false if self.is("ON") || has("DUPLICATE") => {
-                Err(Unsupported::new("INSERT … ON DUPLICATE KEY UPDATE"))
-            }
-            false => Err(Unsupported::new(format!(
-                "an INSERT with an unknown clause after VALUES, at '{}'",
-                self.rest()
-            ))),
-        }
-    }
-
-    /// INSERT … SET a = 1, b = 2 is one row.
-    fn insert_set(&mut self, write: &mut Write) -> Result<(), Unsupported> {
-        let (mut columns, mut row, mut params) = (Vec::new(), Vec::new(), self.params_before());
-        loop {
-            columns.push(self.assignment_target()?);
-            let from = self.at;
-            self.skip_expression(&["ON", "AS", "RETURNING"]);
-            row.push(self.value(from, &mut params)?);
-            if !self.take_punct(b',') {
-                break;
-            }
-        }
-        write.rows = Rows { columns: Some(columns), count: 1, kept: vec![row], span: None };
-        self.end_of_insert(write)
-    }
-
-    fn params_before(&self) -> usize {
-        self.tokens[..self.at].iter().filter(|t| t.kind == Kind::Param).count()
-    }
-
-    fn column_list(&mut self) -> Result<Vec<String>, Unsupported> {
-        self.at += 1;
-        let mut columns = Vec::new();
-        while !self.take_punct(b')') {
-            let wrong = Unsupported::new(format!("a malformed column list, at '{}'", self.rest()));
-            let mut name = self.name().ok_or_else(|| wrong.clone())?;
-            while self.take_punct(b'.') {
-                name = self.name().ok_or_else(|| wrong.clone())?;
-            }
-            columns.push(name);
-            if !self.take_punct(b',') && !self.is_punct(b')') {
-                return Err(wrong);
-            }
-        }
-        Ok(columns)
-    }
-
-    fn row(&mut self, params: &mut usize) -> Result<Row, Unsupported> {
-        // MySQL also writes VALUES ROW(1, 2), in an INSERT as a table value constructor.
-        if !self.take_punct(b'(') {
-            return Err(Unsupported::new(format!(
-                "an INSERT whose rows are not in parentheses, at '{}'",
-                self.rest()
-            )));
-        }
-        let mut row = Vec::new();
-        if self.take_punct(b')') {
-            return Ok(row);
-        }
-        loop {
-            let from = self.at;
-            self.skip_expression(&[]);
-            row.push(self.value(from, params)?);
-            if self.take_punct(b')') {
-                return Ok(row);
-            }
-            if row.len() == LISTED {
-                return Err(Unsupported::new(format!("an INSERT with over {LISTED} values in a row")));
-            }
-            if !self.take_punct(b',') {
-                return Err(Unsupported::new("an INSERT with an unterminated VALUES list"));
-            }
-        }
-    }
-
-    fn value(&self, from: usize, params: &mut usize) -> Result<Value, Unsupported> {
-        let found = &self.tokens[from..self.at];
-        let (Some(first), Some(last)) = (found.first(), found.last()) else {
-            return Err(Unsupported::new(format!("an empty value, at '{}'", self.rest())));
-        };
-        let kind = match found {
-            [one] => match one.kind {
-                Kind::Number => ValueKind::Number,
-                Kind::String => ValueKind::Text,
-                Kind::Param => ValueKind::Param(*params),
-                Kind::Word if one.is_word(self.sql, "NULL") => ValueKind::Null,
-                Kind::Word if one.is_word(self.sql, "DEFAULT") => ValueKind::Default,
-                Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => ValueKind::Expression,
-            },
-            [sign, number] if number.kind == Kind::Number && matches!(sign.text(self.sql), b"-" | b"+") => {
-                ValueKind::Number
-            }
-            _ => ValueKind::Expression,
-        };
-        *params += found.iter().filter(|t| t.kind == Kind::Param).count();
-        Ok(Value { span: first.start..last.end, kind })
     }
 }

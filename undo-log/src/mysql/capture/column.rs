@@ -4,6 +4,7 @@
 //! (ambiguous for an hour a year), converts strings to the session's character set, and prints FLOAT with six
 //! digits.
 
+use super::json;
 use crate::{
     mysql::sql::{hex, identifier, quoted},
     table::{ColumnKind, Moment, Storage},
@@ -57,6 +58,11 @@ impl ColumnKind {
         }
     }
 
+    /// The value without the spaces that PAD_CHAR_TO_FULL_LENGTH adds, which NO PAD collations would compare.
+    pub(super) fn unpadded(&self, value: String) -> String {
+        if matches!(self, Self::Char(_)) { format!("TRIM(TRAILING ' ' FROM {value})") } else { value }
+    }
+
     /// The image form of an expression assigned to such a column, if the conversion is modelled. The newlines
     /// end trailing comments.
     pub(super) fn computed(&self, expression: &str) -> Option<String> {
@@ -100,7 +106,7 @@ impl ColumnKind {
             }
             // PostgreSQL values are sent as parameters.
             Self::Postgres(_) => None,
-            Self::Json if !self.is_exact(value) => None,
+            Self::Json if !self.is_exact(value) => json::with_types(std::str::from_utf8(&value[1..]).ok()?),
             Self::Json => Some(format!("CONVERT({} USING utf8mb4)", hex(value))),
         }
     }

@@ -18,7 +18,9 @@ impl Derived {
         let compared = |part: &DerivedPart| {
             let value = part.value.clone();
             match (&part.kind, part.prefix) {
-                (Some(ColumnKind::Char(_) | ColumnKind::Text(_)), prefix) => weight(&value, prefix),
+                (Some(kind @ (ColumnKind::Char(_) | ColumnKind::Text(_))), prefix) => {
+                    weight(&kind.unpadded(value), prefix)
+                }
                 (Some(kind), Some(bytes)) => format!("LEFT({}, {bytes})", kind.expression_of(value)),
                 (Some(kind), None) => kind.expression_of(value),
                 // Numbers and other values with the `binary` character set need no weight.

@@ -21,7 +21,7 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
     for part in table.keys().flat_map(|k| &k.parts) {
         let column = &table.columns[part.column];
         if let ColumnKind::Char(_) | ColumnKind::Text(_) = column.kind {
-            expressions.push(weight(&spelled(part.column), part.prefix));
+            expressions.push(weight(&column.kind.unpadded(spelled(part.column)), part.prefix));
         }
     }
     expressions.extend(table.derived.iter().flat_map(Derived::expressions));
@@ -32,7 +32,15 @@ pub(super) fn weight_expressions_of(table: &Table, spelled: &dyn Fn(usize) -> St
 /// contains a NULL is omitted, because NULLs are never equal.
 pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Vec<u8>>]) -> Option<Captured> {
     let weights = &mut weights.iter();
-    let key = canonical(table, &table.key, &row, weights, false);
+    let key = match table.is_keyless() {
+        true => {
+            let values = table.columns.iter().zip(&row.0);
+            let shown =
+                values.map(|(column, value)| value.as_ref().map_or("NULL".into(), |v| show(&column.kind, v)));
+            Some(Canonical::of_whole_row(&row, cut(shown.collect::<Vec<_>>().join(", "))))
+        }
+        false => canonical(table, &table.key, &row, weights, false),
+    };
     let uniques =
         table.uniques.iter().filter_map(|key| canonical(table, key, &row, weights, false)).collect();
     let referenced =
@@ -124,7 +132,7 @@ pub fn referenced_by_numbers(table: &Table, digits: &[String]) -> Option<Vec<Can
 /// A row of which only the key is known.
 fn row_of_numbers(table: &Table, digits: &[String]) -> Option<Row> {
     let mut row = Row(vec![None; table.columns.len()]);
-    if digits.len() != table.key.parts.len() {
+    if table.is_keyless() || digits.len() != table.key.parts.len() {
         return None;
     }
     for (part, digits) in table.key.parts.iter().zip(digits) {

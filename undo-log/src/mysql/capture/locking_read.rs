@@ -3,11 +3,12 @@
 
 use super::{
     key,
-    query::{condition_by, image_of, literals, splice_at},
+    query::{image_of, splice_at},
+    whole_row::rows_condition,
 };
 use crate::{
     mysql::{analyze::Locking, sql::identifier},
-    table::{Captured, Table},
+    table::{Captured, Row, Table},
 };
 use std::{fmt::Write as _, ops::Range};
 
@@ -70,7 +71,7 @@ impl LockingRead<'_> {
         for (at, locked) in locking.tables.iter().enumerate() {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
             // With the hinted index the server would scan and lock all rows.
-            if !locked.hint.is_empty() {
+            if !locked.hint.is_empty() && !self.tables[at].is_keyless() {
                 let by_key = format!(" FORCE INDEX ({})", identifier(&self.tables[at].key.name));
                 edits.push((locked.hint.clone(), if locking.single { by_key } else { String::new() }));
             }
@@ -139,15 +140,17 @@ impl LockingRead<'_> {
 
     /// The condition that a table's row is one of these.
     fn one_of<'r>(&self, at: usize, rows: impl Iterator<Item = &'r Captured>) -> Option<String> {
-        let table = self.tables[at];
-        let keys: Option<Vec<_>> = rows.map(|c| literals(table, &table.key_values(&c.row))).collect();
-        Some(condition_by(table, &table.key, &self.qualifier(at), &keys?))
+        rows_condition(self.tables[at], &self.qualifier(at), rows.map(|row| &row.row))
     }
 
     /// The condition that an outer join found no row. IS NULL would also match a zero date and, with
     /// sql_auto_is_null, the last inserted row.
     fn none(&self, at: usize) -> Option<String> {
-        Some(format!("{} <=> NULL", self.column(at, self.tables[at].key.parts.first()?.column)))
+        let table = self.tables[at];
+        match table.key.parts.first() {
+            Some(part) => Some(format!("{} <=> NULL", self.column(at, part.column))),
+            None => rows_condition(table, &self.qualifier(at), [&Row(vec![None; table.columns.len()])]),
+        }
     }
 
     /// The condition that a result row consists of these rows.

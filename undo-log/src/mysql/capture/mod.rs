@@ -5,18 +5,26 @@
 
 mod column;
 mod derived;
+mod joined;
+mod json;
 mod key;
 mod key_change;
-mod predicted;
-mod query;
-pub(crate) use query::where_key;
 mod locking_read;
+mod predicted;
+pub mod probe;
+mod query;
+mod whole_row;
 
+pub use joined::{identifying, join_on_rows, keys_of_join};
+pub use json::restorable;
 pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};
 pub use key_change::{Computed, KeyChange, NewPart};
 pub use locking_read::{LockingRead, widths_of_keys};
 pub use predicted::{foreseen, proof};
+pub(crate) use query::where_key;
 pub use query::{
     computed, decode, generated_keys, hold_rows, image_by, image_of_inserts, image_of_rows, image_of_write,
     image_without_lock, keys_of, on_captured_rows,
 };
+pub use whole_row::Scope;
+pub(crate) use whole_row::is_row;

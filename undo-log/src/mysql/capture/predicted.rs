@@ -54,7 +54,7 @@ pub fn foreseen(
 
 /// The number that an ENUM stores for a label or a number. None for a SET, or if another session might lex
 /// the labels differently.
-fn number_of_label(value: &str, full_type: &str) -> Option<String> {
+pub(super) fn number_of_label(value: &str, full_type: &str) -> Option<String> {
     let labels = full_type.strip_prefix("enum(")?.strip_suffix(')')?;
     let plain = labels.is_ascii() && !labels.contains('\\');
     plain.then(|| format!("COALESCE(NULLIF(FIELD(CONCAT((\n{value}\n)), {labels}), 0), (\n{value}\n))"))

@@ -6,14 +6,24 @@ use crate::{
         analyze::{Verb, Write},
         sql::identifier,
     },
-    table::{Captured, ColumnKind, Key, Row, Storage, Table},
+    table::{Captured, ColumnKind, Key, KeyPart, Moment, Row, Storage, Table},
 };
 use std::{fmt::Write as _, ops::Range};
 
 /// Maximum rows per query.
 const ROWS_PER_QUERY: usize = 500;
 
-fn select_list(table: &Table) -> String {
+/// The table's qualified name, as SQL.
+pub(super) fn name_of(table: &Table) -> String {
+    format!("{}.{}", identifier(&table.schema), identifier(&table.name))
+}
+
+/// The statement's WITH clause, if any, to put before a query.
+pub(super) fn with_clause(sql: &str, write: &Write, params: &[String]) -> String {
+    write.with.clone().map(|with| splice(sql, with, write, params) + " ").unwrap_or_default()
+}
+
+pub(super) fn select_list(table: &Table) -> String {
     image_of(table, &|column| identifier(&table.columns[column].name)).join(", ")
 }
 
@@ -31,7 +41,9 @@ pub(super) fn splice(sql: &str, part: Range<usize>, write: &Write, params: &[Str
 pub(super) fn splice_at(sql: &str, part: Range<usize>, places: &[usize], params: &[String]) -> String {
     let mut text = String::with_capacity(part.len() + 32);
     let mut at = part.start;
-    for (place, literal) in places.iter().zip(params).filter(|(p, _)| part.contains(p)) {
+    let first = places.partition_point(|place| *place < part.start);
+    let within = places[first..].iter().zip(params.get(first..).unwrap_or_default());
+    for (place, literal) in within.take_while(|(place, _)| **place < part.end) {
         text.push_str(&sql[at..*place]);
         // `id=?and v` is valid, but `id=5and v` is not.
         let touches = |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_alphanumeric() || *b == b'_');
@@ -60,7 +72,8 @@ pub fn image_of_write(
     most: Option<usize>,
 ) -> String {
     let list = std::iter::once(select_list(table)).chain(more.iter().cloned()).collect::<Vec<_>>().join(", ");
-    let mut query = format!("SELECT {list} FROM {}", &sql[write.target.clone()]);
+    let with = with_clause(sql, write, params);
+    let mut query = format!("{with}SELECT {list} FROM {}", &sql[write.target.clone()]);
     if let Some(tail) = write.tail.clone() {
         query.push(' ');
         query.push_str(&splice(sql, tail, write, params));
@@ -112,8 +125,11 @@ pub fn on_captured_rows(
     params: &[String],
     captured: &[Captured],
 ) -> Option<String> {
-    let tail = write.tail.clone()?;
-    let mut text = splice(sql, 0..tail.start, write, params);
+    let mut text = splice(sql, 0..write.tail.as_ref().map_or(sql.len(), |tail| tail.start), write, params);
+    if write.tail.is_none() {
+        // The statement may end in a comment.
+        text.push('\n');
+    }
     let keys =
         captured.iter().map(|c| literals(table, &table.key_values(&c.row))).collect::<Option<Vec<_>>>()?;
     let _ = write!(text, " WHERE {}", condition(table, &keys));
@@ -162,6 +178,9 @@ pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
 
 /// Locks the rows with these keys with SKIP LOCKED, and reads no data. None if a key value is damaged.
 pub fn hold_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
+    if table.is_keyless() {
+        return None;
+    }
     let (schema, name) = (identifier(&table.schema), identifier(&table.name));
     let index = identifier(&table.key.name);
     let query = |keys: &[Vec<Vec<u8>>]| {
@@ -202,22 +221,36 @@ pub(super) fn condition_by(table: &Table, by: &Key, qualifier: &str, keys: &[Vec
     if keys.is_empty() {
         return "FALSE".into();
     }
-    if let [name] = names.as_slice() {
+    let zoned = |part: &KeyPart| table.columns[part.column].kind == ColumnKind::Timestamp;
+    if let ([name], false) = (names.as_slice(), by.parts.iter().any(zoned)) {
         let list: Vec<String> = keys.iter().map(|k| filled(&k[0], storage[0])).collect();
         return format!("{name} IN ({})", list.join(", "));
     }
     // MariaDB does not use an index for (a, b) IN (…).
     let row = |key: &Vec<String>| {
         let parts = names.iter().zip(key).zip(&storage);
-        let parts: Vec<String> = parts.map(|((n, v), w)| format!("{n} = {}", filled(v, *w))).collect();
+        let parts: Vec<String> = parts.map(|((n, v), w)| equals(n, v, *w)).collect();
         format!("({})", parts.join(" AND "))
     };
     keys.iter().map(row).collect::<Vec<_>>().join(" OR ")
 }
 
-/// Pads a literal for BINARY(n) as the column does.
-fn filled(literal: &str, storage: Storage) -> String {
+fn equals(name: &str, literal: &str, storage: Storage) -> String {
+    match literal.strip_prefix("FROM_UNIXTIME") {
+        // When clocks go back, the session's local time may name another instant.
+        Some(seconds) => format!("{name} = {literal} AND UNIX_TIMESTAMP({name}) = {seconds}"),
+        None => format!("{name} = {}", filled(literal, storage)),
+    }
+}
+
+/// Pads or rounds a literal as the column does.
+pub(super) fn filled(literal: &str, storage: Storage) -> String {
+    let fraction =
+        literal.rsplit_once('.').map_or(0, |(_, rest)| rest.bytes().take_while(u8::is_ascii_digit).count());
+    let cast = || format!("CAST({literal} AS {})", storage.cast().unwrap_or_default());
     match storage {
+        Storage::Moment(Moment::Day, _) if literal.contains(':') => cast(),
+        Storage::Scaled(_, digits) | Storage::Moment(_, digits) if fraction > digits.into() => cast(),
         // Already full width, as in images.
         Storage::Filled(n) if literal.starts_with("x'") && literal.len() == 2 * n as usize + 3 => {
             literal.to_owned()

@@ -379,7 +379,7 @@ mod tests {
         let name = |name: &str| name.to_owned();
         for (sql, kind) in [
             ("UPDATE t SET v = 1", Kind::Write),
-            ("REPLACE INTO t VALUES (1)", Kind::Unparsed),
+            ("REPLACE INTO t VALUES (1)", Kind::Write),
             ("CALL p()", Kind::Unparsed),
             ("/*!50000 UPDATE t SET v = 1 */", Kind::Unparsed),
             ("/*!40000 ALTER TABLE t DISABLE KEYS */", Kind::Commits { chain: false }),

@@ -163,7 +163,7 @@ impl Session {
             Kind::Unparsed if self.is_locking_read(text).await? => {
                 self.run_opaque_locking_read(text, command).await?
             }
-            Kind::Write | Kind::Unparsed => self.run_uncaptured(text, command, execution).await?,
+            Kind::Write | Kind::Unparsed => self.run_unparsed(text, command).await?,
             Kind::Ddl(taken) => self.run_ddl(taken, command).await?,
             Kind::Commits { chain } => self.commits(command, chain, None).await?,
             Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,

@@ -93,8 +93,14 @@ impl Session {
             Err(NoPlan::NonTransactional(table, _)) => {
                 return self.run_without_transactions(text, &table, command).await;
             }
-            Err(_) => return self.run_uncaptured(text, command, execution).await,
+            Err(_) => return self.run_unparsed(text, command).await,
         };
+        if plan.write.is_upsert() {
+            let params = execution.as_ref().map_or(&[][..], Execution::params);
+            return self
+                .run_local_upsert(plan, (&settings, predicted.is_some()), text, command, params)
+                .await;
+        }
         if plan.write.returning {
             return self.run_local_returning(&plan, &settings, text, command).await;
         }

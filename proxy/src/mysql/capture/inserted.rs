@@ -1,0 +1,250 @@
+//! Captures an INSERT by comparison: an upsert, an INSERT … SELECT, one whose keys the server makes, or one into a
+//! table without a key.
+//!
+//! The rows that it may overwrite are locked first. Afterwards its rows are found by their unique values or by their
+//! generated numbers. The server's count of written rows shows that there are no others.
+
+use super::{
+    cascades::Written,
+    compare::unverified,
+    computed_keys::abort_after_write,
+    given::GivenValues,
+    images,
+    probes::{Hit, Probes, Reader},
+    watch::{Difference, Effect, Watch, Watched},
+    write::{Job, Ran},
+    write_error::{StatementError, WriteError, altered, rows_of, write_error},
+};
+use crate::{
+    backend::Visibility,
+    mysql::{QueryResult, Session, isolation::local_writes::LOCKED},
+    txn::{Branch, ClientError},
+    wire::mysql::capability::FOUND_ROWS,
+};
+use atone_undo_log::mysql::{
+    analyze::{Conflict, assigned_on_conflict},
+    capture::probe,
+};
+use std::collections::{BTreeSet, HashSet};
+
+const HINT: &str =
+    "it stores other key values than it seems to give (give them exactly as the column stores them)";
+
+/// How the rows of an upsert relate to the rows that they were found in.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Tally {
+    /// All rows of the statement.
+    rows: u64,
+    /// Those that were found in no row. They must have got generated numbers.
+    missing: u64,
+    /// Those that were found in the same row as an earlier one.
+    repeated: u64,
+    /// The others that were found in no existing row. They must have been inserted.
+    fresh: u64,
+}
+
+impl Tally {
+    fn of(count: usize, hits: &[Hit], watched: &Watched) -> Self {
+        let mut found = vec![Vec::new(); count];
+        for hit in hits {
+            hit.lookups.iter().for_each(|(_, row)| found[*row].push(&hit.row));
+        }
+        let (mut tally, mut seen) = (Self { rows: count as u64, ..Self::default() }, HashSet::new());
+        for rows in found {
+            if rows.is_empty() {
+                tally.missing += 1;
+            } else if rows.iter().any(|row| seen.contains(&row.key.bytes)) {
+                tally.repeated += 1;
+            } else if !rows.iter().any(|row| watched.has(row)) {
+                tally.fresh += 1;
+            }
+            seen.extend(rows.into_iter().map(|row| &row.key.bytes));
+        }
+        tally
+    }
+
+    /// How many existing rows the server says it wrote, beyond those that differ. None if the numbers do not fit.
+    ///
+    /// It counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 with CLIENT_FOUND_ROWS. REPLACE
+    /// counts each row that it inserts or deletes.
+    fn unexplained(
+        &self,
+        conflict: Conflict,
+        affected: Option<u64>,
+        found_rows: bool,
+        found: &Difference,
+    ) -> Option<u64> {
+        let [gone, changed, kept, new] =
+            [&found.gone, &found.changed, &found.kept, &found.new].map(|r| r.len() as u64);
+        let replaces = conflict == Conflict::Replace;
+        // An update of the key leaves one row gone and one new.
+        let inserted = new
+            .checked_sub(if replaces { 0 } else { gone })
+            .filter(|new| *new >= self.fresh + self.missing)?;
+        let most = self.repeated + if replaces { kept } else { 0 };
+        // RETURNING hides the count.
+        let Some(affected) = affected else { return Some(1) };
+        let written = match replaces || found_rows {
+            true => affected.checked_sub(self.rows)?,
+            false => affected.checked_sub(inserted).filter(|twice| twice % 2 == 0)? / 2,
+        };
+        written.checked_sub(gone + changed).filter(|more| *more <= most)
+    }
+}
+
+impl Session {
+    /// Runs the write, and adds its rows to `branch`.
+    pub async fn capture_inserted(
+        &mut self,
+        branch: &mut Branch,
+        job: Job<'_>,
+        given: &GivenValues,
+    ) -> Result<Ran, WriteError> {
+        let (plan, write) = (job.plan, &job.plan.write);
+        let table = plan.entry.table.as_ref().map_err(|_| altered())?;
+        images::read_inserts(&mut self.server, branch, None).await.map_err(write_error)?;
+        let probes =
+            Probes { table, given, rows: given.values(plan, table, self.evaluate(job, given).await?) };
+        self.refuse_too_large(branch, probes.rows.len(), 0)?;
+        let (mut watch, mut hits) = (Watch::default(), Vec::new());
+        watch.table(&plan.entry);
+        if table.is_keyless() {
+            // A query without rows leaves nothing to look for.
+            if !probes.rows.is_empty() || given.columns.is_empty() {
+                self.count_copies(&mut watch.0[0], given.scope(&probes.rows).query(table)).await?;
+            }
+        } else if write.conflict != Conflict::Keep {
+            // Only values that exist are locked, because the lock for a missing one would cover a gap.
+            let existing = self.probe(&probes, &probes.all(), Reader::Service(Visibility::Latest)).await?;
+            let existing: BTreeSet<_> = existing.into_iter().flat_map(|hit| hit.lookups).collect();
+            hits = self.probe(&probes, &Vec::from_iter(existing), Reader::Session("FOR UPDATE")).await?;
+            let columns =
+                assigned_on_conflict(job.sql, job.settings.mode, write).into_iter().map(|a| a.0).collect();
+            let effect = Effect { deletes: write.conflict == Conflict::Replace, columns };
+            let written = Written {
+                entry: plan.entry.clone(),
+                rows: hits.iter().map(|hit| hit.row.clone()).collect(),
+                effect,
+            };
+            self.watch_with_children(branch, &mut watch, vec![written]).await?;
+            self.read_before(&mut watch).await?;
+        }
+        let rewritten = given.rewritten(plan, job.sql, &probes.rows);
+        let mut ran = self.run_write(job, rewritten, table.auto_increment.is_some()).await?;
+        ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
+        self.compare_inserted(branch, job, &probes, (watch, hits), &ran).await.map_err(abort_after_write)?;
+        Ok(ran)
+    }
+
+    async fn evaluate(
+        &mut self,
+        job: Job<'_>,
+        given: &GivenValues,
+    ) -> Result<Vec<crate::mysql::TextRow>, WriteError> {
+        let mut rows = Vec::new();
+        for result in self.first_queries(&[&job.plan.entry], job.autocommit, &given.queries).await? {
+            match result {
+                // The INSERT itself would fail in the same way, unless a value refers to another column.
+                QueryResult::Error(error)
+                    if job.plan.write.rows.query.is_none() && !LOCKED.contains(&error.code) =>
+                {
+                    let why = format!(
+                        "the INSERT has a key value that cannot be evaluated in advance ({}); give a plain value",
+                        error.message()
+                    );
+                    return Err(
+                        StatementError::Refused(ClientError::table(&job.plan.entry.name, &why)).into()
+                    );
+                }
+                result => rows.extend(rows_of(result)?),
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn compare_inserted(
+        &mut self,
+        branch: &mut Branch,
+        job: Job<'_>,
+        probes: &Probes<'_>,
+        (mut watch, mut hits): (Watch, Vec<Hit>),
+        ran: &Ran,
+    ) -> Result<(), WriteError> {
+        let (write, ok, name) = (&job.plan.write, &ran.ok, &job.plan.entry.name);
+        let unverified = || unverified(name, HINT);
+        self.read_after(&mut watch).await?;
+        // A stronger lock than INSERT IGNORE has taken would deadlock with another one.
+        let found = self.probe(probes, &probes.all(), Reader::Session("LOCK IN SHARE MODE")).await?;
+        let mut in_order: Vec<&Hit> = found.iter().collect();
+        in_order.sort_by_key(|hit| hit.lookups.first().map(|(_, row)| *row));
+        self.adopt(branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
+            .await?;
+        hits.extend(found);
+        // Without a unique key nothing conflicts.
+        let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
+        let tally = Tally::of(probes.rows.len(), &hits, &watch.0[0]);
+        if !probes.table.is_keyless() {
+            let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
+            let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
+            self.find_numbered(branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
+        }
+        self.find_moved_children(branch, &mut watch).await?;
+        let watched: HashSet<Vec<u8>> = watch.0[0].before.iter().map(|row| row.key.bytes.clone()).collect();
+        let differences = watch.0.into_iter().enumerate().map(|(at, table)| table.difference(at == 0));
+        let differences: Vec<Difference> = differences.collect::<Option<_>>().ok_or_else(unverified)?;
+        let own = &differences[0];
+        if !overwrites {
+            let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
+            return if complete { self.record(branch, differences, write.ignore) } else { Err(unverified()) };
+        }
+        let affected = ran.given.is_none().then_some(ok.affected);
+        // The first number of the info is the number of rows, if there are several.
+        let count = if write.returning { Some(ok.affected) } else { ok.matched() };
+        let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
+        let found_rows = self.server.capabilities & FOUND_ROWS != 0;
+        let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
+        if unexplained.ok_or_else(unverified)? > 0 {
+            // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
+            let committed = self.probe(probes, &probes.all(), Reader::Service(Visibility::Committed)).await?;
+            let written = branch.existence(name);
+            if committed
+                .iter()
+                .map(|hit| &hit.row.key.bytes)
+                .any(|key| !watched.contains(key) && !written.contains_key(&**key))
+            {
+                return Err(unverified());
+            }
+        }
+        self.record(branch, differences, true)
+    }
+
+    /// Finds `missing` new rows by their generated numbers, which ascend from `first`. Other sessions' numbers may lie
+    /// between them.
+    async fn find_numbered(
+        &mut self,
+        branch: &Branch,
+        watched: &mut Watched,
+        first: u64,
+        mut missing: usize,
+    ) -> Result<(), WriteError> {
+        let entry = watched.entry.clone();
+        let table = entry.table.as_ref().map_err(|_| altered())?;
+        let Some(column) = table.auto_increment.filter(|_| first > 0) else { return Ok(()) };
+        let (index, mut next) =
+            (probe::index_on(&entry.created, &[&table.columns[column].name]), u128::from(first));
+        let new = |watched: &Watched| watched.after.iter().filter(|row| !watched.has(row)).count();
+        while missing > 0 {
+            let query = probe::numbered_from(table, column, index, next, missing);
+            let rows = images::read_own(&mut self.server, table, &[query]).await.map_err(write_error)?;
+            let last = rows.last().and_then(|row| {
+                std::str::from_utf8(row.row.0[column].as_deref()?).ok()?.parse::<u128>().ok()
+            });
+            let Some(last) = last else { break };
+            let (known, before) = (new(watched), watched.before.len());
+            self.adopt(branch, watched, rows).await?;
+            watched.forget_since(before);
+            (missing, next) = (missing - (new(watched) - known), last + 1);
+        }
+        Ok(())
+    }
+}

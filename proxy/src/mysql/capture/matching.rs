@@ -1,0 +1,185 @@
+//! Captures an UPDATE or DELETE by comparison: one with a join, a cascade or IGNORE, or on a table without a key.
+//!
+//! The watched rows are locked, so every difference is the statement's. The server's count of written rows then shows
+//! that there are no others.
+
+use super::{
+    cascades::Written,
+    compare::unverified,
+    computed_keys::abort_after_write,
+    direct::before_images,
+    images,
+    plan::Target,
+    watch::{Difference, Watch},
+    write::{Job, Ran},
+    write_error::{WriteError, altered, rows_of, write_error},
+};
+use crate::{
+    mysql::{Session, TextRow},
+    txn::Branch,
+    wire::mysql::reply::OkPacket,
+};
+use atone_undo_log::{
+    mysql::{analyze::Verb, capture},
+    table::{Canonical, Captured, References, Row},
+};
+use std::collections::{BTreeSet, HashSet};
+
+const HINT: &str = "its condition matches other rows each time (select their keys first)";
+
+/// What is known about a statement's own rows before it runs.
+struct Matched {
+    /// The rows of each target.
+    rows: Vec<Vec<Captured>>,
+    /// The keys that an UPDATE gives them.
+    new_keys: Vec<Vec<String>>,
+    /// The statement runs restricted to these rows.
+    restricted: bool,
+}
+
+impl Session {
+    /// Runs the write, and adds its rows to `branch`.
+    pub async fn capture_matching(
+        &mut self,
+        branch: &mut Branch,
+        job: Job<'_>,
+        targets: &[Target],
+    ) -> Result<Ran, WriteError> {
+        images::read_inserts(&mut self.server, branch, None).await.map_err(write_error)?;
+        let mut matched = self.lock_matching(job, targets).await?;
+        let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
+            entry: target.entry.clone(),
+            rows: rows.clone(),
+            effect: target.effect.clone(),
+        });
+        let mut watch = Watch::default();
+        self.watch_with_children(branch, &mut watch, written.collect()).await?;
+        self.read_before(&mut watch).await?;
+        let rewritten = restricted(job, targets, &matched.rows, &mut watch);
+        matched.restricted = rewritten.is_some();
+        let mut ran = self.run_write(job, rewritten, false).await?;
+        ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
+        self.compare_matching(branch, job, targets, (watch, matched), &ran.ok)
+            .await
+            .map_err(abort_after_write)?;
+        Ok(ran)
+    }
+
+    async fn lock_matching(&mut self, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
+        let plan = job.plan;
+        let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
+        let image = self.first_queries(&entries, job.autocommit, plan.image.as_slice()).await?.pop();
+        let found = rows_of(image.ok_or_else(altered)?)?;
+        if plan.write.join.is_some() {
+            return Ok(Matched {
+                rows: self.rows_of_join(targets, found).await?,
+                new_keys: Vec::new(),
+                restricted: false,
+            });
+        }
+        let table = plan.entry.table.as_ref().map_err(|_| altered())?;
+        let (rows, computed) = before_images(plan, table, found)?;
+        // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
+        let wanted =
+            |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
+        let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
+        Ok(Matched { rows: vec![rows], new_keys, restricted: false })
+    }
+
+    /// The images of each target's rows, given their identifying columns in each row of the join.
+    async fn rows_of_join(
+        &mut self,
+        targets: &[Target],
+        found: Vec<TextRow>,
+    ) -> Result<Vec<Vec<Captured>>, WriteError> {
+        let (mut all, mut from) = (Vec::new(), 0);
+        for target in targets {
+            let table = target.entry.table.as_ref().map_err(|_| altered())?;
+            let columns = from..from + capture::identifying(table).len();
+            from = columns.end;
+            let values: BTreeSet<&[Option<Vec<u8>>]> =
+                found.iter().filter_map(|row| row.get(columns.clone())).collect();
+            all.push(if table.is_keyless() {
+                // The watch reads their other keys itself.
+                let identified = |values: &[Option<Vec<u8>>]| {
+                    let row = Row(values.to_vec());
+                    let key = Canonical::of_whole_row(&row, String::new());
+                    Captured { row, key, uniques: Vec::new(), references: References::default() }
+                };
+                values.into_iter().map(identified).collect()
+            } else {
+                // An outer join gives NULLs where it found no row.
+                let keys: Vec<Vec<Vec<u8>>> =
+                    values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
+                let queries = capture::image_of_rows(table, &keys).ok_or_else(altered)?;
+                images::read(&mut self.server, table, &queries).await.map_err(write_error)?
+            });
+        }
+        Ok(all)
+    }
+
+    async fn compare_matching(
+        &mut self,
+        branch: &mut Branch,
+        job: Job<'_>,
+        targets: &[Target],
+        (mut watch, matched): (Watch, Matched),
+        ok: &OkPacket,
+    ) -> Result<(), WriteError> {
+        let (write, unverified) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
+        self.read_after(&mut watch).await?;
+        let moved = images::read_keys(&mut self.server, watch.0[0].table()?, &matched.new_keys).await;
+        self.adopt(branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
+        self.find_moved_children(branch, &mut watch).await?;
+        let differences: Option<Vec<Difference>> =
+            watch.0.into_iter().map(|table| table.difference(false)).collect();
+        let differences = differences.ok_or_else(unverified)?;
+        let mut own = HashSet::new();
+        for (target, rows) in targets.iter().zip(&matched.rows) {
+            own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
+        }
+        let count = |found: &Difference| {
+            let written =
+                found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
+            written.filter(|row| own.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
+        };
+        let differing: u64 = differences.iter().map(count).sum();
+        let complete = match write.verb {
+            // The server does not count a row that a cascade has deleted first.
+            Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
+            Verb::Update | Verb::Insert => {
+                // Rows may have taken each other's values. Then it must be certain that no other row was matched.
+                let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
+                let all_matched = (write.stable || matched.restricted)
+                    && self.rows_matched(write.verb, ok) == captured as u64;
+                changed(ok) == differing || changed(ok) > differing && all_matched
+            }
+        };
+        if complete { self.record(branch, differences, false) } else { Err(unverified()) }
+    }
+}
+
+/// The statement restricted to the matched rows, where its count could not prove that it wrote no others.
+fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &mut Watch) -> Option<String> {
+    let (write, params) = (&job.plan.write, &job.plan.params);
+    let (mut tables, mut overlaps) = (Vec::new(), false);
+    for (target, rows) in targets.iter().zip(rows) {
+        let at = watch.table(&target.entry);
+        overlaps |= rows.iter().any(|row| watch.0[at].cascaded.contains(&row.key.bytes));
+        tables.push((target, target.entry.table.as_ref().ok().filter(|table| !table.is_keyless())?, rows));
+    }
+    if write.join.is_none() {
+        return (overlaps || !write.stable)
+            .then(|| capture::on_captured_rows(tables[0].1, job.sql, write, params, &rows[0]))?;
+    }
+    let joined = tables
+        .into_iter()
+        .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
+    overlaps.then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
+}
+
+/// The rows that an UPDATE changed: the second number of its info, whatever the language.
+fn changed(ok: &OkPacket) -> u64 {
+    let number = ok.info.split(|byte| !byte.is_ascii_digit()).filter(|digits| !digits.is_empty()).nth(1);
+    number.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(ok.affected)
+}

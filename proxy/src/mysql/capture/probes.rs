@@ -1,0 +1,95 @@
+//! Looks up the unique values that the rows of an INSERT give.
+
+use super::{
+    given::{GivenValues, Values},
+    write_error::{WriteError, altered, rows_of},
+};
+use crate::{
+    backend::Visibility,
+    mysql::{Session, TextRow},
+};
+use atone_undo_log::{
+    mysql::capture::{self, probe},
+    table::{Captured, Table},
+};
+
+/// The cost of a probe is quadratic in its values.
+const VALUES_PER_PROBE: usize = 100;
+
+/// One unique value of one row of the INSERT: indexes into its keys and its rows.
+pub type Lookup = (usize, usize);
+
+/// An existing row, and the values that it has.
+pub struct Hit {
+    pub row: Captured,
+    pub lookups: Vec<Lookup>,
+}
+
+/// Who reads the rows.
+#[derive(Clone, Copy)]
+pub enum Reader {
+    /// The session, with this locking clause.
+    Session(&'static str),
+    /// The service account, without locks.
+    Service(Visibility),
+}
+
+/// The evaluated rows of an INSERT.
+pub struct Probes<'a> {
+    pub table: &'a Table,
+    pub given: &'a GivenValues,
+    pub rows: Vec<Values>,
+}
+
+impl Probes<'_> {
+    /// Every value that can conflict, ordered by key.
+    pub fn all(&self) -> Vec<Lookup> {
+        let all = (0..self.given.keys.len()).flat_map(|key| (0..self.rows.len()).map(move |row| (key, row)));
+        all.filter(|lookup| self.value(*lookup).is_some()).collect()
+    }
+
+    fn value(&self, (key, row): Lookup) -> Option<Vec<String>> {
+        self.given.of_key(&self.given.keys[key], &self.rows[row])
+    }
+}
+
+impl Session {
+    /// Finds the rows that have these values, which must be ordered by key.
+    pub async fn probe(
+        &mut self,
+        probes: &Probes<'_>,
+        lookups: &[Lookup],
+        reader: Reader,
+    ) -> Result<Vec<Hit>, WriteError> {
+        let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
+        let batches: Vec<&[Lookup]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
+        let query = |batch: &&[Lookup]| {
+            let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
+            probe::probe(probes.table, &probes.given.keys[batch[0].0], &values)
+        };
+        let queries = batches.iter().map(query);
+        let results: Vec<Vec<TextRow>> = match reader {
+            Reader::Service(visibility) => {
+                self.frontend.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
+            }
+            Reader::Session(lock) => {
+                let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
+                self.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
+            }
+        };
+        let mut hits = Vec::new();
+        for (batch, rows) in batches.into_iter().zip(results) {
+            for mut row in rows {
+                let digits = row.pop().flatten().unwrap_or_default();
+                let lookups = batch
+                    .iter()
+                    .zip(digits)
+                    .filter(|(_, has)| *has == b'1')
+                    .map(|(lookup, _)| *lookup)
+                    .collect();
+                hits.push(Hit { row: capture::decode(probes.table, row).ok_or_else(altered)?, lookups });
+            }
+        }
+        Ok(hits)
+    }
+}

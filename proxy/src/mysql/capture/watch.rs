@@ -1,0 +1,197 @@
+//! The rows that a statement may change, and how they differ after it. The undo follows from that difference.
+
+use crate::{
+    backend::{Entry, Reference},
+    txn::{Branch, Change},
+};
+use atone_undo_log::{
+    mysql::capture::Scope,
+    table::{Captured, Key, Table},
+};
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
+
+/// What may happen to a row.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Effect {
+    /// It may be deleted.
+    pub deletes: bool,
+    /// These columns may change. Their names are in lower case.
+    pub columns: BTreeSet<String>,
+}
+
+impl Effect {
+    /// Whether this stored column may change.
+    pub fn changes(&self, table: &Table, column: usize) -> bool {
+        self.columns.contains(&table.columns[column].name.to_lowercase())
+    }
+
+    /// Whether a value of this key may change.
+    pub fn assigns(&self, table: &Table, key: &Key) -> bool {
+        key.parts.iter().any(|part| self.changes(table, part.column))
+    }
+
+    /// The foreign keys that would pass it on, each with the effect on its children.
+    pub fn cascades<'e>(&'e self, entry: &'e Entry) -> impl Iterator<Item = (&'e Reference, Self)> {
+        entry.cascades.iter().filter_map(|key| {
+            let deleted = self.deletes && key.on_delete;
+            let updated = key.on_update
+                && key.columns.iter().any(|(_, own)| self.columns.contains(&own.to_lowercase()));
+            let changed = key.columns.iter().filter(|_| updated || deleted && key.sets_null);
+            let columns = changed.map(|(child, _)| child.to_lowercase()).collect();
+            (deleted || updated).then_some((key, Self { deletes: deleted && !key.sets_null, columns }))
+        })
+    }
+}
+
+/// The watched rows of one table.
+pub struct Watched {
+    pub entry: Arc<Entry>,
+    /// Their before images, in the order in which they were found.
+    pub before: Vec<Captured>,
+    keys: HashSet<Vec<u8>>,
+    /// Everything that may happen to any of them.
+    pub effect: Effect,
+    /// Columns that may get another value than NULL.
+    open: BTreeSet<String>,
+    /// The keys of the rows that a cascade reaches.
+    pub cascaded: HashSet<Vec<u8>>,
+    /// Without a key: the query for a part of the table that holds these rows before and after, and its result before.
+    pub scope: Option<(String, Vec<Captured>)>,
+    /// The rows after the statement. Those with keys that are not watched are new.
+    pub after: Vec<Captured>,
+}
+
+/// What a statement did to one table. Without a key, a changed row is one that is gone and one that is new.
+pub struct Difference {
+    pub entry: Arc<Entry>,
+    pub gone: Vec<Captured>,
+    /// Before images.
+    pub changed: Vec<Captured>,
+    pub kept: Vec<Captured>,
+    pub new: Vec<Captured>,
+}
+
+/// The watched tables, parents before their children.
+#[derive(Default)]
+pub struct Watch(pub Vec<Watched>);
+
+impl Watch {
+    /// The index of a table, which is added if it is new. It must be one that can be protected.
+    pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
+        self.0.iter().position(|watched| watched.entry.name == entry.name).unwrap_or_else(|| {
+            self.0.push(Watched {
+                entry: entry.clone(),
+                before: Vec::new(),
+                keys: HashSet::new(),
+                effect: Effect::default(),
+                open: BTreeSet::new(),
+                cascaded: HashSet::new(),
+                scope: None,
+                after: Vec::new(),
+            });
+            self.0.len() - 1
+        })
+    }
+
+    /// The number of watched rows, and their size.
+    pub fn size(&self) -> (usize, usize) {
+        let rows = || self.0.iter().flat_map(|watched| &watched.before);
+        (rows().count(), rows().map(|row| row.row.size()).sum())
+    }
+}
+
+impl Watched {
+    pub fn has(&self, row: &Captured) -> bool {
+        self.keys.contains(&row.key.bytes)
+    }
+
+    /// Adds rows. `only_null`: the columns that change can only become NULL.
+    pub fn add(&mut self, rows: &[Captured], effect: &Effect, only_null: bool) {
+        self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());
+        self.effect.deletes |= effect.deletes;
+        self.effect.columns.extend(effect.columns.iter().cloned());
+        self.open.extend(effect.columns.iter().filter(|_| !only_null).cloned());
+    }
+
+    /// Drops all but the first `count` watched rows, which turned out to be unrelated.
+    pub fn forget_since(&mut self, count: usize) {
+        let unrelated: HashSet<Vec<u8>> = self.before.drain(count..).map(|row| row.key.bytes).collect();
+        self.keys.retain(|key| !unrelated.contains(key));
+        self.after.retain(|row| !unrelated.contains(&row.key.bytes));
+    }
+
+    /// Without a key: a scope that holds the watched rows whatever happens to them. None if a value is damaged.
+    pub fn scope_of_rows(&self, table: &Table) -> Option<Scope> {
+        let updates = !self.effect.columns.is_empty();
+        // Any temporal column may have ON UPDATE CURRENT_TIMESTAMP.
+        let open = |at: usize| {
+            updates && table.columns[at].kind.is_temporal()
+                || self.open.contains(&table.columns[at].name.to_lowercase())
+        };
+        let mut scope = Scope::around(table, self.before.iter().map(|row| &row.row), open)?;
+        (0..table.columns.len())
+            .filter(|at| self.effect.changes(table, *at))
+            .for_each(|at| scope.allow_null(at));
+        Some(scope)
+    }
+
+    /// Compares the rows. `inserts`: the statement inserts into this table. None if the result cannot be all that the
+    /// statement did, or includes another session's changes.
+    pub fn difference(self, inserts: bool) -> Option<Difference> {
+        let Self { entry, before, keys, effect, scope, after, .. } = self;
+        let mut found =
+            Difference { entry, gone: Vec::new(), changed: Vec::new(), kept: Vec::new(), new: Vec::new() };
+        let updates = !effect.columns.is_empty();
+        if let Some((_, copies)) = scope {
+            (found.gone, found.new) =
+                (Captured::surplus(&copies, &after), Captured::surplus(&after, &copies));
+            let all = found.gone.len();
+            found.gone.retain(|row| keys.contains(&row.key.bytes));
+            // The scope also shows other sessions' changes. Only an UPDATE's cannot be told from ours.
+            if updates && found.gone.len() != all {
+                return None;
+            }
+            found.new.retain(|_| updates || inserts);
+        } else {
+            let now: HashMap<&[u8], &Captured> = after.iter().map(|row| (&*row.key.bytes, row)).collect();
+            for row in before {
+                match now.get(&*row.key.bytes) {
+                    None => found.gone.push(row),
+                    Some(now) if now.row != row.row => found.changed.push(row),
+                    Some(_) => found.kept.push(row),
+                }
+            }
+            found.new = after.into_iter().filter(|row| !keys.contains(&row.key.bytes)).collect();
+        }
+        let (gone, new) = (found.gone.len(), found.new.len());
+        ((effect.deletes || gone <= new) && (inserts || new <= gone)).then_some(found)
+    }
+}
+
+impl Difference {
+    /// The number of changes that it adds to a branch.
+    pub fn len(&self) -> usize {
+        self.gone.len() + self.changed.len() + self.new.len()
+    }
+
+    /// Adds the changes to a branch. With `relied_on`, the unchanged rows get shared locks: the statement would have
+    /// had another effect without them.
+    pub fn add_to(self, branch: &mut Branch, relied_on: bool) {
+        let Self { entry, mut gone, changed, kept, new } = self;
+        let table = branch.table(&entry);
+        branch.relinked |= !changed.is_empty();
+        // Within one table too, children are found after their parents and must be restored after them.
+        gone.reverse();
+        branch.captured(table, changed, false);
+        branch.captured(table, gone, true);
+        if !new.is_empty() {
+            branch.bytes += new.iter().map(|row| row.row.size()).sum::<usize>();
+            branch.changes.push(Change::Resolved(table, new));
+        }
+        let locked = |row: Captured| Change::Locked { table, key: row.key, shared: true };
+        branch.changes.extend(kept.into_iter().filter(|_| relied_on).map(locked));
+    }
+}

@@ -1,0 +1,92 @@
+//! Tables without a key: the whole row is the key, and equal rows are counted.
+
+use crate::case::{check, error_of, inside, retry, schema};
+use atone_tests::servers::Kind;
+use atone_tests::sql;
+use mysql_async::prelude::Queryable;
+
+const TABLES: &str = "CREATE TABLE post (id INT PRIMARY KEY);
+INSERT INTO post VALUES (1), (2), (3);
+CREATE TABLE post_tag (post INT NOT NULL, tag VARCHAR(9), FOREIGN KEY (post) REFERENCES post (id));
+INSERT INTO post_tag VALUES (1, 'a'), (1, 'a'), (1, 'A'), (1, NULL), (2, 'a'), (2, 'b'), (2, 'b');
+CREATE TABLE post_seq (next_val BIGINT);
+INSERT INTO post_seq VALUES (1);
+CREATE TABLE log (n INT AUTO_INCREMENT, at TIMESTAMP(3) DEFAULT NOW(3) ON UPDATE NOW(3), f FLOAT, c CHAR(3), doc JSON,
+  e ENUM('x', 'y'), code INT UNIQUE, KEY (n));
+INSERT INTO log VALUES (1, '2020-01-01', 0.1, 'a', '{\"a\": 1}', 'y', 1), (1, '2020-01-01', 0.2, '', NULL, 'x', NULL);
+";
+
+#[tokio::test]
+async fn equal_rows_are_counted() {
+    let statements = [
+        "INSERT INTO post_tag (post, tag) VALUES (1, 'a'), (3, 'c'), (3, 'c'), (3, NULL)",
+        "DELETE FROM post_tag WHERE post = 2 AND tag = 'b' LIMIT 1",
+        "UPDATE post_tag SET tag = 'a' WHERE post = 2",
+        "DELETE FROM post_tag WHERE post = 1",
+        "INSERT INTO post_tag VALUES (1, 'a')",
+        "UPDATE post_tag SET post = post - 1 WHERE post > 1",
+        "INSERT INTO post_tag SELECT id, 'all' FROM post",
+        "INSERT INTO post_tag SELECT id, 'none' FROM post WHERE id > 9",
+        "DELETE t FROM post_tag t JOIN post ON post.id = t.post WHERE post.id = 2 AND t.tag = 'c'",
+        "UPDATE post LEFT JOIN post_tag t ON post.id = t.post SET t.tag = 'joined' WHERE post.id > 1",
+        "REPLACE INTO post_tag VALUES (1, 'a')",
+        "SELECT next_val FROM post_seq FOR UPDATE",
+        "UPDATE post_seq SET next_val = 51 WHERE next_val = 1",
+        "SELECT tag FROM post JOIN post_tag ON post = id WHERE id = 3 FOR UPDATE",
+    ];
+    check("keyless_counted", TABLES, &statements).await;
+}
+
+#[tokio::test]
+async fn values_that_the_server_makes() {
+    let statements = [
+        "INSERT INTO log (f, c, doc, e) VALUES (0.3, 'b ', '[1]', 'x'), (0.3, 'b', '[1]', 'x')",
+        "INSERT INTO log () VALUES ()",
+        "INSERT IGNORE INTO log (code) VALUES (1), (2)",
+        "UPDATE log SET f = f * 3, code = NULL WHERE n = 1",
+        "DELETE FROM log WHERE n < 3",
+    ];
+    check("keyless_values", TABLES, &statements).await;
+}
+
+#[tokio::test]
+async fn a_row_is_locked_by_its_values() {
+    let schema = schema("keyless_locks", TABLES).await;
+    for kind in Kind::MYSQL_FAMILY {
+        let script = "UPDATE post_seq SET next_val = 51 | INSERT INTO post_tag VALUES (3, 'c')";
+        let mut holder = inside(&schema, kind, script).await;
+        let mut global = inside(&schema, kind, "SET @atone_lock_wait_ms = 0").await;
+        let mut local = schema.app(kind).await;
+        local.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
+        for statement in [
+            "SELECT next_val FROM post_seq FOR UPDATE",
+            "UPDATE post_seq SET next_val = 101",
+            "DELETE FROM post_tag WHERE post = 3",
+        ] {
+            for conn in [&mut global, &mut local] {
+                assert_eq!(error_of(conn, statement).await.0, 1205, "{kind:?}: {statement}");
+            }
+        }
+        let others = "INSERT INTO post_tag VALUES (3, 'd') | DELETE FROM post_tag WHERE post = 1";
+        assert_eq!(error_of(&mut global, others).await, Default::default(), "{kind:?}");
+        for conn in [&mut holder, &mut global] {
+            assert_eq!(sql::rollback(conn).await.unwrap(), "rolled_back", "{kind:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_row_that_was_changed_behind_the_proxy_blocks_the_undo() {
+    let schema = schema("keyless_dirty", TABLES).await;
+    for kind in Kind::MYSQL_FAMILY {
+        let (before, mut direct) = (schema.dump(kind).await, schema.direct(kind).await);
+        let mut app = inside(&schema, kind, "UPDATE post_seq SET next_val = 51").await;
+        let xid = sql::one(&mut app, "SELECT atone_xid()").await.unwrap().unwrap();
+        direct.query_drop("UPDATE post_seq SET next_val = 101").await.unwrap();
+        assert_eq!(sql::rollback(&mut app).await.unwrap(), "blocked", "{kind:?}");
+        direct.query_drop("UPDATE post_seq SET next_val = 51").await.unwrap();
+        retry(&schema, &xid);
+        assert_eq!(schema.wait_until_idle(&xid).await, "rolled_back", "{kind:?}");
+        assert_eq!(schema.dump(kind).await, before, "{kind:?}");
+    }
+}

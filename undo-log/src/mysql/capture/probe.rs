@@ -1,0 +1,175 @@
+//! Queries that find the rows of an INSERT by the values that it gives, and the children of rows.
+
+use super::{
+    predicted::number_of_label,
+    query::{condition_by, name_of, select_list, splice},
+};
+use crate::{
+    mysql::{analyze::Write, sql::identifier},
+    table::{ColumnKind, Key, Storage, Table},
+};
+use std::ops::Range;
+
+/// The image of the value that a column would store for this expression. None if the conversion is not modelled.
+pub fn stored_value(table: &Table, column: usize, expression: &str) -> Option<String> {
+    let (kind, storage) = (&table.columns[column].kind, table.storage(column));
+    // The newlines end trailing comments.
+    let cast = |target: &str| Some(kind.expression_of(format!("CAST((\n{expression}\n) AS {target})")));
+    match (kind, storage.cast()) {
+        (_, Some(target)) => cast(&target),
+        (ColumnKind::Number, None) if storage == Storage::Plain => cast("DECIMAL(65, 0)"),
+        // The string '0' is the year 2000, and the number 0 is the year 0000.
+        (ColumnKind::Number, None) if storage == Storage::Year => {
+            let value = format!("(\n{expression}\n)");
+            kind.computed(&format!(
+                "IF(CHARSET({value}) <> 'binary' AND {value} IN ('0', '00'), 2000, {value})"
+            ))
+        }
+        (ColumnKind::Ordinal, None) => cast("UNSIGNED"),
+        (ColumnKind::Labels(labels), None) => Some(kind.expression_of(number_of_label(expression, labels)?)),
+        _ => kind.computed(expression),
+    }
+}
+
+/// A part of the statement, with its parameters as literals.
+pub fn text_of(sql: &str, part: Range<usize>, write: &Write, params: &[String]) -> String {
+    splice(sql, part, write, params)
+}
+
+/// The name by which [`over_query`] knows a column of the INSERT's query.
+pub fn query_column(at: usize) -> String {
+    format!("`atone {at}`")
+}
+
+/// Evaluates expressions for each row of an INSERT's query, which has `width` columns. The lock makes it see the
+/// latest rows, as the INSERT will.
+pub fn over_query(query: &str, lock: bool, width: usize, expressions: &[String]) -> String {
+    let columns: Vec<String> = (0..width).map(query_column).collect();
+    format!(
+        "WITH `atone rows` ({}) AS ({query}\n{}) SELECT {} FROM `atone rows`",
+        columns.join(", "),
+        if lock { "LOCK IN SHARE MODE" } else { "" },
+        expressions.join(", ")
+    )
+}
+
+/// Where an INSERT's value is replaced or added.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Place {
+    /// It replaces this expression.
+    Given(Range<usize>),
+    /// It is inserted at this offset, after this text.
+    Added(usize, String),
+}
+
+impl Place {
+    /// The place for a column that the statement omits, in the row whose last value ends here. A row without values
+    /// has none.
+    pub fn of_omitted(write: &Write, column: &str, row_end: Option<usize>) -> Option<Self> {
+        match (&write.rows.span, write.rows.columns_end) {
+            (None, _) => Some(Self::Added(row_end?, format!(", {} = ", identifier(column)))),
+            (Some(_), Some(_)) => Some(Self::Added(row_end?, ", ".into())),
+            (Some(_), None) => None,
+        }
+    }
+}
+
+/// The INSERT with these literals in their places, and with the `added` columns in its column list.
+pub fn with_values(
+    sql: &str,
+    write: &Write,
+    params: &[String],
+    added: &[String],
+    values: Vec<(&Place, &str)>,
+) -> String {
+    let edit = |(place, literal): (&Place, &str)| match place {
+        Place::Given(span) => (span.clone(), format!(" {literal} ")),
+        Place::Added(at, before) => (*at..*at, format!("{before}{literal} ")),
+    };
+    let mut edits: Vec<_> = values.into_iter().map(edit).collect();
+    let names = || added.iter().map(|name| format!(", {}", identifier(name))).collect();
+    edits.extend(write.rows.columns_end.map(|at| (at..at, names())));
+    edits.sort_by_key(|(span, _)| span.start);
+    let (mut text, mut at) = (String::with_capacity(sql.len()), 0);
+    for (span, new) in edits {
+        text.extend([splice(sql, at..span.start, write, params), new]);
+        at = span.end;
+    }
+    text + &splice(sql, at..sql.len(), write, params)
+}
+
+/// Reads the rows that have one of these values of a unique key. An extra column has a digit for each value, which
+/// is 1 if the row has it.
+pub fn probe(table: &Table, key: &Key, values: &[Vec<String>]) -> String {
+    let has = |value| format!("({}) IS TRUE", condition_by(table, key, "", std::slice::from_ref(value)));
+    format!(
+        "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {}",
+        select_list(table),
+        values.iter().map(has).collect::<Vec<_>>().join(", "),
+        name_of(table),
+        identifier(&key.name),
+        condition_by(table, key, "", values)
+    )
+}
+
+/// Reads rows in the order of the AUTO_INCREMENT column, from this number on. It skips other sessions' new rows.
+pub fn numbered_from(table: &Table, column: usize, index: Option<&str>, first: u128, most: usize) -> String {
+    let (list, from, name) =
+        (select_list(table), by_index(table, index), identifier(&table.columns[column].name));
+    format!(
+        "SELECT {list} FROM {from} WHERE {name} >= {first} ORDER BY {name} LIMIT {most} FOR UPDATE SKIP LOCKED"
+    )
+}
+
+/// Locks and reads the rows whose foreign key, with these columns, has one of these values.
+pub fn children(table: &Table, index: Option<&str>, columns: &[&str], values: &[Vec<String>]) -> String {
+    let (list, from) = (select_list(table), by_index(table, index));
+    format!("SELECT {list} FROM {from} WHERE {} FOR UPDATE", has_values(columns, values))
+}
+
+/// The condition that these columns have one of these values.
+pub fn has_values(columns: &[&str], values: &[Vec<String>]) -> String {
+    if let [column] = columns {
+        return format!("{} IN ({})", identifier(column), values.concat().join(", "));
+    }
+    let has = |value: &Vec<String>| {
+        let parts =
+            columns.iter().zip(value).map(|(column, part)| format!("{} = {part}", identifier(column)));
+        format!("({})", parts.collect::<Vec<_>>().join(" AND "))
+    };
+    values.iter().map(has).collect::<Vec<_>>().join(" OR ")
+}
+
+fn by_index(table: &Table, index: Option<&str>) -> String {
+    name_of(table) + &index.map(|index| format!(" FORCE INDEX ({index})")).unwrap_or_default()
+}
+
+/// The quoted name of an index that begins with these columns, from the output of SHOW CREATE TABLE.
+pub fn index_on<'c>(created: &'c str, columns: &[&str]) -> Option<&'c str> {
+    let list: Vec<String> = columns.iter().map(|column| identifier(column)).collect();
+    let list = format!(" ({}", list.join(","));
+    created.lines().filter(|line| !line.contains("INVISIBLE") && !line.contains(" IGNORED")).find_map(
+        |line| {
+            let (head, _) = line.split_once(&list).filter(|(_, rest)| rest.starts_with([',', ')', ' ']))?;
+            let named = head.strip_prefix("  KEY ").or_else(|| head.strip_prefix("  UNIQUE KEY "));
+            // Anything but a plain name may be a part of a comment or of another name.
+            let plain =
+                |name: &&str| name.starts_with('`') && name.ends_with('`') && name.matches('`').count() == 2;
+            named.filter(plain).or((head == "  PRIMARY KEY").then_some("PRIMARY"))
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_is_found_by_its_first_columns() {
+        let created = "CREATE TABLE `t` (\n  `a` int,\n  PRIMARY KEY (`a`,`b`),\n  KEY `off` (`c`) /*!80000 INVISIBLE */,\n  \
+            KEY `part` (`c`(3)),\n  UNIQUE KEY `u` (`c`,`a`),\n  CONSTRAINT `f` FOREIGN KEY (`b`) REFERENCES `p` (`id`)\n)";
+        assert_eq!(index_on(created, &["a"]), Some("PRIMARY"));
+        assert_eq!(index_on(created, &["c"]), Some("`u`"));
+        assert_eq!(index_on(created, &["b"]), None);
+    }
+}
