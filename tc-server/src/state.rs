@@ -108,6 +108,11 @@ impl State {
         self.transactions.iter().map(|(xid, tx)| (*xid, tx.as_ref()))
     }
 
+    /// The transactions with a lower xid, ordered by begin time.
+    pub fn transactions_before(&self, xid: Xid) -> impl DoubleEndedIterator<Item = (Xid, &Transaction)> {
+        self.transactions.range(..xid).map(|(xid, tx)| (*xid, tx.as_ref()))
+    }
+
     /// The key of an unfinished branch's undo record.
     pub fn undo_key(&self, (xid, branch): (Xid, BranchId)) -> Option<UndoKey> {
         self.transaction(xid)?.branches.get(&branch)?.undo_key

@@ -108,8 +108,8 @@ pub async fn run(mut config: Config) -> Result<(), String> {
         tracing::info!(sessions = metrics.open(), "shutting down: draining sessions (timeout {limit:?})");
         let deadline = Instant::now() + limit;
         ending.cancel();
-        // The gateways' requests still need their databases.
-        gateways.drain(limit).await;
+        // The gateways' requests still need their databases. An endless response must leave the sessions some time.
+        gateways.drain(limit - limit / 5).await;
         accepting.cancel();
         if !metrics.wait_for_sessions(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(

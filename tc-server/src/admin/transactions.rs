@@ -22,6 +22,9 @@ use std::time::Duration;
 /// How long an operator's rollback waits for the branches.
 pub(super) const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 
+/// How many transactions a list examines while it holds the state's lock.
+const SCAN_STEP: usize = 1_000;
+
 pub(super) type JsonResult = Result<Json<Value>, ApiError>;
 
 #[derive(Default, Deserialize)]
@@ -109,27 +112,49 @@ pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): Ra
     let limit = limit(&parameters, 100)?;
     let wanted = parameters.get("status").map(|text| status(text)).transpose()?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    let rows: Vec<_> = leader.read_origins(|state, origins| {
-        let found = newest(state, wanted).filter(|(xid, tx)| filter.matches(*xid, tx, origins.of(*xid)));
-        found.take(limit).map(|(xid, tx)| show::summary(xid, tx, origins.of(xid), now)).collect()
-    });
-    Ok(Json(json!({ "transactions": rows })))
+    let (mut rows, mut before) = (Vec::new(), None);
+    // A search may scan every retained transaction, and must not hold up commits meanwhile.
+    loop {
+        before = leader.read_origins(|state, origins| {
+            let mut last = None;
+            for (xid, tx) in newest(state, wanted, before).take(SCAN_STEP) {
+                let record = origins.of(xid);
+                if wanted.is_none_or(|status| tx.status() == status) && filter.matches(xid, tx, record) {
+                    rows.push(show::summary(xid, tx, record, now));
+                }
+                if rows.len() == limit {
+                    return None;
+                }
+                last = Some(xid);
+            }
+            last
+        });
+        if before.is_none() {
+            return Ok(Json(json!({ "transactions": rows })));
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
-/// Newest first. Active and unfinished transactions have indexes, which avoid a scan of the finished ones.
-fn newest(state: &State, wanted: Option<TxStatus>) -> Box<dyn Iterator<Item = (Xid, &Transaction)> + '_> {
+/// The candidates for a status that are older than `before`, newest first. Active and unfinished transactions have
+/// indexes, which avoid a scan of the finished ones.
+fn newest(
+    state: &State,
+    wanted: Option<TxStatus>,
+    before: Option<Xid>,
+) -> Box<dyn Iterator<Item = (Xid, &Transaction)> + '_> {
+    let before = before.unwrap_or(Xid::from_u128(u128::MAX));
     match wanted {
-        None => Box::new(state.transactions().rev()),
         Some(TxStatus::Active) => {
-            let mut active: Vec<_> = state.active().collect();
+            let mut active: Vec<_> = state.active().filter(|(xid, _)| *xid < before).collect();
             active.sort_unstable_by_key(|(xid, _)| std::cmp::Reverse(*xid));
             Box::new(active.into_iter())
         }
-        Some(status @ (TxStatus::RollingBack | TxStatus::Blocked)) => {
-            Box::new(state.unfinished().rev().filter(move |(_, tx)| tx.status() == status))
+        Some(TxStatus::RollingBack | TxStatus::Blocked) => {
+            Box::new(state.unfinished().rev().filter(move |(xid, _)| *xid < before))
         }
-        Some(status @ (TxStatus::Committed | TxStatus::RolledBack)) => {
-            Box::new(state.transactions().rev().filter(move |(_, tx)| tx.status() == status))
+        None | Some(TxStatus::Committed | TxStatus::RolledBack) => {
+            Box::new(state.transactions_before(before).rev())
         }
     }
 }

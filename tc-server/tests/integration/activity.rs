@@ -99,6 +99,14 @@ async fn branches_show_their_sessions_and_the_list_has_filters() {
             "{search}"
         );
     }
+    // The search goes on past its first step.
+    futures_util::future::join_all((0..1_500).map(|_| begin(&client))).await;
+    for (query, count) in
+        [("name=import", 1), ("name=import&status=active", 1), ("limit=1200", 1200), ("limit=9999", 1502)]
+    {
+        let found = get(&running, &format!("/v1/transactions?{query}")).await.1["transactions"].take();
+        assert_eq!(found.as_array().unwrap().len(), count, "{query}");
+    }
     assert_eq!(get(&running, "/v1/transactions?older_than_ms=soon").await.0, 400);
     assert_eq!(cli(&running, "tx list --older-than soon").await.status.code(), Some(2));
     assert_has(&printed(&cli(&running, "completions bash").await), &["complete -F", "--older-than"]);
