@@ -129,7 +129,7 @@ impl Session {
                 }
             }
         };
-        let Some(end) = activity.until_killed(serve).await else {
+        let Some(end) = activity.until_killed(Box::pin(serve)).await else {
             // The server would notice the closed connection only after the statement.
             if activity.phase() == Phase::Active
                 && let Err(error) = self.frontend.mysql.interrupt(self.server.id, &primary).await

@@ -106,7 +106,9 @@ impl Session {
                 }
             }
         };
-        let Some(end) = activity.until_killed(serve).await else { return Box::pin(self.end_killed()).await };
+        let Some(end) = activity.until_killed(Box::pin(serve)).await else {
+            return Box::pin(self.end_killed()).await;
+        };
         match end {
             End::Done => {}
             End::Stopping => self.reply.bytes.extend(ClientError::stopping().fatal_response()),
