@@ -133,6 +133,9 @@ fn life(sql: &str) -> String {
     if !write.assigned.is_empty() {
         let _ = writeln!(page, "  assigns  {}", write.assigned.join(", "));
     }
+    if write.join.is_some() || write.ignore || write.is_upsert() || write.rows.query.is_some() {
+        return page + "  compared before and after\n";
+    }
     match known(&write.table.name) {
         Some(known) => page + &rows(sql, &write, known),
         None => page,

@@ -25,7 +25,7 @@ use atone_undo_log::{
 use bytes::Bytes;
 
 /// Such a statement may no longer mean what the proxy would read in its text.
-const PREPARED_BEFORE: &str =
+pub const PREPARED_BEFORE: &str =
     "a statement prepared before the session's schema or sql_mode may have changed (prepare it again)";
 
 impl Session {
@@ -50,6 +50,9 @@ impl Session {
                 let done = self.execute(command.clone()).await;
                 self.statements.forget_long_data(&command.payload);
                 done
+            }
+            command::STMT_BULK_EXECUTE if self.frontend.mysql.is_mariadb() => {
+                Box::pin(self.execute_bulk(command)).await
             }
             command::INIT_DB => self.relay(command).await.map(drop),
             code if command::harmless(code) => self.relay(command).await.map(drop),
@@ -87,7 +90,7 @@ impl Session {
     async fn statement(&mut self, text: Bytes, command: Command, execution: Execution) -> Result<(), End> {
         let settings = self.settings().await?;
         if !settings.readable(&text) {
-            let what = format!("non-ASCII text in {}, which may hide quotes", settings.charset);
+            let what = format!("a non-ASCII name or malformed text in {} (use utf8mb4)", settings.charset);
             return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         let class = classify(&text, settings.mode);
@@ -113,10 +116,16 @@ impl Session {
         }
         let quotes = text.iter().any(|b| matches!(b, b'"' | b'\\'));
         if quotes
-            && matches!((&class, &execution), (Class::Read | Class::Set, Execution::Prepared(_)))
+            && matches!(
+                (&class, &execution),
+                (Class::Read | Class::Set | Class::Autocommit(_), Execution::Prepared(_))
+            )
             && !self.reads_as_prepared(&command.payload, &settings)
         {
             return self.fail(&ClientError::unsupported(&Unsupported::new(PREPARED_BEFORE))).await;
+        }
+        if matches!(class, Class::Autocommit(_)) && text.contains(&b',') {
+            self.settings.note_effect(scan::effect(&text), Some(&text));
         }
         match class {
             Class::Empty => self.relay(command).await.map(drop),
@@ -201,7 +210,7 @@ impl Session {
     }
 
     /// Records a write or locking read for operators.
-    fn show_statement(&self, text: &[u8], mode: SqlMode) {
+    pub fn show_statement(&self, text: &[u8], mode: SqlMode) {
         if let Some(xid) = self.binding.xid() {
             self.binding.activity().note_statement(xid, text, stream(text, mode));
         }

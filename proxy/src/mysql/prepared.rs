@@ -221,6 +221,13 @@ impl Statements {
         self.known.values_mut().for_each(|p| p.types.clear());
     }
 
+    /// The executions that a bulk execution stands for. `None`: it cannot be split.
+    pub fn bulk_rows(&mut self, payload: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let ahead = self.sent_ahead(payload);
+        let prepared = self.known.get_mut(&params::statement_id(payload)?).filter(|_| !ahead)?;
+        params::bulk_rows(payload, usize::from(prepared.params), &mut prepared.types)
+    }
+
     /// Decodes an execution's parameters, and remembers their types. `None`: they cannot be decoded.
     pub fn params(&mut self, payload: &[u8], attributes: bool) -> Option<Vec<Param>> {
         let prepared = self.known.get_mut(&params::statement_id(payload)?)?;

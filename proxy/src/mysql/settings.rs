@@ -7,7 +7,7 @@ use super::{
 use crate::isolation::lock_wait;
 use atone_undo_log::{
     Unsupported,
-    mysql::sql::{SqlMode, in_utf8},
+    mysql::sql::{DoubleByte, SqlMode, in_utf8, stream},
 };
 use bytes::Bytes;
 use std::{io, sync::Arc, time::Duration};
@@ -48,9 +48,6 @@ pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set
 /// How often a killed settings query is retried.
 const MAX_ATTEMPTS: usize = 50;
 
-/// Character sets in which a quote or backslash may be the second byte of a character.
-const UNREADABLE: [&str; 5] = ["big5", "cp932", "gbk", "sjis", "gb18030"];
-
 impl Settings {
     /// The number of columns of [`QUERY`].
     pub const COLUMNS: usize = 10;
@@ -74,10 +71,12 @@ impl Settings {
         !self.is_utf8() && self.connection != self.charset
     }
 
-    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets non-ASCII
-    /// bytes may hide a quote.
+    /// Whether the proxy's lexer agrees with the server's on this text. In some character sets a non-ASCII
+    /// name may hide a quote.
     pub fn readable(&self, text: &[u8]) -> bool {
-        text.is_ascii() || !UNREADABLE.contains(&self.charset.as_str())
+        text.is_ascii()
+            || self.mode.double_byte.is_none()
+            || stream(text, self.mode).all(|token| token.is_ok())
     }
 
     /// The text in UTF-8 if possible, for analysis and for the proxy's queries. The server still gets the
@@ -127,6 +126,7 @@ impl Settings {
             mode: SqlMode {
                 ansi_quotes: has("ANSI_QUOTES"),
                 no_backslash_escapes: has("NO_BACKSLASH_ESCAPES"),
+                double_byte: DoubleByte::named(&charset),
             },
             no_auto_value_on_zero: has("NO_AUTO_VALUE_ON_ZERO"),
             charset,
@@ -161,7 +161,7 @@ async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Ve
 /// Settings under which the proxy's own queries would give wrong results.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
-    let statement_text = charsets.into_iter().find(|c| UNREADABLE.contains(c) || wide(c));
+    let statement_text = charsets.into_iter().find(|c| wide(c));
     if let Some(charset) = statement_text.or(wide(results).then_some(results)) {
         return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
     }

@@ -96,7 +96,7 @@ impl Session {
         Ok(plain.map_or(command, Command::new))
     }
 
-    /// What a text carries. The session's `sql_mode` is queried only if it decides where a string ends.
+    /// What a text carries. The session's settings are queried only if they may decide where a string ends.
     pub async fn carried_by(&mut self, text: &[u8]) -> Result<Carried, End> {
         if !mentions_atone(text) {
             return Ok(Carried::default());
@@ -106,6 +106,7 @@ impl Session {
         if self.settings.current.is_some()
             || !text.contains(&b'\\')
             || carried == carrier::in_mysql(text, other)
+                && !text.windows(2).any(|pair| !pair[0].is_ascii() && pair[1] == b'\\')
         {
             return Ok(carried);
         }

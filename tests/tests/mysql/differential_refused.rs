@@ -35,7 +35,7 @@ pub const TEXT: Refused = &[
             "Q DROP FUNCTION plus_one",
         ],
     ),
-    ("character sets", &["Q SELECT * FROM `{#e4}`", "Q SELECT '{#bf5c}'"]),
+    ("character sets", &["Q SELECT * FROM `{#e4}`"]),
     (
         "utility statements",
         &[
@@ -74,10 +74,7 @@ pub const TEXT: Refused = &[
             "Q CREATE USER x",
         ],
     ),
-    (
-        "tracking the session",
-        &["Q SET autocommit = 1, lock_wait_timeout = 5", "Q CREATE TEMPORARY TABLE x (a INT)"],
-    ),
+    ("tracking the session", &["Q CREATE TEMPORARY TABLE x (a INT)"]),
     (
         "loading a file",
         &["Q LOAD DATA LOCAL INFILE 'any' INTO TABLE t", "Q LOAD DATA LOCAL INFILE 'any' INTO TABLE t"],
@@ -160,5 +157,5 @@ pub const GUARDED: Refused = &[
         &["Q CREATE PROCEDURE half()", "Q CALL half()"],
     ),
     ("a procedure that turns autocommit off", &["Q CREATE PROCEDURE off()", "Q CALL off()"]),
-    ("reads that lock", &["O a 1", "Q SELECT * FROM w FOR UPDATE"]),
+    ("reads that lock", &["Q SELECT * FROM w FOR UPDATE"]),
 ];

@@ -23,7 +23,11 @@ fn assert_ordered(text: &[u8], parts: impl IntoIterator<Item = Range<usize>>) {
 /// The MySQL lexer and classifiers. The first byte selects the SQL mode.
 pub fn mysql_sql(input: &[u8]) {
     let Some((flags, text)) = input.split_first() else { return };
-    let mode = sql::SqlMode { ansi_quotes: flags & 1 != 0, no_backslash_escapes: flags & 2 != 0 };
+    let mode = sql::SqlMode {
+        ansi_quotes: flags & 1 != 0,
+        no_backslash_escapes: flags & 2 != 0,
+        double_byte: (flags & 4 != 0).then_some(sql::DoubleByte::Gbk),
+    };
     assert_ordered(text, sql::tokens(text, mode).iter().flatten().map(Token::span));
     assert_ordered(text, analyze::split(text, mode).into_iter().flatten());
     let _ = (analyze::classify(text, mode), analyze::names_in(text, mode), analyze::may_commit(text, mode));

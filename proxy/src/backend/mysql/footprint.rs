@@ -188,7 +188,11 @@ pub(super) async fn read(conn: &mut Conn, mariadb: bool) -> Result<Footprint, my
 /// Every `sql_mode` under which a definition may have been created.
 fn modes() -> impl Iterator<Item = SqlMode> {
     let modes = [(false, false), (true, false), (false, true), (true, true)];
-    modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode { ansi_quotes, no_backslash_escapes })
+    modes.into_iter().map(|(ansi_quotes, no_backslash_escapes)| SqlMode {
+        ansi_quotes,
+        no_backslash_escapes,
+        double_byte: None,
+    })
 }
 
 fn names_of(text: &str) -> Option<Names> {

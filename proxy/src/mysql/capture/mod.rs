@@ -6,6 +6,7 @@
 
 pub mod analysis_cache;
 pub mod auto_increment;
+pub mod bulk;
 pub mod cascades;
 pub mod commit;
 pub mod compare;
@@ -19,6 +20,7 @@ pub mod keys;
 pub mod matching;
 pub mod plan;
 pub mod probes;
+pub mod protection;
 pub mod returning;
 pub mod upsert;
 pub mod watch;

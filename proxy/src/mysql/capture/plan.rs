@@ -66,6 +66,17 @@ pub struct Target {
 pub const VALUES_PER_QUERY: usize = 500;
 
 impl Plan {
+    /// Whether it is an INSERT that leaves a key to AUTO_INCREMENT.
+    pub fn generates_keys(&self) -> bool {
+        let numbered = self.entry.table.as_ref().ok().and_then(|table| table.auto_increment);
+        match &self.method {
+            Method::Given(given) => numbered.is_some_and(|column| !given.columns.contains(&column)),
+            Method::Direct | Method::Matching(_) => {
+                self.inserted.iter().flatten().any(|part| *part == KeyGiven::Generated)
+            }
+        }
+    }
+
     /// The queries that evaluate an INSERT's key expressions. Each returns one row.
     pub fn key_queries(&self) -> Vec<String> {
         let query = |asked: &[Asked]| {
@@ -336,6 +347,15 @@ impl Planner<'_> {
         let entry = self.mysql.table(schema, &name.name).await?.ok_or_else(|| {
             NoPlan::NoTable(TableName { schema: Some(schema.clone()), name: name.name.clone() })
         })?;
+        let foreign =
+            |table: &Table| !entry.name.is_ascii() || table.columns.iter().any(|c| !c.name.is_ascii());
+        if self.settings.mode.double_byte.is_some() && entry.table.as_ref().is_ok_and(foreign) {
+            let why = format!(
+                "it has non-ASCII names, and the session uses {} (use utf8mb4)",
+                self.settings.charset
+            );
+            return Err(NoPlan::Table(entry.name.clone(), why));
+        }
         Ok(match (&entry.table, self.keys_only_mode) {
             (Ok(table), Some(_)) => Arc::new(Entry {
                 non_transactional: false,

@@ -79,9 +79,7 @@ impl Session {
         let utf8 = settings.in_utf8(&text);
         let plan = match self.plan(&utf8, execution.params(), &settings).await {
             Ok(plan) => plan,
-            Err(NoPlan::NoTable(table)) => return self.no_table(&table).await,
-            Err(NoPlan::Unsupported(what)) => return self.refuse(&text, &command, &what).await,
-            Err(no) => return self.fail(&failure(no)).await,
+            Err(no) => return self.refuse_unplanned(&text, &command, no).await,
         };
         self.take_turn(&plan).await?;
         let autocommit = self.state.autocommits();
@@ -90,6 +88,26 @@ impl Session {
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
         let ran = self.capture_and_run(&mut branch, job).await;
+        self.finish_write(branch, ran, opened_before, autocommit).await
+    }
+
+    /// Reports why a write has no plan.
+    pub async fn refuse_unplanned(&mut self, text: &Bytes, command: &Command, no: NoPlan) -> Result<(), End> {
+        match no {
+            NoPlan::NoTable(table) => self.no_table(&table).await,
+            NoPlan::Unsupported(what) => self.refuse(text, command, &what).await,
+            no => self.fail(&failure(no)).await,
+        }
+    }
+
+    /// Keeps or commits the branch, and replies. `opened_before`: the session had the branch before this write.
+    pub async fn finish_write(
+        &mut self,
+        branch: Branch,
+        ran: Result<Ran, WriteError>,
+        opened_before: bool,
+        autocommit: bool,
+    ) -> Result<(), End> {
         self.binding.finish_write(!branch.is_empty());
         match ran {
             Ok(ran) if !autocommit => {
@@ -119,7 +137,13 @@ impl Session {
         }
     }
 
-    async fn plan(&mut self, text: &Bytes, params: &[Param], settings: &Settings) -> Result<Plan, NoPlan> {
+    /// Plans a write, given in UTF-8.
+    pub async fn plan(
+        &mut self,
+        text: &Bytes,
+        params: &[Param],
+        settings: &Settings,
+    ) -> Result<Plan, NoPlan> {
         if let Some(what) = &settings.unreadable {
             return Err(what.clone().into());
         }

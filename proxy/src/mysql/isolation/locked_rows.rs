@@ -1,7 +1,7 @@
 //! Runs a locking read after its rows were locked and checked, and verifies that it returned no others.
 
 use super::{
-    locking_reads::Read,
+    locking_reads::{Read, opens_cursor},
     row_locks::{LockFailure, Taken},
 };
 use crate::{
@@ -35,11 +35,15 @@ impl Session {
         taken: &Taken,
         run: Run,
     ) -> Result<Result<bool, ServerError>, End> {
-        if run == Run::Unverified || read.locking.plain && relayed.rows != taken.count {
+        // The replacement of a read opens no cursor, and clients then read its rows at once.
+        let counted = read.locking.plain && (run == Run::OnItsRows || !opens_cursor(read.command));
+        let restricted = run == Run::OnItsRows
+            && read.locking.nested.as_ref().is_none_or(|nested| nested.tables == read.locking.tables.len());
+        if run == Run::Unverified || counted && relayed.rows != taken.count {
             return Ok(Ok(true));
         }
         // With too many rows the whole table was checked.
-        if run == Run::OnItsRows || read.locking.plain && !read.locking.outer || taken.count == u64::MAX {
+        if restricted || counted && !read.locking.outer || taken.count == u64::MAX {
             return Ok(Ok(false));
         }
         let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
@@ -116,7 +120,8 @@ impl Read<'_> {
     /// Whether the unchanged read may return the same number of rows, but different ones.
     fn may_find_others(&self, taken: &Taken) -> bool {
         let locking = &self.locking;
-        let all_fit = !locking.single && self.most().is_some_and(|most| taken.count < most);
+        let all_fit =
+            !locking.single && locking.nested.is_none() && self.most().is_some_and(|most| taken.count < most);
         locking.skips || locking.drifts || locking.limit.is_some() && !all_fit
     }
 

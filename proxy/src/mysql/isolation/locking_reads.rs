@@ -30,7 +30,7 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    mysql::analyze::{Locking, Locks, locks},
+    mysql::analyze::{Locking, Locks, locks, nested_locks},
     table::Table,
 };
 use bytes::Bytes;
@@ -70,7 +70,7 @@ pub struct Read<'a> {
     pub prepared: bool,
     /// Its tables with their keys, or the tables to check as a whole.
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
-    /// Tables without a key, whose rows are never locked globally.
+    /// Tables that cannot be protected, whose rows are never locked globally.
     keyless: BTreeSet<String>,
 }
 
@@ -191,10 +191,10 @@ impl Session {
                 Reach::Everything => None,
             };
             let Some(keyless) = keyless else {
-                let what = "a locking read of a view, or of tables both with and without keys,";
+                let what = "a locking read of a view, or of tables that cannot all be protected,";
                 return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
             };
-            // These tables have no keys now, but may hold locks from when they had.
+            // These tables may hold locks from when they could be protected.
             let wanted = LockRequest::tables(Tables::only(keyless.clone()));
             return match self.await_free(wanted, self.lock_wait()).await {
                 Ok(()) => self.relay(command).await.map(drop),
@@ -286,16 +286,15 @@ impl Session {
     /// Whether the text reliably shows what the read locks.
     fn can_tell_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
         let prepared = command.code() != command::QUERY;
-        let cursor = command.code() == command::STMT_EXECUTE
-            && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0);
         let stale = prepared && !self.reads_as_prepared(&command.payload, settings);
-        settings.unreadable.is_none() && settings.readable(text) && !cursor && !stale
+        settings.unreadable.is_none() && settings.readable(text) && !stale
     }
 
     /// Whether a locking read returns only rows that it is known to lock.
     pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
         !self.state.tables_locked
             && !self.state.tracked
+            && !opens_cursor(command)
             && self.can_tell_locks(text, command, settings)
             && matches!(locks(text, settings.mode), Locks::Of(_))
             && !reads_more(text, settings.mode)
@@ -309,13 +308,22 @@ impl Session {
         execution: Option<&Execution>,
         settings: &Settings,
     ) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
-        let unclear = || Unsupported::new("a locking read whose rows cannot be determined");
-        let prepared = !matches!(execution, Some(Execution::Text));
-        let readable = self.can_tell_locks(text, command, settings);
-        let sql = settings.in_utf8(text);
-        let (Locks::Of(locking), true) = (locks(&sql, settings.mode), readable) else {
-            return Ok(Err(unclear()));
+        let unclear = || {
+            Unsupported::new(
+                "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)",
+            )
         };
+        let prepared = !matches!(execution, Some(Execution::Text));
+        // Outside a global transaction, cursors and derived tables are checked by table.
+        let global = self.binding.is_bound();
+        let readable = self.can_tell_locks(text, command, settings) && (global || !opens_cursor(command));
+        let sql = settings.in_utf8(text);
+        let locking = match locks(&sql, settings.mode) {
+            Locks::Of(locking) => Some(locking),
+            Locks::Unclear if global => nested_locks(&sql, settings.mode),
+            Locks::Unclear | Locks::None => None,
+        };
+        let Some(locking) = locking.filter(|_| readable) else { return Ok(Err(unclear())) };
         let given = match execution {
             Some(Execution::Prepared(params)) => params.as_slice(),
             Some(Execution::Text) => &[],
@@ -325,7 +333,10 @@ impl Session {
             return Ok(Err(unclear()));
         }
         let limit = locking.limit.as_ref().map(|limit| limit.start);
-        let literals = params::literals(given, &locking.params, limit, &settings.charset);
+        let mut literals = params::literals(given, &locking.params, limit, &settings.charset);
+        // Parameters after a derived table are not part of its LIMIT.
+        let inner = locking.params.partition_point(|at| *at < locking.clause.end);
+        literals.splice(inner.., given[inner..].iter().map(|param| param.literal(&settings.charset)));
         let mysql = self.frontend.mysql.clone();
         let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
         let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
@@ -340,12 +351,17 @@ impl Session {
                     keyless.insert(entry.name.clone());
                     tables = Err(self.reach_of(text, command).await?);
                 }
-                Err(NoPlan::NoTable(_)) if locking.single => return Ok(Ok(None)),
+                Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => return Ok(Ok(None)),
                 Err(_) => return Ok(Err(unclear())),
             }
         }
         Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
     }
+}
+
+/// Whether its rows are fetched later.
+pub fn opens_cursor(command: &Command) -> bool {
+    command.code() == command::STMT_EXECUTE && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0)
 }
 
 /// Whether a reply's final packet reports warnings.

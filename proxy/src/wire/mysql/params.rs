@@ -1,6 +1,6 @@
 //! Converts binary statement parameters and query attributes to SQL literals with the same value and type.
 
-use super::packet::Reader;
+use super::{command::STMT_EXECUTE, packet::Reader};
 use atone_undo_log::mysql::{capture::KeyValue, sql::hex};
 
 /// A parameter's value.
@@ -166,6 +166,36 @@ pub fn with_types(payload: &[u8], count: usize, attributes: bool, types: &[Param
     }
     whole.extend_from_slice(values);
     Some(whole)
+}
+
+/// Splits MariaDB's COM_STMT_BULK_EXECUTE into one COM_STMT_EXECUTE for each row. `types` are as in [`execute`].
+/// None if it is malformed, asks for a result per row, or has the indicator DEFAULT or IGNORE.
+pub fn bulk_rows(payload: &[u8], count: usize, types: &mut Vec<ParamType>) -> Option<Vec<Vec<u8>>> {
+    const SENDS_TYPES: u64 = 128;
+    let mut reader = Reader(payload.get(5..)?);
+    match reader.number(2)? {
+        SENDS_TYPES => *types = reader.take(2 * count)?.chunks(2).map(|kind| [kind[0], kind[1]]).collect(),
+        0 => {}
+        _ => return None,
+    }
+    let (types, mut rows) = (types.get(..count).filter(|_| count > 0)?, Vec::new());
+    while !reader.0.is_empty() {
+        let (mut nulls, mut values) = (vec![0; count.div_ceil(8)], Vec::new());
+        for (at, kind) in types.iter().enumerate() {
+            match reader.byte()? {
+                0 => {
+                    let rest = reader.0;
+                    value(&mut reader, *kind)?;
+                    values.extend(&rest[..rest.len() - reader.0.len()]);
+                }
+                1 => nulls[at / 8] |= 1 << (at % 8),
+                _ => return None,
+            }
+        }
+        let head = [&[STMT_EXECUTE], &payload[1..5], &[0, 1, 0, 0, 0]].concat();
+        rows.push([head, nulls, vec![1], types.concat(), values].concat());
+    }
+    (!rows.is_empty()).then_some(rows)
 }
 
 /// The offset of the SQL in a COM_QUERY, after its attributes.

@@ -3,7 +3,7 @@
 //! There is no full parse, because a read must pass whatever it contains. Anything that is not certainly a
 //! read or a known write is `Unsupported`.
 
-use super::control;
+use super::{control, functions::names_in};
 use crate::{
     Unsupported,
     control::Control,
@@ -35,7 +35,7 @@ pub enum Class {
     Release(String),
     /// SET of anything but autocommit. It may change how SQL is lexed.
     Set,
-    /// SET autocommit. Turning it on commits any open transaction.
+    /// SET autocommit, perhaps with other variables. Turning it on commits any open transaction.
     Autocommit(bool),
     /// USE.
     Use,
@@ -76,7 +76,7 @@ pub fn split(sql: &[u8], mode: SqlMode) -> Result<Vec<Range<usize>>, LexError> {
 /// Classifies one statement. A trailing semicolon is allowed, a second statement is not.
 pub fn classify(sql: &[u8], mode: SqlMode) -> Class {
     match tokens(sql, mode) {
-        Ok(tokens) => classify_tokens(sql, &tokens),
+        Ok(tokens) => classify_tokens(sql, mode, &tokens),
         Err(error) => unsupported(error.to_string()),
     }
 }
@@ -85,7 +85,7 @@ fn unsupported(what: impl Into<String>) -> Class {
     Class::Unsupported(Unsupported::new(what))
 }
 
-fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
+fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
     let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
     let tokens = &all[..end];
     if tokens.iter().any(|t| t.is_punct(sql, b';')) {
@@ -95,7 +95,7 @@ fn classify_tokens(sql: &[u8], all: &[Token]) -> Class {
         return unsupported("a version comment (/*! … */; write its contents without it)");
     }
     let tokens = unwrap_parentheses(sql, tokens);
-    let words = Tokens { sql, tokens };
+    let words = Tokens { sql, mode, tokens };
     let Some(first) = tokens.first() else { return Class::Empty };
     if first.kind != Kind::Word {
         return unsupported("a statement that does not begin with a keyword");
@@ -144,10 +144,11 @@ fn unwrap_parentheses<'t>(sql: &[u8], mut tokens: &'t [Token]) -> &'t [Token] {
 
 struct Tokens<'a> {
     sql: &'a [u8],
+    mode: SqlMode,
     tokens: &'a [Token],
 }
 
-impl Tokens<'_> {
+impl<'a> Tokens<'a> {
     fn is(&self, at: usize, word: &str) -> bool {
         self.tokens.get(at).is_some_and(|t| t.is_word(self.sql, word))
     }
@@ -293,21 +294,30 @@ impl Tokens<'_> {
             !own && matches!(t.kind, Kind::Word | Kind::Quoted | Kind::Variable)
                 && text.rsplit('.').next().is_some_and(|name| name == "autocommit")
         };
-        let Some(at) = self.tokens.iter().position(touches) else { return Class::Set };
-        // Only `SET [SESSION] autocommit = value` by itself is supported. `:=` is two tokens.
-        let rest: Vec<&[u8]> = self.tokens[at + 1..].iter().map(|t| t.text(self.sql)).collect();
-        let value = match rest.as_slice() {
-            [b"=", value] | [b":", b"=", value] => value.to_ascii_uppercase(),
-            _ => return unsupported("SET autocommit combined with other assignments"),
+        let mut depth = 0;
+        let assignments = self.tokens[1..].split(|t| {
+            depth += i32::from(t.is_punct(self.sql, b'(')) - i32::from(t.is_punct(self.sql, b')'));
+            depth == 0 && t.is_punct(self.sql, b',')
+        });
+        // `:=` is two tokens.
+        let sides = |one: &'a [Token]| {
+            let (name, value) = one.split_at(one.iter().position(|t| t.is_punct(self.sql, b'='))?);
+            name.iter().any(touches).then_some(&value[1..])
         };
-        let scope = &self.tokens[1..at];
-        if !(scope.is_empty() || (scope.len() == 1 && (self.is(1, "SESSION") || self.is(1, "LOCAL")))) {
-            return unsupported("SET autocommit combined with other assignments");
+        let value = match assignments.filter_map(sides).collect::<Vec<_>>().as_slice() {
+            [] => return Class::Set,
+            [[value]] => value.text(self.sql).to_ascii_uppercase(),
+            _ => return unsupported("SET autocommit to an expression (use 0 or 1)"),
+        };
+        if self.has("SELECT") || names_in(self.sql, self.mode).is_none_or(|names| !names.called.is_empty()) {
+            return unsupported(
+                "SET autocommit together with a query or a function call (use two SET statements)",
+            );
         }
         match value.as_slice() {
             b"1" | b"ON" | b"TRUE" | b"'ON'" | b"'1'" => Class::Autocommit(true),
             b"0" | b"OFF" | b"FALSE" | b"'OFF'" => Class::Autocommit(false),
-            _ => unsupported("SET autocommit to an expression"),
+            _ => unsupported("SET autocommit to an expression (use 0 or 1)"),
         }
     }
 
@@ -366,6 +376,8 @@ mod tests {
             ("SET SESSION AUTOCOMMIT = OFF", Class::Autocommit(false)),
             ("set @@autocommit := 0", Class::Autocommit(false)),
             ("SET @autocommit = 1", Class::Set),
+            ("SET @a = @@autocommit", Class::Set),
+            ("SET autocommit=1, sql_mode=CONCAT(@@sql_mode, ',A'), NAMES utf8", Class::Autocommit(true)),
             ("SET @@session.autocommit = on", Class::Autocommit(true)),
             ("SET NAMES utf8mb4", Class::Set),
             ("SET @global = 1, @a = @@GLOBAL.max_connections", Class::Set),
@@ -388,7 +400,8 @@ mod tests {
             "TRUNCATE t",
             "/*!50000 UPDATE t SET a=1 */",
             "SELECT 1; UPDATE t SET a=1",
-            "SET autocommit = 1, sql_mode = ''",
+            "SET autocommit = 1, @a = f()",
+            "SET autocommit = 0, autocommit = 1",
             "SET sql_mode = '', autocommit = @x",
             "COMMIT PREPARED",
             "SET PASSWORD = 'x'",
@@ -414,7 +427,7 @@ mod tests {
 
     #[test]
     fn autocommit_is_seen_in_any_quotes() {
-        let ansi = SqlMode { ansi_quotes: true, no_backslash_escapes: false };
+        let ansi = SqlMode { ansi_quotes: true, no_backslash_escapes: false, double_byte: None };
         for sql in ["SET \"autocommit\"=1", "SET @@\"autocommit\" = 1", "SET `autocommit` = 1"] {
             assert_eq!(classify(sql.as_bytes(), ansi), Class::Autocommit(true), "{sql}");
         }

@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn strings_cannot_mislead_the_cross_check() {
-        let mode = SqlMode { ansi_quotes: true, no_backslash_escapes: true };
+        let mode = SqlMode { ansi_quotes: true, no_backslash_escapes: true, double_byte: None };
         let write = analyze_write(br#"UPDATE "t" SET a='\' WHERE b='x'"#, mode).unwrap();
         assert_eq!(write.table.name, "t");
         assert_eq!(write.tail, Some(21..32));

@@ -1,6 +1,10 @@
 //! Analysis of locking reads: SELECT … FOR UPDATE, FOR SHARE and LOCK IN SHARE MODE. If the SQL shows which
 //! tables are locked and how rows are selected, their keys can be queried first.
 
+mod nested;
+
+pub use nested::{Nested, nested_locks};
+
 use super::{
     functions::{listed, unknown_call},
     names::{self, TableName},
@@ -58,6 +62,10 @@ pub struct Locking {
     pub clause: Range<usize>,
     /// The offsets of the parameters.
     pub params: Vec<usize>,
+    /// Each position in an ORDER BY before a LIMIT, with the column of the select list that it stands for.
+    pub positions: Vec<(Range<usize>, Range<usize>)>,
+    /// Set if all this describes a derived table of a larger read.
+    pub nested: Option<Nested>,
 }
 
 impl Locking {
@@ -194,11 +202,14 @@ impl Tokens<'_> {
         let joins = |word: &str| (from..condition).any(|at| is_join(at, word));
         let outer = joins("LEFT") || joins("RIGHT");
         let single = items.len() == 1;
+        let mut positions = Vec::new();
         if let Some(limit) = limit {
+            positions =
+                order.map_or(Some(Vec::new()), |order| self.positions(from, order + 2..limit, &depths))?;
             // In an outer join with NATURAL or USING, a common column's side depends on the select list.
             let bare = !(outer && (joins("NATURAL") || top("USING").is_some()));
             // The order must not depend on what the select list computes.
-            if !self.orders_by_columns(list, order, limit, bare) {
+            if !self.orders_by_columns(list, order, limit, bare, &positions) {
                 return None;
             }
         }
@@ -236,6 +247,8 @@ impl Tokens<'_> {
             limit: limit.map(|at| start(at)..end(clause)),
             clause: start(clause)..end(self.tokens.len()),
             params: self.tokens.iter().filter(|t| t.kind == Kind::Param).map(|t| t.start).collect(),
+            positions,
+            nested: None,
         };
         (plain || !locking.varies()).then_some(locking)
     }
@@ -284,9 +297,16 @@ impl Tokens<'_> {
         }
     }
 
-    /// Whether ORDER BY uses only table columns, not select-list aliases or positions. Unqualified columns
-    /// need `bare`.
-    fn orders_by_columns(&self, list: &[Token], order: Option<usize>, end: usize, bare: bool) -> bool {
+    /// Whether ORDER BY uses only table columns, by name or by these positions. Unqualified columns need
+    /// `bare`.
+    fn orders_by_columns(
+        &self,
+        list: &[Token],
+        order: Option<usize>,
+        end: usize,
+        bare: bool,
+        positions: &[(Range<usize>, Range<usize>)],
+    ) -> bool {
         let Some(order) = order else { return true };
         // None if the server may compare the name differently.
         let spelt = |t: &Token| {
@@ -316,6 +336,7 @@ impl Tokens<'_> {
             if depth == 0 && is(at, b',') && !std::mem::take(&mut named) || self.aggregates(token) {
                 return false;
             }
+            named |= positions.iter().any(|(position, _)| position.start == token.start);
             if names(token) && !direction(token) && !is(at + 1, b'(') {
                 named = true;
                 let qualified = is(at + 1, b'.') || at > 0 && is(at - 1, b'.');
@@ -325,6 +346,38 @@ impl Tokens<'_> {
             }
         }
         named
+    }
+
+    /// The positions among these items of ORDER BY, each with its column. None if one is not a plain column.
+    fn positions(
+        &self,
+        from: usize,
+        order: Range<usize>,
+        depths: &[i32],
+    ) -> Option<Vec<(Range<usize>, Range<usize>)>> {
+        let split = |part: Range<usize>| {
+            let all: Vec<usize> = part.collect();
+            all.split(|at| depths[*at] == 0 && self.is_punct(*at, b','))
+                .map(<[usize]>::to_vec)
+                .collect::<Vec<_>>()
+        };
+        let (list, mut found) = (split(1..from), Vec::new());
+        for item in split(order) {
+            let (&[at] | &[at, _]) = item.as_slice() else { continue };
+            let Ok(position) = self.word(&self.tokens[at]).parse::<usize>() else { continue };
+            let before = list.get(..position)?;
+            let (first, rest) = before.last()?.split_first()?;
+            let dots =
+                rest.chunks(2).take_while(|pair| self.is_punct(pair[0], b'.') && pair.len() == 2).count();
+            let last = first + 2 * dots;
+            let plain = self.name(last).is_some() && (rest.len() == 2 * dots || self.is(last + 1, "AS"));
+            // A star stands for an unknown number of columns.
+            if !plain || before.iter().any(|item| item.last().is_none_or(|at| self.is_punct(*at, b'*'))) {
+                return None;
+            }
+            found.push((self.tokens[at].span(), self.tokens[*first].start..self.tokens[last].end));
+        }
+        Some(found)
     }
 
     /// The parenthesis depth before each token.

@@ -34,13 +34,26 @@ impl LockingRead<'_> {
     /// LIMIT. It excludes the rows in `passed`, which is empty or has one list per table. None if a key value
     /// is damaged.
     pub fn keys(&self, passed: &[Vec<&Captured>]) -> Option<String> {
-        let list = self
-            .tables
-            .iter()
-            .enumerate()
-            .flat_map(|(at, table)| image_of(table, &|column| self.column(at, column)));
+        let keys_of = |tables: Range<usize>| -> Vec<String> {
+            tables.flat_map(|at| image_of(self.tables[at], &|column| self.column(at, column))).collect()
+        };
         // Aliases keep ORDER BY from confusing the columns of different tables.
-        let list: Vec<String> = list.enumerate().map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
+        let list = keys_of(0..self.inner_tables()).into_iter().enumerate();
+        let list: Vec<String> = list.map(|(at, key)| format!("{key} AS `atone {at}`")).collect();
+        if let Some(nested) = self.locking.nested.as_ref().filter(|nested| nested.tables < self.tables.len())
+        {
+            // The derived table passes its keys out as extra columns.
+            let inner = (0..list.len()).map(|at| format!("{}.`atone {at}`", &self.sql[nested.alias.clone()]));
+            let all: Vec<String> = inner.chain(keys_of(nested.tables..self.tables.len())).collect();
+            return Some(format!(
+                "SELECT {} {}, {} {} {}",
+                all.join(", "),
+                self.part(nested.from..self.locking.from),
+                list.join(", "),
+                self.part(self.locking.from..nested.order.start),
+                self.part(nested.order.end..self.sql.len())
+            ));
+        }
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter()));
         for (at, rows) in passed.iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
             // With NOT IN the server might choose another index, and lock every row that it scans.
@@ -51,12 +64,30 @@ impl LockingRead<'_> {
             }
         }
         let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
-        let behind = order.into_iter().chain(&self.locking.limit);
+        let behind = order
+            .map(|order| self.by_columns(order))
+            .into_iter()
+            .chain(self.locking.limit.clone().map(|limit| self.part(limit)));
         Some(format!(
             "SELECT {} {}",
             list.join(", "),
             self.text(self.locking.from, edits, &conditions, behind)
         ))
+    }
+
+    /// The number of tables, without those that only the read around a derived table locks.
+    fn inner_tables(&self) -> usize {
+        self.locking.nested.as_ref().map_or(self.tables.len(), |nested| nested.tables)
+    }
+
+    /// ORDER BY with columns in place of positions.
+    fn by_columns(&self, order: &Range<usize>) -> String {
+        let (mut text, mut at) = (String::new(), order.start);
+        for (position, column) in &self.locking.positions {
+            text.extend([&self.part(at..position.start), &self.sql[column.clone()]]);
+            at = position.end;
+        }
+        text + &self.part(at..order.end)
     }
 
     /// The read, restricted to the locked rows. `found` has each result row's row of each table, if any. None
@@ -68,7 +99,7 @@ impl LockingRead<'_> {
         let locking = self.locking;
         let told = locking.single || locking.by_matches;
         let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter().filter(|_| !told)));
-        for (at, locked) in locking.tables.iter().enumerate() {
+        for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
             // With the hinted index the server would scan and lock all rows.
             if !locked.hint.is_empty() && !self.tables[at].is_keyless() {
@@ -87,16 +118,23 @@ impl LockingRead<'_> {
             conditions.push(matches?.join(" OR "));
         }
         let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !told));
-        Some(self.text(0, edits, &conditions, behind))
+        let text = self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())));
+        Some(
+            text + &locking
+                .nested
+                .as_ref()
+                .map(|nested| self.part(nested.inner.end..self.sql.len()))
+                .unwrap_or_default(),
+        )
     }
 
     /// The SQL from `start` on, with edits in its FROM and with these conditions as its WHERE.
-    fn text<'r>(
+    fn text(
         &self,
         start: usize,
         mut edits: Vec<(Range<usize>, String)>,
         conditions: &[String],
-        behind: impl Iterator<Item = &'r Range<usize>>,
+        behind: impl Iterator<Item = String>,
     ) -> String {
         edits.sort_by_key(|(part, _)| part.start);
         // OF may name a table twice.
@@ -110,8 +148,8 @@ impl LockingRead<'_> {
         if !conditions.is_empty() {
             let _ = write!(text, "\nWHERE ({})", conditions.join(") AND ("));
         }
-        for range in behind {
-            let _ = write!(text, "\n{}", self.part(range.clone()));
+        for clause in behind {
+            let _ = write!(text, "\n{clause}");
         }
         let _ = write!(text, "\n{}", &self.sql[self.locking.clause.clone()]);
         text

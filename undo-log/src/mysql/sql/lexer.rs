@@ -2,18 +2,20 @@
 //!
 //! It works on bytes, honours `sql_mode` and drops comments. The contents of version comments (`/*! … */`,
 //! `/*M! … */`) are lexed and marked. Whether they run depends on the server version, so a protected
-//! statement must not contain marked tokens. The caller must refuse character sets whose multi-byte
-//! characters may contain a quote or backslash byte (gbk, sjis, big5 …).
+//! statement must not contain marked tokens.
 
+use super::DoubleByte;
 use crate::token::{Kind, LexError, Token, collect};
 
-/// The parts of the session's `sql_mode` that change how text is read.
+/// The parts of the session's `sql_mode` and character set that change how text is read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct SqlMode {
     /// `"x"` is an identifier, not a string.
     pub ansi_quotes: bool,
     /// A backslash in a string is just a backslash.
     pub no_backslash_escapes: bool,
+    /// Only strings and comments may then have non-ASCII characters.
+    pub double_byte: Option<DoubleByte>,
 }
 
 /// The tokens of one statement. Long lists are abridged; see [`crate::token::LISTED`].
@@ -144,6 +146,9 @@ impl Lexer<'_> {
             byte if word_byte(byte) => self.word(),
             _ => self.one(Kind::Punct),
         };
+        if self.mode.double_byte.is_some() && kind != Kind::String && !self.sql[start..self.at].is_ascii() {
+            return Err(LexError::Malformed { what: "non-ASCII name (use utf8mb4)", at: start });
+        }
         Ok(Token { kind, start, end: self.at, conditional: self.conditional })
     }
 
@@ -258,6 +263,9 @@ impl Lexer<'_> {
         while self.at < self.sql.len() {
             match self.peek(0) {
                 b'\\' if escapes => self.at += 2,
+                0x80.. if self.mode.double_byte.is_some_and(|set| set.begins(&self.sql[self.at..])) => {
+                    self.at += 2
+                }
                 byte if byte == quote && self.peek(1) == quote => self.at += 2,
                 byte if byte == quote => {
                     self.at += 1;
@@ -312,7 +320,7 @@ mod tests {
     #[test]
     fn strings_follow_sql_mode() {
         let plain = SqlMode::default();
-        let ansi = SqlMode { ansi_quotes: true, no_backslash_escapes: true };
+        let ansi = SqlMode { ansi_quotes: true, no_backslash_escapes: true, double_byte: None };
         assert_eq!(texts(r"'a\'b' c", plain), [r"'a\'b'", "c"]);
         assert_eq!(texts(r"'a\' b", ansi), [r"'a\'", "b"]);
         assert_eq!(texts("'it''s' `a``b`", plain), ["'it''s'", "`a``b`"]);
@@ -348,7 +356,7 @@ mod tests {
     proptest! {
         #[test]
         fn lexing_is_total_and_spans_are_ordered(text in prop::collection::vec(any::<u8>(), 0..200), a: bool, b: bool) {
-            if let Ok(found) = tokens(&text, SqlMode { ansi_quotes: a, no_backslash_escapes: b }) {
+            if let Ok(found) = tokens(&text, SqlMode { ansi_quotes: a, no_backslash_escapes: b, double_byte: None }) {
                 let mut last = 0;
                 for token in found {
                     prop_assert!(last <= token.start && token.start < token.end && token.end <= text.len());

@@ -77,13 +77,16 @@ fn calls(sql: &[u8], before: &Token) -> bool {
 /// The unescaped content of a quoted string. None if it is not one.
 pub fn content(literal: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
     let quote = *literal.first().filter(|quote| matches!(quote, b'\'' | b'"'))?;
-    let mut inner = literal.get(1..literal.len().checked_sub(1)?)?.iter().copied();
+    let mut inner = literal.get(1..literal.len().checked_sub(1)?)?.iter();
     let mut bytes = Vec::with_capacity(inner.len());
-    while let Some(byte) = inner.next() {
+    loop {
+        let pair = mode.double_byte.is_some_and(|set| set.begins(inner.as_slice()));
+        let Some(&byte) = inner.next() else { break };
         match byte {
+            _ if pair => bytes.extend([byte, *inner.next()?]),
             // A doubled quote.
-            _ if byte == quote => bytes.push(inner.next()?),
-            b'\\' if !mode.no_backslash_escapes => match inner.next()? {
+            _ if byte == quote => bytes.push(*inner.next()?),
+            b'\\' if !mode.no_backslash_escapes => match *inner.next()? {
                 b'0' => bytes.push(0),
                 b'b' => bytes.push(8),
                 b'n' => bytes.push(b'\n'),
@@ -118,7 +121,7 @@ mod tests {
             spelled(b"DELETE FROM t WHERE k='\xe9'", "utf8").unwrap(),
             "DELETE FROM t WHERE k=_binary x'e9'"
         );
-        let mode = SqlMode { no_backslash_escapes: true, ansi_quotes: true };
+        let mode = SqlMode { no_backslash_escapes: true, ansi_quotes: true, double_byte: None };
         assert_eq!(in_utf8(b"SET a='\xe9\\'", mode, "utf8").unwrap(), "SET a=_binary x'e95c'");
     }
 

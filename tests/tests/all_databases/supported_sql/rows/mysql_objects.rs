@@ -19,6 +19,9 @@ pub fn sections() -> Vec<Section> {
                     .on("CREATE TABLE u (a INT NOT NULL, b INT, UNIQUE (a));\nINSERT INTO u VALUES (1, 1), (2, 2)"),
                 row("unique key with NULLs", "UPDATE u SET b = 9").on("CREATE TABLE u (a INT, b INT, UNIQUE (a));\nINSERT INTO u VALUES (1, 1)"),
                 row("no key", "UPDATE u SET b = 9").on("CREATE TABLE u (a INT, b INT);\nINSERT INTO u VALUES (1, 1)"),
+                rows("no key, equal rows", &["INSERT INTO u VALUES (1, 1)", "DELETE FROM u LIMIT 1", "INSERT INTO u VALUES (2, 2)"]).on("CREATE TABLE u (a INT, b INT);\nINSERT INTO u VALUES (1, 1)"),
+                row("key from a column default", "INSERT INTO u (b) VALUES (1)").on("CREATE TABLE u (a CHAR(36) PRIMARY KEY DEFAULT (UUID()), b INT)"),
+                row("upsert with a unique prefix index", "REPLACE INTO u VALUES ('abc', 2)").on("CREATE TABLE u (a VARCHAR(50), b INT, PRIMARY KEY (a(5)));\nINSERT INTO u VALUES ('abc', 1)"),
                 row("key of a column's prefix", "UPDATE u SET b = 9").on("CREATE TABLE u (a VARCHAR(50), b INT, PRIMARY KEY (a(5)));\nINSERT INTO u VALUES ('abc', 1)"),
                 row("assignment to a key that is a column's prefix", "UPDATE u SET a = 'z'").on("CREATE TABLE u (a VARCHAR(50), b INT, PRIMARY KEY (a(5)));\nINSERT INTO u VALUES ('abc', 1)"),
                 rows("odd names", &["UPDATE `order` SET `desc` = 'x', `a``b` = 2", "DELETE FROM `order` WHERE `in` = 'k'"])
@@ -61,6 +64,8 @@ pub fn sections() -> Vec<Section> {
                 row("SELECT … FOR UPDATE of a join", "SELECT * FROM kv JOIN other USING (v) WHERE kv.id > 1 FOR UPDATE"),
                 row("SELECT … FOR UPDATE with LIMIT", "SELECT id, v FROM kv ORDER BY id LIMIT 1 FOR UPDATE"),
                 row("SELECT … FOR UPDATE of a subquery", "SELECT * FROM (SELECT * FROM kv) x FOR UPDATE"),
+                row("SELECT … FOR UPDATE in a derived table", "SELECT * FROM (SELECT id FROM kv LIMIT 1 FOR UPDATE) a LEFT JOIN other USING (id)"),
+                row("SELECT … FOR UPDATE with ORDER BY a position", "SELECT id FROM kv ORDER BY 1 LIMIT 1 FOR UPDATE"),
                 row("SELECT … FOR UPDATE with GROUP BY", "SELECT v FROM kv GROUP BY v FOR UPDATE"),
                 row("SELECT … FOR UPDATE through a view", "SELECT * FROM seen FOR UPDATE").on("CREATE SQL SECURITY INVOKER VIEW seen AS SELECT id, v FROM other"),
                 row("SELECT … LOCK IN SHARE MODE", "SELECT * FROM kv LOCK IN SHARE MODE"),

@@ -33,6 +33,8 @@ pub fn sections() -> Vec<Section> {
                 row("ON DUPLICATE KEY UPDATE", "INSERT INTO kv (id, name, v) VALUES (1, 'dup', 5), (8, 'fresh', 5) ON DUPLICATE KEY UPDATE v = VALUES(v)"),
                 row("ON DUPLICATE KEY UPDATE of the key to itself", "INSERT INTO kv (id, name, v) VALUES (3002, 'dup', 13) ON DUPLICATE KEY UPDATE id = VALUES(id), v = 13"),
                 row("ON DUPLICATE KEY UPDATE with LAST_INSERT_ID(id)", "INSERT INTO kv (name, v) VALUES ('dup', 1) ON DUPLICATE KEY UPDATE id = LAST_INSERT_ID(id), v = v + 1"),
+                row("ON DUPLICATE KEY UPDATE with a row alias", "INSERT INTO kv (name, v) VALUES ('dup', 5) AS new ON DUPLICATE KEY UPDATE v = new.v"),
+                row("ON DUPLICATE KEY UPDATE that computes the key", "INSERT INTO other VALUES (1, 1) ON DUPLICATE KEY UPDATE id = id + 10"),
                 row("REPLACE", "REPLACE INTO kv (id, name, v) VALUES (50, 'dup', 2)"),
                 row("REPLACE … SET", "REPLACE INTO kv SET id = 50, name = 'dup'"),
                 row("REPLACE … SELECT", "REPLACE INTO other SELECT id, v FROM kv"),
@@ -68,6 +70,8 @@ pub fn sections() -> Vec<Section> {
                 row("JOIN", "UPDATE kv JOIN other ON kv.id = other.id SET kv.v = other.v"),
                 row("LEFT JOIN", "UPDATE kv LEFT JOIN other ON kv.id = other.id SET kv.v = 1, other.v = 0"),
                 row("JOIN with itself", "UPDATE kv a JOIN kv b ON a.id = b.id + 1 SET a.v = b.v + 7"),
+                row("JOIN that assigns the key", "UPDATE kv JOIN other ON kv.id = other.id SET kv.id = 9"),
+                row("index hint", "UPDATE kv FORCE INDEX (PRIMARY) SET v = 9 WHERE id = 3002"),
                 row("WITH before it", "WITH c AS (SELECT 3002 AS id) UPDATE kv SET v = 5 WHERE id IN (SELECT id FROM c)"),
                 row("FOR PORTION OF", "UPDATE p FOR PORTION OF span FROM '2024-02-01' TO '2024-03-01' SET v = 2")
                     .on("CREATE TABLE p (id INT, a DATE, b DATE, v INT, PERIOD FOR span (a, b), PRIMARY KEY (id, span WITHOUT OVERLAPS));\nINSERT INTO p VALUES (1, '2024-01-01', '2024-12-31', 1)"),

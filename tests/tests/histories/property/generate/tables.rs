@@ -97,7 +97,7 @@ fn table(r#gen: &mut Gen, number: usize, before: &[Table]) -> Table {
         (6, Shape::Composite),
         (3, Shape::UniqueOnly),
         (2, Shape::Cut),
-        (1, Shape::Keyless),
+        (3, Shape::Keyless),
     ]);
     let mut names: Vec<&str> = NAMES.to_vec();
     let mut next = |r#gen: &mut Gen| names.swap_remove(r#gen.rng.random_range(0..names.len()));
@@ -178,8 +178,14 @@ fn reference(r#gen: &mut Gen, name: &str, table: &mut Table, before: &[Table]) -
     let targets: Vec<Table> = targets.cloned().collect();
     let target = if targets.is_empty() { return None } else { r#gen.pick(&targets) };
     let pointed = &target.columns[target.key[0]];
-    let action =
-        r#gen.pick(&["", "", "", "", " ON DELETE CASCADE", " ON UPDATE CASCADE", " ON DELETE SET NULL"]);
+    let action = r#gen.pick(&[
+        "",
+        "",
+        " ON DELETE CASCADE",
+        " ON UPDATE CASCADE",
+        " ON DELETE SET NULL",
+        " ON DELETE CASCADE ON UPDATE CASCADE",
+    ]);
     let name = r#gen.dialect.quoted(name);
     let more = if target.name == table.name { r#gen.dialect.to_itself() } else { "" };
     let definition = pointed.of.sql.to_owned();

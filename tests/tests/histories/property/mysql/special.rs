@@ -7,17 +7,20 @@ use crate::property::statement::Statement;
 pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
     let name = &table.name;
     let limit = r#gen.pick(&[0, 1, 2, 5]);
+    let count = r#gen.pick(&[1, 2, 4]);
     let order = order(r#gen, table);
     let form = r#gen.weighted(&[
         (6, "insert set"),
         (10, "update limit"),
         (7, "delete limit"),
         (6, "update subquery"),
-        (2, "on duplicate key"),
-        (1, "replace"),
-        (1, "insert ignore"),
-        (1, "update tables"),
-        (1, "delete tables"),
+        (12, "on duplicate key"),
+        (8, "replace"),
+        (6, "insert ignore"),
+        (8, "update tables"),
+        (6, "delete tables"),
+        (3, "delete alias"),
+        (2, "update ignore"),
         (1, "execute"),
         (u32::from(maria), "returning"),
     ]);
@@ -57,27 +60,35 @@ pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
             )
         }
         "on duplicate key" => {
-            let (columns, values) = r#gen.insert_parts(table, 2, true);
+            let (columns, values) = r#gen.insert_parts(table, count, true);
             let set = r#gen.assignments(table, "", false);
             format!("INSERT INTO {name} {columns} VALUES {values} ON DUPLICATE KEY UPDATE {set}")
         }
         "replace" => {
-            let (columns, values) = r#gen.insert_parts(table, 2, true);
+            let (columns, values) = r#gen.insert_parts(table, count, true);
             format!("REPLACE INTO {name} {columns} VALUES {values}")
         }
         "insert ignore" => {
-            let (columns, values) = r#gen.insert_parts(table, 2, true);
+            let (columns, values) = r#gen.insert_parts(table, count, true);
             format!("INSERT IGNORE INTO {name} {columns} VALUES {values}")
         }
         "update tables" => {
-            let other = r#gen.pick(r#gen.tables).name;
-            let (set, whom) = (r#gen.assignments(table, "a.", false), r#gen.condition(table, "a."));
-            format!("UPDATE {name} a JOIN {other} b ON 1 = 1 SET a.{set} WHERE {whom}")
+            let join = join(r#gen);
+            let Some(place) = table.settable().into_iter().rfind(|place| !table.key.contains(place)) else {
+                return Vec::new();
+            };
+            let column = &table.columns[place];
+            let (value, whom) = (r#gen.expression(column, "a."), r#gen.condition(table, "a."));
+            format!("UPDATE {name} a {join} SET a.{} = {value} WHERE {whom}", column.name)
         }
         "delete tables" => {
-            let other = r#gen.pick(r#gen.tables).name;
-            let whom = r#gen.condition(table, "a.");
-            format!("DELETE a FROM {name} a JOIN {other} b ON 1 = 1 WHERE {whom}")
+            let (join, targets) = (join(r#gen), r#gen.pick(&["a", "a", "a, b"]));
+            format!("DELETE {targets} FROM {name} a {join} WHERE {}", r#gen.condition(table, "a."))
+        }
+        "delete alias" => format!("DELETE a FROM {name} a WHERE {}", r#gen.condition(table, "a.")),
+        "update ignore" => {
+            let (set, whom) = (r#gen.assignments(table, "", false), r#gen.condition(table, ""));
+            format!("UPDATE IGNORE {name} SET {set} WHERE {whom}{order}")
         }
         "execute" => return execute(r#gen, table),
         _ => {
@@ -86,6 +97,12 @@ pub fn special(r#gen: &mut Gen, table: &Table, maria: bool) -> Vec<Statement> {
         }
     };
     vec![r#gen.finish(form, template)]
+}
+
+/// A join with some rows of any table, as `b`.
+fn join(r#gen: &mut Gen) -> String {
+    let (other, kind) = (r#gen.pick(r#gen.tables), r#gen.pick(&["JOIN", "LEFT JOIN"]));
+    format!("{kind} {} b ON {}", other.name, r#gen.condition(&other, "b."))
 }
 
 /// A total order, so that LIMIT takes the same rows in every run.
