@@ -33,6 +33,7 @@ mod isolation;
 mod joined_writes;
 mod keyless;
 mod keys;
+mod local_compared;
 mod local_ddl;
 mod local_edge_cases;
 mod local_sessions;

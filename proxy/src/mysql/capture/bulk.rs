@@ -93,9 +93,12 @@ impl Session {
                             branch.changes.truncate(changes);
                             error
                         }
-                        (_, WriteError::StatementError(StatementError::Server(error))) => {
-                            aborted(&error.message())
-                        }
+                        (
+                            _,
+                            WriteError::StatementError(
+                                StatementError::Server(error) | StatementError::Failed(error),
+                            ),
+                        ) => aborted(&error.message()),
                         _ => aborted("a part of the bulk execution could not be undone"),
                     });
                 }

@@ -219,6 +219,11 @@ impl Planner<'_> {
 }
 
 impl GivenValues {
+    /// Whether the statement must be rewritten.
+    pub fn pins(&self) -> bool {
+        !self.pinned.is_empty()
+    }
+
     /// The values of each row, from the rows that the queries returned.
     pub fn values(&self, plan: &Plan, table: &Table, results: Vec<TextRow>) -> Vec<Values> {
         if self.columns.is_empty() {

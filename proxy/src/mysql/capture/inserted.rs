@@ -7,12 +7,11 @@
 use super::{
     cascades::Written,
     compare::unverified,
-    computed_keys::abort_after_write,
     given::GivenValues,
     images,
     probes::{Hit, Probes, Reader},
     watch::{Difference, Effect, Watch, Watched},
-    write::{Job, Ran},
+    write::{Compared, Job, Ran},
     write_error::{StatementError, WriteError, altered, rows_of, write_error},
 };
 use crate::{
@@ -99,7 +98,7 @@ impl Session {
         branch: &mut Branch,
         job: Job<'_>,
         given: &GivenValues,
-    ) -> Result<Ran, WriteError> {
+    ) -> Result<Compared, WriteError> {
         let (plan, write) = (job.plan, &job.plan.write);
         let table = plan.entry.table.as_ref().map_err(|_| altered())?;
         images::read_inserts(&mut self.server, branch, None).await.map_err(write_error)?;
@@ -132,8 +131,8 @@ impl Session {
         let rewritten = given.rewritten(plan, job.sql, &probes.rows);
         let mut ran = self.run_write(job, rewritten, table.auto_increment.is_some()).await?;
         ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
-        self.compare_inserted(branch, job, &probes, (watch, hits), &ran).await.map_err(abort_after_write)?;
-        Ok(ran)
+        let compared = self.compare_inserted(branch, job, &probes, (watch, hits), &ran).await;
+        Ok((ran, compared))
     }
 
     async fn evaluate(

@@ -6,12 +6,11 @@
 use super::{
     cascades::Written,
     compare::unverified,
-    computed_keys::abort_after_write,
     direct::before_images,
     images,
     plan::Target,
     watch::{Difference, Watch},
-    write::{Job, Ran},
+    write::{Compared, Job},
     write_error::{WriteError, altered, rows_of, write_error},
 };
 use crate::{
@@ -44,7 +43,7 @@ impl Session {
         branch: &mut Branch,
         job: Job<'_>,
         targets: &[Target],
-    ) -> Result<Ran, WriteError> {
+    ) -> Result<Compared, WriteError> {
         images::read_inserts(&mut self.server, branch, None).await.map_err(write_error)?;
         let mut matched = self.lock_matching(job, targets).await?;
         let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
@@ -59,10 +58,8 @@ impl Session {
         matched.restricted = rewritten.is_some();
         let mut ran = self.run_write(job, rewritten, false).await?;
         ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
-        self.compare_matching(branch, job, targets, (watch, matched), &ran.ok)
-            .await
-            .map_err(abort_after_write)?;
-        Ok(ran)
+        let compared = self.compare_matching(branch, job, targets, (watch, matched), &ran.ok).await;
+        Ok((ran, compared))
     }
 
     async fn lock_matching(&mut self, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {

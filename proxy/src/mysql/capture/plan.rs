@@ -130,6 +130,8 @@ pub enum NoPlan {
     NoTable(TableName),
     /// The INSERT has more rows than this limit.
     TooManyRows(usize),
+    /// A local write whose keys cannot be read in the round trip that runs it.
+    Compared,
     /// The catalog query failed.
     Backend(BackendError),
 }
@@ -176,11 +178,9 @@ impl Planner<'_> {
         let literals = params::literals(params, &write.params, write.limit, &self.settings.charset);
         let text = Text { sql, write: &write, params, literals: &literals };
         let local = self.keys_only_mode.is_some();
-        // The lock check of a local write then goes by table.
-        let by_table = || Err(Unsupported::new("a write whose rows are known only by comparison").into());
         if local && (write.join.is_some() || write.rows.query.is_some() || write.ignore && !write.is_upsert())
         {
-            return by_table();
+            return Err(NoPlan::Compared);
         }
         let targets = self.targets(&text).await?;
         self.refuse_writers(sql.as_bytes()).await?;
@@ -189,7 +189,7 @@ impl Planner<'_> {
         let cascades = targets[0].effect.cascades(&entry).next().is_some();
         let direct = !(table.is_keyless() || cascades || write.ignore || write.join.is_some());
         if local && (table.is_keyless() || cascades && !write.is_upsert()) {
-            return by_table();
+            return Err(NoPlan::Compared);
         }
         let mut plan = Plan {
             entry: entry.clone(),

@@ -60,7 +60,7 @@ impl Session {
             _ => self.read_last_id().await?,
         };
         if let Some(code) = relayed.outcome.error {
-            return Err(StatementError::Server(ServerError { code, payload: end.payload }).into());
+            return Err(StatementError::Failed(ServerError { code, payload: end.payload }).into());
         }
         let aborted = |failure| WriteError::from(StatementError::Aborted(failure));
         let most = format!("the write returns over {} MiB", MAX_BUFFERED >> 20);

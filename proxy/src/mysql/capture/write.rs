@@ -2,6 +2,7 @@
 //! autocommit, phase one follows at once.
 
 use super::{
+    computed_keys::abort_after_write,
     plan::{Method, NoPlan, Plan, Planner, Statement},
     returning::Given,
     write_error::{StatementError, WriteError, failure, rows_of},
@@ -55,6 +56,9 @@ pub struct Ran {
     /// Its saved diagnostics, if the proxy has run queries since.
     pub diagnostics: Option<Diagnostics>,
 }
+
+/// A write that has run, and whether all its rows were found.
+pub type Compared = (Ran, Result<(), WriteError>);
 
 /// A planned write, and how the client sent it.
 #[derive(Clone, Copy)]
@@ -130,8 +134,14 @@ impl Session {
 
     /// Runs the write, and adds its rows to `branch`.
     pub async fn capture_and_run(&mut self, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
+        let (ran, compared) = self.run_plan(branch, job).await?;
+        compared.map(|()| ran).map_err(abort_after_write)
+    }
+
+    /// Like [`Self::capture_and_run`]. The inner `Err`: the write succeeded, but its rows could not be compared.
+    pub async fn run_plan(&mut self, branch: &mut Branch, job: Job<'_>) -> Result<Compared, WriteError> {
         match &job.plan.method {
-            Method::Direct => self.capture_directly(branch, job).await,
+            Method::Direct => Ok((self.capture_directly(branch, job).await?, Ok(()))),
             Method::Matching(targets) => Box::pin(self.capture_matching(branch, job, targets)).await,
             Method::Given(given) => Box::pin(self.capture_inserted(branch, job, given)).await,
         }
@@ -295,7 +305,9 @@ impl Session {
     /// Reports a failed write, and rolls the local transaction back if necessary.
     async fn stop(&mut self, stopped: StatementError, autocommit: bool) -> Result<(), End> {
         let stopped = match (stopped, self.server.deadlock_error.take()) {
-            (StatementError::Server(_), Some(failure)) => StatementError::Aborted(failure),
+            (StatementError::Server(_) | StatementError::Failed(_), Some(failure)) => {
+                StatementError::Aborted(failure)
+            }
             (stopped, _) => stopped,
         };
         let (payload, failed) = match stopped {
@@ -304,7 +316,9 @@ impl Session {
                 self.state.aborted = (!autocommit).then(|| failure.clone());
                 (failure.payload(), None)
             }
-            StatementError::Server(error) => (error.payload.to_vec(), Some(error.code)),
+            StatementError::Server(error) | StatementError::Failed(error) => {
+                (error.payload.to_vec(), Some(error.code))
+            }
         };
         if autocommit || self.state.aborted.is_some() {
             if failed.is_some() {
@@ -324,7 +338,7 @@ impl Session {
 fn reply(result: QueryResult) -> Result<(OkPacket, Bytes, Option<Given>), WriteError> {
     match result {
         QueryResult::Ok(ok, payload) => Ok((ok, payload, None)),
-        QueryResult::Error(error) => Err(StatementError::Server(error).into()),
+        QueryResult::Error(error) => Err(StatementError::Failed(error).into()),
         QueryResult::Rows(_) | QueryResult::TooMany => {
             Err(StatementError::Aborted(ClientError::rolled_back("the server returned rows for a write"))
                 .into())

@@ -11,8 +11,10 @@ use crate::{
 pub enum StatementError {
     /// The proxy refused it, and it had no effect.
     Refused(ClientError),
-    /// The server returned an error.
+    /// The server returned an error for one of the proxy's queries.
     Server(ServerError),
+    /// The server returned an error for the write itself.
+    Failed(ServerError),
     /// The whole local transaction must be rolled back.
     Aborted(ClientError),
 }
@@ -75,6 +77,7 @@ pub fn failure(no: NoPlan) -> ClientError {
         NoPlan::TooManyRows(most) => {
             ClientError::too_large(&format!("the local transaction would change over {most} rows (max_rows)"))
         }
+        NoPlan::Compared => ClientError::internal("a write was planned as a local one"),
         NoPlan::Backend(error) => ClientError::backend(&error),
     }
 }

@@ -9,7 +9,8 @@
 pub mod begin;
 pub mod by_key;
 pub mod commit;
-pub mod ddl;
+pub mod compared;
+mod ddl;
 pub mod entries;
 pub mod fenced;
 pub mod kind;

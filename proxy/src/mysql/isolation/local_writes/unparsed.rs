@@ -290,7 +290,7 @@ impl Session {
         }
     }
 
-    async fn reach_by(&self, settings: &Settings, text: &Bytes, command: &Command) -> Reach {
+    pub async fn reach_by(&self, settings: &Settings, text: &Bytes, command: &Command) -> Reach {
         let is_query = command.code() == crate::wire::mysql::command::QUERY;
         let word = first_word(text);
         let executes = word.eq_ignore_ascii_case(b"EXECUTE");

@@ -2,12 +2,12 @@
 //! finds a global lock are their rows read, so that they do not wait for unrelated rows.
 
 use super::{entries::ROWS, write_set::WriteEntry};
-use crate::{
-    mysql::{
-        Command, End, Session, Settings,
-        capture::plan::{Plan, Planner},
+use crate::mysql::{
+    Command, End, Session, Settings,
+    capture::{
+        plan::{Plan, Planner},
+        write::Execution,
     },
-    wire::mysql::params::Param,
 };
 use bytes::Bytes;
 
@@ -19,8 +19,9 @@ impl Session {
         (settings, predicted): (&Settings, bool),
         text: &Bytes,
         command: Command,
-        params: &[Param],
+        execution: Option<Execution>,
     ) -> Result<(), End> {
+        let params = execution.as_ref().map_or(&[][..], Execution::params);
         let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: None };
         let fits = |(queries, expected): &(Vec<String>, usize)| {
             *expected <= ROWS && queries.iter().all(|query| query.len() + 1024 <= settings.max_allowed_packet)
@@ -32,7 +33,7 @@ impl Session {
                 let write_entry = WriteEntry::Upserted { entry: plan.entry, queries, expected };
                 self.run_with_entry(write_entry, predicted.then_some(settings), text, command).await
             }
-            None => self.run_unparsed(text, command).await,
+            None => Box::pin(self.run_compared(text, command, execution)).await,
         }
     }
 }

@@ -93,12 +93,12 @@ impl Session {
             Err(NoPlan::NonTransactional(table, _)) => {
                 return self.run_without_transactions(text, &table, command).await;
             }
+            Err(NoPlan::Compared) => return Box::pin(self.run_compared(text, command, execution)).await,
             Err(_) => return self.run_unparsed(text, command).await,
         };
         if plan.write.is_upsert() {
-            let params = execution.as_ref().map_or(&[][..], Execution::params);
             return self
-                .run_local_upsert(plan, (&settings, predicted.is_some()), text, command, params)
+                .run_local_upsert(plan, (&settings, predicted.is_some()), text, command, execution)
                 .await;
         }
         if plan.write.returning {
