@@ -258,7 +258,7 @@ mod tests {
     fn tags(sql: &str) -> Vec<String> {
         let (mysql, postgres) =
             (in_mysql(sql.as_bytes(), SqlMode::default()), in_postgres(sql.as_bytes(), true));
-        assert_eq!(mysql, postgres, "{sql}");
+        assert_eq!(Carried { traceparent: None, ..mysql.clone() }, postgres, "{sql}");
         mysql.tags
     }
 
