@@ -36,6 +36,7 @@ const IGNORE_AND_REPLACE: &[&str] = &[
     "INSERT IGNORE INTO link (a, b) VALUES (1, 1), (1, 2), (1, 2), (1, 3)",
     "INSERT IGNORE INTO link (a, b) VALUES (1, 1)",
     "INSERT IGNORE INTO kv (name) VALUES (NULL), ('one'), (NULL)",
+    "INSERT IGNORE INTO copy (v) VALUES (1)",
     "REPLACE INTO kv (id, name, v) VALUES (50, 'one', 2)",
     "REPLACE INTO kv (id, name, v) VALUES (2, 'three', 0), (60, 'sixty', 0)",
     "REPLACE kv SET name = 'four'",

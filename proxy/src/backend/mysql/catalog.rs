@@ -251,7 +251,8 @@ fn describe(
         }
         storage.push(stored(data_type, full_type));
         nullable.push(is_nullable == "YES");
-        defaults.push(default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)));
+        let implicit = || implicit_default(&kind, full_type).filter(|_| is_nullable == "NO" && extra.is_empty());
+        defaults.push(default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)).or_else(implicit));
         columns.push(Column { name: column.clone(), kind });
     }
     let mut uniques: Vec<Key> = Vec::new();
@@ -340,6 +341,17 @@ fn default_of(kind: &ColumnKind, text: &str, extra: &str, mariadb: bool) -> Opti
         _ => format!("_utf8mb4 {}", hex(text.as_bytes())),
     };
     Some(ColumnDefault::Expression(expression))
+}
+
+/// What IGNORE, or a mode that is not strict, stores in a NOT NULL column without a default.
+fn implicit_default(kind: &ColumnKind, full_type: &str) -> Option<ColumnDefault> {
+    let value = match kind {
+        ColumnKind::Number | ColumnKind::Ordinal => "0",
+        ColumnKind::Char(_) | ColumnKind::Text(_) | ColumnKind::Binary => "''",
+        ColumnKind::Labels(_) if full_type.starts_with("enum") => "1",
+        _ => return None,
+    };
+    Some(ColumnDefault::Expression(value.into()))
 }
 
 /// The literal of a default. MariaDB reports SQL. MySQL reports a string without quotes, and marks
