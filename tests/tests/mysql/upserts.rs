@@ -52,7 +52,11 @@ const CASES: [(&str, &[&str], &[&str]); 6] = [
         &["INSERT INTO k VALUES (2, 2, 0) ODKU p_id = 5"],
         &["REPLACE INTO k VALUES (2, 1, 0)"],
     ),
-    ("UPDATE k SET v = 1 WHERE id = 1", &["REPLACE INTO k VALUES (1, 1, 0)"], &["INSERT IGNORE INTO p VALUES (1)"]),
+    (
+        "UPDATE k SET v = 1 WHERE id = 1",
+        &["REPLACE INTO k VALUES (1, 1, 0)"],
+        &["INSERT IGNORE INTO p VALUES (1)"],
+    ),
     ("UPDATE log SET n = 5", &["INSERT INTO f VALUES (1, 0) ODKU v = 7"], &[]),
 ];
 

@@ -251,8 +251,11 @@ fn describe(
         }
         storage.push(stored(data_type, full_type));
         nullable.push(is_nullable == "YES");
-        let implicit = || implicit_default(&kind, full_type).filter(|_| is_nullable == "NO" && extra.is_empty());
-        defaults.push(default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)).or_else(implicit));
+        let implicit =
+            || implicit_default(&kind, full_type).filter(|_| is_nullable == "NO" && extra.is_empty());
+        defaults.push(
+            default.as_deref().and_then(|text| default_of(&kind, text, extra, mariadb)).or_else(implicit),
+        );
         columns.push(Column { name: column.clone(), kind });
     }
     let mut uniques: Vec<Key> = Vec::new();

@@ -85,7 +85,8 @@ impl Tally {
         let Some(affected) = affected else { return Some(1) };
         let written = match replaces || found_rows {
             true => affected.checked_sub(self.rows)?,
-            false => affected.checked_sub(inserted).filter(|twice| twice % 2 == 0)? / 2,
+            // MariaDB may count 1 for a row that it writes again unchanged.
+            false => affected.checked_sub(inserted + 2 * (gone + changed))?.div_ceil(2) + gone + changed,
         };
         written.checked_sub(gone + changed).filter(|more| *more <= most)
     }
