@@ -9,7 +9,9 @@ const TABLES: &str = "CREATE TABLE t (id INT AUTO_INCREMENT PRIMARY KEY, name VA
 INSERT INTO t VALUES (1, 'a', 0), (2, 'b', 0);
 ";
 
-const BATCHES: [(&str, &[(Option<i32>, &str)]); 6] = [
+type Params = (Option<i32>, &'static str);
+
+const BATCHES: [(&str, &[Params]); 6] = [
     ("INSERT INTO t (v, name) VALUES (?, ?)", &[(Some(1), "c"), (None, "d"), (Some(3), "e")]),
     (
         "UPDATE t SET v = ? WHERE name = ?",

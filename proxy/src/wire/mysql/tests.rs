@@ -96,6 +96,7 @@ proptest! {
         let _ = OkPacket::read(&bytes);
         let _ = params::execute(&bytes, count, true, &mut Vec::new(), &[]);
         let _ = params::query_text(&bytes, true);
+        let _ = params::bulk_rows(&bytes, count, &mut vec![[3, 0], [253, 0]]);
         let _ = (mentions_atone(&bytes), names_schema(&bytes), effect(&bytes));
     }
 
@@ -169,6 +170,25 @@ fn parameters_become_literals_of_their_type() {
     // The next execution may leave the types out.
     let again = [&payload[..10], &[0b0111_1111, 0]].concat();
     assert_eq!(params::execute(&again, 7, false, &mut types, &[]).unwrap(), vec![Param::Null; 7]);
+}
+
+#[test]
+fn a_bulk_execution_is_split_into_one_execution_per_row() {
+    let bulk = |flags: u8, rest: &[u8]| [&[0xfa, 9, 0, 0, 0, flags, 0], rest].concat();
+    let execution = |nulls: u8, values: &[u8]| {
+        [&[0x17, 9, 0, 0, 0, 0, 1, 0, 0, 0, nulls, 1, 1, 0, 253, 0], values].concat()
+    };
+    let mut types = Vec::new();
+    let first = bulk(128, &[1, 0, 253, 0, 0, 7, 0, 1, b'a', 1, 0, 1, b'b']);
+    let rows = vec![execution(0, &[7, 1, b'a']), execution(1, &[1, b'b'])];
+    assert_eq!(params::bulk_rows(&first, 2, &mut types), Some(rows));
+    // A client sends the types only once.
+    assert_eq!(params::bulk_rows(&bulk(0, &[0, 8, 1]), 2, &mut types), Some(vec![execution(2, &[8])]));
+    assert_eq!(params::bulk_rows(&bulk(0, &[0, 8, 1]), 2, &mut Vec::new()), None);
+    // No row, half a row, DEFAULT, IGNORE, and a result per row.
+    for refused in [bulk(0, &[]), bulk(0, &[0, 8]), bulk(0, &[2, 1]), bulk(0, &[3, 1]), bulk(64, &[1, 1])] {
+        assert_eq!(params::bulk_rows(&refused, 2, &mut types), None, "{refused:?}");
+    }
 }
 
 #[test]

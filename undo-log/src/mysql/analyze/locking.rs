@@ -65,7 +65,7 @@ pub struct Locking {
     /// Each position in an ORDER BY before a LIMIT, with the column of the select list that it stands for.
     pub positions: Vec<(Range<usize>, Range<usize>)>,
     /// Set if all this describes a derived table of a larger read.
-    pub nested: Option<Nested>,
+    pub nested: Option<Box<Nested>>,
 }
 
 impl Locking {

@@ -47,13 +47,13 @@ pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     }
     let end = outer_clause.unwrap_or(all.len());
     let order = top(&["ORDER"]).filter(|order| *order < end);
-    locking.nested = Some(Nested {
+    locking.nested = Some(Box::new(Nested {
         inner: all[from + 2].start..all[close - 1].end,
         alias: all[alias].span(),
         tables: locking.tables.len(),
         from: all[from].start,
         order: order.map_or(all[end - 1].end, |order| all[order].start)..all[end - 1].end,
-    });
+    }));
     if let Some(clause) = outer_clause {
         // Both must take the same kind of lock, and the outer rows must follow from the inner ones.
         let same =
