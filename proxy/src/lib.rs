@@ -32,5 +32,5 @@ mod tasks;
 mod txn;
 mod wire;
 
-pub use app::{doctor::run as doctor, run};
+pub use app::{check::run as check_tables, doctor::run as doctor, run};
 pub use config::{Config, Flags};

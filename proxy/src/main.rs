@@ -21,6 +21,12 @@ struct Arguments {
     /// nothing, and may run beside a running proxy.
     #[arg(long)]
     check: bool,
+    /// List the tables that global transactions cannot fully protect, then exit (1 if there is one). Changes nothing.
+    #[arg(long, conflicts_with = "check")]
+    check_tables: bool,
+    /// Print that list as JSON.
+    #[arg(long, requires = "check_tables")]
+    json: bool,
     /// The log format on standard error: text or json. RUST_LOG sets the level.
     #[arg(long, value_name = "FORM", default_value = "text", env = "ATONE_LOG")]
     log: log::Format,
@@ -47,6 +53,13 @@ async fn run() -> ExitCode {
         arguments.config.as_deref().map_or_else(|| arguments.flags.config(), atone_proxy::Config::load);
     if arguments.check {
         return if atone_proxy::doctor(config).await { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
+    if arguments.check_tables {
+        return if atone_proxy::check_tables(config, arguments.json).await {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        };
     }
     let result = match config {
         Ok(config) => {

@@ -62,6 +62,15 @@ enum Work {
         #[arg(long, value_name = "FILE")]
         config: std::path::PathBuf,
     },
+    /// List the tables that global transactions cannot fully protect, with the reason and the fix.
+    ///
+    /// Reads the catalog of each database in proxy.toml, and exits with 1 if there is such a table. Changes nothing. It
+    /// runs `atone-proxy --check-tables`.
+    Check {
+        /// The proxy's configuration file.
+        #[arg(long, value_name = "FILE")]
+        config: std::path::PathBuf,
+    },
     /// Print a completion script for a shell.
     ///
     /// For bash, add this to ~/.bashrc: source <(atone completions bash)
@@ -304,6 +313,7 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
         Work::Ask(command) => Ok(ask(arguments, command)?),
         Work::Certs(command) => Ok(certs::run(command)?.into()),
         Work::Token(command) => Ok(token::run(command)?.into()),
+        Work::Check { config } => Ok(doctor::check_tables(config, arguments.json)?.into()),
         Work::Doctor { config } => Ok(doctor::run(config)?.into()),
         Work::Completions { shell } => {
             let mut script = Vec::new();

@@ -209,11 +209,8 @@ pub fn apart<'r>(
     let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
     let row_entry = &record.rows[at];
     let table = &tables[row_entry.table as usize];
-    let unique = table.uniques.iter().flat_map(|key| &key.parts).map(|part| part.column);
-    let derived = table.derived.iter().filter(|index| !index.links()).flat_map(|index| &index.parts);
-    let derived = derived.filter_map(|p| table.column(&p.value));
     let mut between = from.clone().into_owned();
-    for column in unique.chain(derived) {
+    for column in unique_columns(table) {
         let gets = from.0[column] != to.0[column] && to.0[column].is_some();
         if gets && nullable.get(column) == Some(&true) {
             between.0[column] = None;
@@ -221,6 +218,26 @@ pub fn apart<'r>(
     }
     let part = |from, to| step(table, row_entry, vec![at], Some(from), Some(to)).ok().flatten();
     Some([part(from.clone(), Cow::Owned(between.clone()))?, part(Cow::Owned(between), to.clone())?])
+}
+
+/// Splits an in-place update of unique values into a DELETE and an INSERT. This resolves rows that swapped values
+/// which cannot be NULL. None if the step is of another kind.
+pub fn recreated<'r>(record: &UndoRecord, tables: &[Table], whole: &Step<'r>) -> Option<[Step<'r>; 2]> {
+    let (&[at], Some(from), Some(to)) = (whole.rows.as_slice(), &whole.from, &whole.to) else { return None };
+    let row_entry = &record.rows[at];
+    let table = &tables[row_entry.table as usize];
+    // An index on an expression may use any column.
+    let has_expression = table.derived.iter().any(|index| !index.links());
+    (has_expression || unique_columns(table).any(|column| from.0[column] != to.0[column])).then_some(())?;
+    let part = |from, to| step(table, row_entry, vec![at], from, to).ok().flatten();
+    Some([part(Some(from.clone()), None)?, part(None, Some(to.clone()))?])
+}
+
+/// The columns of the unique keys, apart from the row key.
+fn unique_columns(table: &Table) -> impl Iterator<Item = usize> {
+    let derived = table.derived.iter().filter(|index| !index.links()).flat_map(|index| &index.parts);
+    let unique = table.uniques.iter().flat_map(|key| &key.parts).map(|part| part.column);
+    unique.chain(derived.filter_map(|part| table.column(&part.value)))
 }
 
 fn describe(table: &Table, row_entry: &RowEntry, current: Option<&Row>) -> Dirty {

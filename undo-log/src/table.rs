@@ -1,6 +1,7 @@
 //! Table definitions, keys and row images.
 
 mod column;
+mod conflicts;
 mod derived;
 mod whole_row;
 

@@ -1,5 +1,6 @@
 //! The proxy process: start-up, configuration reload and graceful shutdown.
 
+pub mod check;
 mod coordinators;
 mod databases;
 pub mod doctor;

@@ -2,7 +2,7 @@
 
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
-    table::Table,
+    table::{ColumnKind, Table},
 };
 use std::collections::BTreeSet;
 
@@ -31,6 +31,8 @@ pub struct Entry {
     pub cascades: Vec<Reference>,
     /// The tables that its foreign keys reference, as lock keys name them.
     pub parents: Vec<String>,
+    /// PostgreSQL: its own foreign keys.
+    pub foreign_keys: Vec<Parent>,
     /// PostgreSQL: the binary row format, if the table can be captured.
     pub layout: Option<Layout>,
     /// PostgreSQL: the expressions and predicates of its unique indexes, as last read.
@@ -51,6 +53,17 @@ impl Entry {
         }
     }
 
+    /// PostgreSQL: the table's description, or the reason why an undo could not restore its rows.
+    pub fn restorable(&self) -> Result<&Table, String> {
+        if let Some(trigger) = self.triggers.first() {
+            return Err(format!(
+                "it has the trigger {trigger}, which the undo would fire. To let the undo disable ordinary triggers, run: \
+                 GRANT SET ON PARAMETER session_replication_role TO the service account"
+            ));
+        }
+        self.table.as_ref().map_err(Clone::clone)
+    }
+
     /// Whether the definition and the side effects of a write are the same.
     pub fn acts_like(&self, other: &Self) -> bool {
         (&self.table, &self.triggers, self.fires) == (&other.table, &other.triggers, other.fires)
@@ -59,13 +72,36 @@ impl Entry {
 }
 
 impl Reference {
+    /// MySQL: why its cascade from `parent` to `child` cannot be captured, if it cannot.
+    pub fn unfollowable(&self, parent: &Table, child: Option<&Entry>) -> Option<String> {
+        let zoned = |(_, own): &(String, String)| {
+            parent.column(own).is_some_and(|at| parent.columns[at].kind == ColumnKind::Timestamp)
+        };
+        Some(self.unprotected(&match child.map(Entry::protectable) {
+            None => "the service account cannot see it".to_owned(),
+            Some(Err(why)) => why,
+            Some(Ok(_)) if self.columns.iter().any(zoned) => {
+                "the foreign key has a TIMESTAMP column (use DATETIME)".to_owned()
+            }
+            Some(Ok(_)) => return None,
+        }))
+    }
+
+    /// The reason for refusing a cascade to a child that cannot be protected.
+    pub fn unprotected(&self, why: &str) -> String {
+        format!(
+            "a foreign key would cascade to {}.{}, which cannot be protected: {why}",
+            self.child.0, self.child.1
+        )
+    }
+
     /// The reason for refusing the table, if this foreign key cascades on a column that images do not
     /// contain.
     pub fn unseen(&self, table: &Table) -> Option<String> {
         let (_, column) = self.columns.iter().find(|(_, mine)| table.column(mine).is_none())?;
         let (schema, child) = &self.child;
         (self.on_delete || self.on_update).then(|| {
-            format!("a cascading foreign key of {schema}.{child} references its generated column {column}")
+            format!("a cascading foreign key of {schema}.{child} references its generated column {column} (reference an ordinary column)")
         })
     }
 }
@@ -127,6 +163,8 @@ pub struct ForeignKeys {
 pub struct Parent {
     /// The referenced schema and table.
     pub table: (String, String),
+    /// That table's OID. 0 on MySQL.
+    pub oid: u32,
     /// Pairs of referencing and referenced column.
     pub columns: Vec<(String, String)>,
 }
@@ -136,6 +174,8 @@ pub struct Parent {
 pub struct Reference {
     /// The referencing schema and table.
     pub child: (String, String),
+    /// That table's OID. 0 on MySQL.
+    pub oid: u32,
     /// Pairs of referencing and referenced column.
     pub columns: Vec<(String, String)>,
     /// A DELETE cascades to the child.

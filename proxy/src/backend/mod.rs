@@ -7,6 +7,7 @@ mod accounts;
 mod activity;
 mod claim;
 mod coordinators;
+pub mod coverage;
 mod doctor;
 mod entry;
 mod error;
@@ -28,7 +29,7 @@ pub use hold::Hold;
 pub use mysql::{Login, MySql, Visibility};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
-pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict};
+pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict, rows_per_query};
 pub use primary::PrimaryInfo;
 pub use tx::{Stored, Tx};
 

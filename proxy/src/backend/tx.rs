@@ -100,11 +100,7 @@ impl Tx {
         entry: &Entry,
         rows: &[&Row],
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        match &mut self.side {
-            Open::MySql(tx) => tx.copies(entry, rows).await,
-            // Its catalog describes no such table.
-            Open::Postgres(_) => Ok(None),
-        }
+        on!(&mut self.side, tx => tx.copies(entry, rows).await)
     }
 
     /// Whether a step that is taken `quiet` cannot cascade either.

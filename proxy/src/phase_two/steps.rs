@@ -4,7 +4,7 @@ use super::restore::{Stop, Undo};
 use crate::backend::{Entry, Reference};
 use atone_undo_log::{
     record::UndoRecord,
-    reverse::{Step, apart, first_images},
+    reverse::{Step, apart, first_images, recreated},
     table::{Row, Table},
 };
 use std::{
@@ -29,7 +29,7 @@ impl Undo<'_> {
     /// key or would cascade to other rows.
     ///
     /// A round without progress switches to the next strategy. After that, rows give up their unique values
-    /// temporarily, one at a time. If that fails too, the undo is blocked.
+    /// temporarily, one at a time: by NULL, or else by being deleted. If that fails too, the undo is blocked.
     pub(super) async fn take(
         &mut self,
         record: &UndoRecord,
@@ -72,8 +72,11 @@ impl Undo<'_> {
                                 let layout = entry_of(record, entries, step).1.layout.as_ref()?;
                                 Some((at, apart(record, tables, step, &layout.nullable)?))
                             });
-                            let Some((at, parts)) = found else { return Err(why) };
-                            later.splice(at..=at, parts.map(Cow::Owned));
+                            match found {
+                                Some((at, parts)) => drop(later.splice(at..=at, parts.map(Cow::Owned))),
+                                None if self.delete_for_now(record, entries, tables, &mut later).await? => {}
+                                None => return Err(why),
+                            }
                             Strategy::Plain
                         }
                     };
@@ -83,6 +86,35 @@ impl Undo<'_> {
             pending = later;
         }
         Ok(())
+    }
+
+    /// PostgreSQL: deletes one row whose unique values must change, and leaves its INSERT in place of its UPDATE. Rows
+    /// that reference it must not notice. Returns false if there is no such row.
+    async fn delete_for_now(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        tables: &[Table],
+        steps: &mut [Cow<'_, Step<'_>>],
+    ) -> Result<bool, Stop> {
+        let mut waiting = BTreeSet::new();
+        for step in steps {
+            let (at, entry) = entry_of(record, entries, step);
+            let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
+            let unnoticed =
+                entry.quiet.is_some() || tables[at].referenced.is_empty() && entry.cascades.is_empty();
+            if is_next
+                && unnoticed
+                && entry.layout.is_some()
+                && let Some([delete, insert]) = recreated(record, tables, step)
+            {
+                self.tx.take(entry, &delete, entry.quiet.is_some()).await?;
+                self.unchecked.insert(at);
+                *step = Cow::Owned(insert);
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Runs a step, or returns why it must be postponed.

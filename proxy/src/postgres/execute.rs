@@ -11,7 +11,7 @@ use super::{
 use crate::{txn::ClientError, wire::postgres::message::Message};
 use atone_undo_log::{
     Unsupported,
-    postgres::{Class, Counted},
+    postgres::{Class, Counted, defines_temporary_function},
 };
 use std::sync::Arc;
 
@@ -227,6 +227,9 @@ impl Session {
             }
             Class::Unsupported(_) if self.checks_local_writes() => {
                 return self.run_unparsed(&prepared.text, frame).await;
+            }
+            Class::Unsupported(_) if defines_temporary_function(prepared.text.as_bytes()) => {
+                return self.define_temporary(frame).await;
             }
             Class::Unsupported(what) => return self.refuse(&ClientError::unsupported(what)).await,
             // A local write that cannot be captured. The callers handle all others.

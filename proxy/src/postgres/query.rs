@@ -21,7 +21,7 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    postgres::{Class, Counted, split},
+    postgres::{Class, Counted, defines_temporary_function, split},
 };
 use std::{ops::Range, sync::Arc};
 
@@ -266,7 +266,8 @@ impl Session {
             return self.checked_simple(prepared, &none).await;
         }
         let refused = matches!(prepared.class(), Class::Unsupported(_) | Class::Locking(None))
-            && !self.checks_local_writes();
+            && !self.checks_local_writes()
+            && !defines_temporary_function(prepared.text.as_bytes());
         // Let the server report its own syntax errors.
         self.pipeline.close(b'S', QUERY);
         self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);

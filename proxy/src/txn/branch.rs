@@ -32,6 +32,8 @@ pub struct Branch {
     pub written: BTreeMap<u32, String>,
     /// PostgreSQL: those names with changes that no statement returned.
     pub uncaptured: BTreeSet<String>,
+    /// PostgreSQL: per table name, the counted changes that no statement returned. Cascades may explain them.
+    pub unexplained: BTreeMap<String, u64>,
     /// PostgreSQL, local writes only: the tables that the uncaptured rows may reference.
     pub referred: BTreeSet<String>,
     /// PostgreSQL: the number of uncaptured changes, by the row counters.
@@ -113,6 +115,7 @@ impl Branch {
             bytes: 0,
             written: BTreeMap::new(),
             uncaptured: BTreeSet::new(),
+            unexplained: BTreeMap::new(),
             referred: BTreeSet::new(),
             counted: 0,
             moved: BTreeSet::new(),
@@ -128,7 +131,10 @@ impl Branch {
 
     /// Whether no change is known.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.uncaptured.is_empty() && !self.takes_tables
+        self.changes.is_empty()
+            && self.uncaptured.is_empty()
+            && self.unexplained.is_empty()
+            && !self.takes_tables
     }
 
     /// The index of a table, which is added if it is new.

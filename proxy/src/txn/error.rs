@@ -281,6 +281,12 @@ impl ClientError {
             CommitError::Unsupported(table, reason) | CommitError::Unsearchable(table, reason) => {
                 Self::uncaptured(table, reason)
             }
+            CommitError::Unrestorable(table, reason) => Self::new(
+                ErrorKind::Unsupported,
+                format!(
+                    "the changes to {table} could not be undone: {reason}. The local transaction was rolled back"
+                ),
+            ),
             CommitError::Backend(error) => Self::backend(error),
             CommitError::TooLarge => {
                 Self::too_large("the local transaction exceeds the undo size limit and was rolled back")

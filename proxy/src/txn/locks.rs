@@ -138,6 +138,7 @@ mod tests {
             quiet: None,
             cascades: Vec::new(),
             parents: Vec::new(),
+            foreign_keys: Vec::new(),
             layout: None,
             index_values: IndexValues::default(),
             trusted: false,

@@ -27,6 +27,7 @@ impl From<&CommitError> for BranchOutcome {
             | CommitError::Changed(_)
             | CommitError::Unsupported(..)
             | CommitError::Unsearchable(..)
+            | CommitError::Unrestorable(..)
             | CommitError::Malformed(_) => Self::Unprotected,
             CommitError::Lost | CommitError::LostUncommitted | CommitError::NotPrimary => Self::Lost,
             CommitError::InDoubt => Self::InDoubt,

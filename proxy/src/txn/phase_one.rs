@@ -54,6 +54,8 @@ pub enum CommitError {
     Unsupported(String, String),
     /// Like `Unsupported`, but no query has failed, so the local transaction is still usable.
     Unsearchable(String, String),
+    /// The server would refuse the undo: table and reason.
+    Unrestorable(String, String),
     /// The catalog query failed.
     Backend(BackendError),
     /// The database or the client disconnected before COMMIT was sent.

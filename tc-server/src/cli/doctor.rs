@@ -1,4 +1,4 @@
-//! `atone doctor`: runs `--check` of the program that a configuration file belongs to. The checks live in
+//! `atone doctor` and `atone check`: they run the program that a configuration file belongs to. The checks live in
 //! those programs.
 
 use std::path::{Path, PathBuf};
@@ -40,9 +40,18 @@ pub(super) fn run(file: &Path) -> Result<String, DoctorError> {
     } else {
         "atone-tc"
     };
+    run_program(name, &["--check"], file)
+}
+
+/// Runs the proxy's check of the tables.
+pub(super) fn check_tables(file: &Path, json: bool) -> Result<String, DoctorError> {
+    run_program("atone-proxy", if json { &["--check-tables", "--json"] } else { &["--check-tables"] }, file)
+}
+
+fn run_program(name: &str, flags: &[&str], file: &Path) -> Result<String, DoctorError> {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| name.into());
-    let status = Command::new(&program).arg("--check").arg("--config").arg(file).status();
+    let status = Command::new(&program).args(flags).arg("--config").arg(file).status();
     match status.map_err(|source| DoctorError::Missing { program, source })?.success() {
         true => Ok(String::new()),
         false => Err(DoctorError::ChecksFailed(file.to_owned())),

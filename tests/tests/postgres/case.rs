@@ -74,7 +74,7 @@ async fn check_in(schema: &PgSchema<'_>, tables: &str, statements: &[&str], mode
         let mut app = schema.raw(true).await.unwrap();
         let xid = app.one("SELECT atone_begin()").await.unwrap();
         let got = run(&mut app, statements, mode).await;
-        for ((statement, got), expected) in statements.iter().zip(&got).zip(&expected) {
+        for ((statement, got), expected) in statements.iter().chain(&["COMMIT"]).zip(&got).zip(&expected) {
             assert_eq!(
                 got, expected,
                 "{place}, before it is {end}: the left is through the proxy, the right direct, of: {statement}"

@@ -196,8 +196,8 @@ async fn reads_of_unknown_rows_are_refused_inside() {
             schema(kind, "read_unclear", &format!("{TABLE}; CREATE VIEW tv AS SELECT * FROM t")).await;
         let mut inside = inside(&schema, "SELECT 1").await;
         for read in [
-            "SELECT * FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
-            "SELECT * FROM (SELECT * FROM t WHERE id = 1 FOR UPDATE) x",
+            "SELECT to_json(x) FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE",
+            "SELECT count(*) FROM (SELECT * FROM t WHERE id = 1 FOR UPDATE) x",
             "SELECT * FROM t, c FOR UPDATE OF t FOR SHARE OF c",
             "SELECT * FROM tv FOR UPDATE",
             "COPY (SELECT * FROM t WHERE id = 1 FOR UPDATE) TO STDOUT",
@@ -222,7 +222,7 @@ async fn reads_of_unknown_rows_wait_outside() {
         let cursor = "Q BEGIN\nQ DECLARE x CURSOR FOR SELECT v FROM t ORDER BY id FOR UPDATE\n";
         let reads = [
             "Q SELECT v FROM (SELECT * FROM t WHERE id = 1) x FOR UPDATE".to_owned(),
-            "Q SELECT v FROM (SELECT * FROM t WHERE id = 1 FOR SHARE) x".to_owned(),
+            "Q SELECT max(v) FROM (SELECT * FROM t WHERE id = 1 FOR SHARE) x".to_owned(),
             "Q BEGIN\nQ SELECT t.v FROM t, c WHERE t.id = 1 FOR UPDATE OF t FOR SHARE OF c\nQ COMMIT"
                 .to_owned(),
             "P s SELECT v FROM tv WHERE id = 1 FOR UPDATE\nB p s\nE p\nS".to_owned(),
@@ -248,7 +248,7 @@ async fn reads_of_unknown_rows_wait_outside() {
         }
         // A shared lock on a row of these tables is no conflict.
         let holder = inside(&schema, "UPDATE c SET t_id = 1 WHERE id = 1").await;
-        let other = run("Q SELECT v FROM (SELECT * FROM t WHERE id = 2 FOR UPDATE) x, c").await;
+        let other = run("Q SELECT max(v) FROM (SELECT * FROM t WHERE id = 2 FOR UPDATE) x, c").await;
         assert!(other.contains("20") && !other.contains("atone: "), "{kind:?}: {other}");
         drop(holder);
     }

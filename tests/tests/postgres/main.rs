@@ -31,6 +31,8 @@ mod local_writes;
 mod locking_reads;
 mod name_cache;
 mod names;
+mod old_rows;
+mod orm_statements;
 mod owner_code;
 mod pipelines;
 mod prepared;

@@ -73,7 +73,8 @@ async fn definitions_and_other_verbs() {
 
 #[tokio::test]
 async fn tables_that_cannot_be_protected() {
-    let tables = "CREATE TABLE nokey (a int, b int); INSERT INTO nokey VALUES (1, 1);
+    let tables = "CREATE TABLE nokey (a int UNIQUE, b int); INSERT INTO nokey VALUES (1, 1);
+        CREATE TABLE points (a int REFERENCES nokey (a));
         CREATE TABLE log (id serial PRIMARY KEY, what text);
         CREATE TABLE fires (id int PRIMARY KEY, v int); INSERT INTO fires VALUES (1, 1);
         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
@@ -83,16 +84,15 @@ async fn tables_that_cannot_be_protected() {
         CREATE TABLE late (id int PRIMARY KEY DEFERRABLE, v int); INSERT INTO late VALUES (1, 1);
         CREATE TRIGGER trg AFTER UPDATE ON late FOR EACH STATEMENT EXECUTE FUNCTION note();
         CREATE TABLE parent (id int PRIMARY KEY, v int); INSERT INTO parent VALUES (1, 1);
-        CREATE TABLE child (id int, p int REFERENCES parent ON DELETE CASCADE); INSERT INTO child VALUES (1, 1);
+        CREATE UNLOGGED TABLE child (id int, p int REFERENCES parent ON DELETE CASCADE); INSERT INTO child VALUES (1, 1);
         CREATE TABLE ruled (id int PRIMARY KEY, v int); INSERT INTO ruled VALUES (1, 1);
         CREATE RULE r AS ON UPDATE TO ruled DO ALSO INSERT INTO log (what) VALUES ('rule');
         CREATE RULE i AS ON INSERT TO ruled DO INSTEAD INSERT INTO log (what) VALUES ('instead');
         CREATE TABLE base (id int PRIMARY KEY, v int); INSERT INTO base VALUES (1, 1);
         CREATE VIEW seen AS SELECT * FROM base;
         CREATE TABLE dad (id int PRIMARY KEY, v int); INSERT INTO dad VALUES (1, 1);
-        CREATE TABLE son (extra int) INHERITS (dad); INSERT INTO son VALUES (2, 2, 2);
-        CREATE UNLOGGED TABLE light (id int PRIMARY KEY); INSERT INTO light VALUES (1);
-        CREATE TABLE nullkey (id int UNIQUE, v int); INSERT INTO nullkey VALUES (NULL, 1), (1, 1)";
+        CREATE UNLOGGED TABLE son (extra int) INHERITS (dad); INSERT INTO son VALUES (2, 2, 2);
+        CREATE UNLOGGED TABLE light (id int PRIMARY KEY); INSERT INTO light VALUES (1)";
     let statements = [
         "INSERT INTO nokey VALUES (2, 2)",
         "UPDATE nokey SET b = 2",
@@ -108,7 +108,6 @@ async fn tables_that_cannot_be_protected() {
         "DELETE FROM seen",
         "UPDATE dad SET v = 9",
         "DELETE FROM dad",
-        "UPDATE nullkey SET v = 2",
     ];
     refused("tables", tables, &statements).await;
 }
@@ -179,11 +178,12 @@ async fn hidden_functions_that_write_name_what_they_wrote() {
 #[tokio::test]
 async fn a_copy_behind_a_refusal() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "refused_copy", &format!("{TABLE}; CREATE TABLE nokey (a int)")).await;
+        let schema =
+            schema(kind, "refused_copy", &format!("{TABLE}; CREATE UNLOGGED TABLE light (a int)")).await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         raw.one("SELECT atone_begin()").await.unwrap();
-        let answer = raw.query("INSERT INTO nokey VALUES (1); COPY t FROM STDIN").await.unwrap();
+        let answer = raw.query("INSERT INTO light VALUES (1); COPY t FROM STDIN").await.unwrap();
         assert_eq!(error_in(&answer).0, "0A000", "{kind:?}: {answer:?}");
         assert!(!answer.iter().any(|message| message.kind == b'G'), "{kind:?}: {answer:?}");
         assert_eq!(raw.one("SELECT atone_rollback()").await.unwrap(), "rolled_back", "{kind:?}");

@@ -313,7 +313,8 @@ async fn keys_assigned_at_any_isolation_level() {
 async fn what_stays_refused() {
     for kind in Kind::postgres_versions() {
         let schema =
-            schema(kind, "counted_not", &format!("{TABLE}; CREATE TABLE nokey (a int); {SLY}")).await;
+            schema(kind, "counted_not", &format!("{TABLE}; CREATE UNLOGGED TABLE light (a int); {SLY}"))
+                .await;
         let before = schema.dump().await;
         let mut raw = schema.raw(true).await.unwrap();
         let xid = raw.one("SELECT atone_begin()").await.unwrap();
@@ -323,9 +324,9 @@ async fn what_stays_refused() {
         let (state, message) = error_of(&mut raw, "COMMIT").await;
         assert_eq!(state, "0A000", "{kind:?}: {message}");
         assert!(message.contains("repeatable read") && message.contains(".c "), "{kind:?}: {message}");
-        let (state, message) = error_of(&mut raw, "WITH x AS (INSERT INTO nokey VALUES (1)) SELECT 1").await;
+        let (state, message) = error_of(&mut raw, "WITH x AS (INSERT INTO light VALUES (1)) SELECT 1").await;
         assert_eq!(state, "0A000", "{kind:?}: {message}");
-        assert!(message.contains("nokey") && message.contains("primary key"), "{kind:?}: {message}");
+        assert!(message.contains("light") && message.contains("unlogged"), "{kind:?}: {message}");
         // The same applies to the writes of a read.
         raw.query("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
         assert_eq!(error_of(&mut raw, "SELECT sly()").await.0, "");

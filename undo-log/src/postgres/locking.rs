@@ -3,9 +3,10 @@
 
 use super::{
     analyze::{Tokens, sent},
+    derived::Derived,
     index_values::KeyParts,
+    select::{Item, Select},
 };
-use crate::token::Token;
 use std::ops::Range;
 
 /// A read that locks the rows it returns.
@@ -27,6 +28,7 @@ pub struct Locking {
     from: usize,
     /// Its select list is empty.
     bare: bool,
+    derived: Option<Derived>,
 }
 
 /// Whether a read locks rows.
@@ -43,169 +45,101 @@ impl Locking {
     /// The statement with four extra columns per table: the named table, the row's table or partition, the
     /// row, and an empty one. `keys` limits a table's rows to their key parts.
     pub fn with_rows(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> String {
-        let column = |(at, (table, reference)): (usize, &(Range<usize>, Range<usize>))| {
-            let keys = keys.get(at).and_then(Option::as_ref);
+        let (mut columns, mut edits) = (Vec::new(), Vec::new());
+        for (at, (table, reference)) in self.tables.iter().enumerate() {
             let (name, row) = (&sql[table.clone()], &sql[reference.clone()]);
-            format!(
-                "$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, \
-                 {row}.tableoid::pg_catalog.text, {}, ''",
-                sent(row, keys)
-            )
-        };
-        let columns: Vec<String> = self.tables.iter().enumerate().map(column).collect();
+            let (oid, image) = (
+                format!("{row}.tableoid::pg_catalog.text"),
+                sent(row, keys.get(at).and_then(Option::as_ref)),
+            );
+            let values = match self.derived.as_ref().filter(|derived| at < derived.tables) {
+                None => format!("{oid}, {image}"),
+                Some(Derived { alias, from, .. }) => {
+                    edits.push((
+                        *from..*from,
+                        format!(", {oid} AS \"atone oid {at}\", {image} AS \"atone row {at}\" "),
+                    ));
+                    format!("{0}.\"atone oid {at}\", {0}.\"atone row {at}\"", &sql[alias.clone()])
+                }
+            };
+            columns.push(format!(
+                "$atone$ {name} $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, {values}, ''"
+            ));
+        }
         let comma = if self.bare { "" } else { ", " };
-        format!("{}{comma}{} {}", &sql[..self.from], columns.join(", "), &sql[self.from..])
+        edits.push((self.from..self.from, format!("{comma}{} ", columns.join(", "))));
+        edits.extend(self.derived.iter().flat_map(|derived| derived.edits.iter().cloned()));
+        edits.sort_by_key(|(range, _)| range.start);
+        let (mut rewritten, mut done) = (String::new(), 0);
+        for (range, text) in edits {
+            rewritten.extend([&sql[done..range.start], &text]);
+            done = range.end;
+        }
+        rewritten + &sql[done..]
     }
 }
 
-/// Keywords between two tables of FROM.
-const JOINS: [&str; 8] = ["JOIN", "INNER", "LEFT", "RIGHT", "FULL", "CROSS", "NATURAL", "OUTER"];
-/// Keywords that end the FROM clause.
-const ENDS: [&str; 9] = ["WHERE", "ORDER", "LIMIT", "OFFSET", "FETCH", "FOR", "GROUP", "HAVING", "WINDOW"];
-/// Other keywords that cannot be an alias.
-const NO_ALIAS: [&str; 4] = ["ON", "USING", "TABLESAMPLE", "LATERAL"];
-
 impl Tokens<'_> {
     pub(super) fn locks(&self) -> Locks {
-        let is_clause = |at: usize| {
-            self.is(at, "FOR")
-                && (self.is(at + 1, "UPDATE")
-                    || self.is(at + 1, "SHARE")
-                    || self.is(at + 1, "NO") && self.is(at + 2, "KEY")
-                    || self.is(at + 1, "KEY") && self.is(at + 2, "SHARE"))
-        };
-        let clauses: Vec<usize> = (0..self.tokens.len()).filter(|at| is_clause(*at)).collect();
-        match clauses.as_slice() {
-            [] => Locks::None,
-            [clause] => self.locking(*clause).map_or(Locks::Unclear, Locks::Of),
-            _ => Locks::Unclear,
+        match (0..self.tokens.len()).filter(|at| self.is_locking_clause(*at)).count() {
+            0 => Locks::None,
+            clauses => self.locking(clauses).map_or(Locks::Unclear, Locks::Of),
         }
     }
 
-    fn locking(&self, clause: usize) -> Option<Locking> {
-        let depths = self.depths();
-        if !self.is(0, "SELECT") || depths[clause] != 0 {
-            return None;
-        }
-        let top = |word: &str| {
-            (1..clause).find(|at| {
-                self.is(*at, word) && depths[*at] == 0 && !(word == "FROM" && self.is(*at - 1, "DISTINCT"))
-            })
+    /// The clauses must be those of the statement itself and of one derived table.
+    fn locking(&self, count: usize) -> Option<Locking> {
+        let outer = self.select()?;
+        let mut locked: Vec<&Item> =
+            outer.clause.iter().flat_map(|clause| &clause.locks).map(|at| &outer.items[*at]).collect();
+        let has_clause = |item: &Item| {
+            item.query.clone().is_some_and(|mut query| query.any(|at| self.is_locking_clause(at)))
         };
-        if ["UNION", "INTERSECT", "EXCEPT", "INTO"].iter().any(|word| top(word).is_some()) {
+        let derived = outer
+            .items
+            .iter()
+            .find(|item| item.query.is_some() && (locked.contains(item) || has_clause(item)));
+        let (mut tables, mut rewritten, mut inner_clause) = (Vec::new(), None, None);
+        if let Some(item) = derived {
+            let tokens = Tokens { sql: self.sql, tokens: &self.tokens[item.query.clone()?] };
+            let inner: Select = tokens.select()?;
+            let whole = locked.contains(&item);
+            let covers =
+                |at: &usize| whole || inner.clause.as_ref().is_some_and(|clause| clause.locks.contains(at));
+            tables = (0..inner.items.len())
+                .filter(covers)
+                .map(|at| tokens.spans(&inner.items[at]))
+                .collect::<Option<_>>()?;
+            rewritten =
+                Some(Derived { tables: tables.len(), ..self.derived(&outer, item, (&tokens, &inner))? });
+            locked.retain(|other| *other != item);
+            inner_clause = inner.clause;
+        }
+        for item in locked {
+            tables.push(self.spans(item)?);
+        }
+        let clauses: Vec<_> = outer.clause.iter().chain(&inner_clause).collect();
+        if clauses.len() != count || outer.clause.is_none() && self.may_group(&outer) {
             return None;
         }
-        let from = top("FROM")?;
-        let items = self.items(from + 1, clause, &depths)?;
-        let mut at = clause + 1;
-        let exclusive = self.is(at, "UPDATE") || self.is(at, "NO");
-        let weak = self.is(at, "KEY");
-        while ["NO", "KEY", "UPDATE", "SHARE"].iter().any(|word| self.is(at, word)) {
-            at += 1;
-        }
-        let tables = if self.is(at, "OF") {
-            let mut named = Vec::new();
-            loop {
-                let name = self.name(at + 1)?;
-                let item =
-                    items.iter().find(|(_, reference)| self.name(*reference).as_ref() == Some(&name))?;
-                named.push(item.clone());
-                at += 2;
-                if !self.is_punct(at, b',') {
-                    break named;
-                }
-            }
-        } else {
-            items
-        };
-        let skips = self.is(at, "SKIP") && self.is(at + 1, "LOCKED");
-        let waits = !skips && !self.is(at, "NOWAIT");
-        at += 2 * usize::from(skips) + usize::from(!skips && !waits);
-        // LIMIT may follow the locking clause.
-        if at < self.tokens.len() && !["LIMIT", "OFFSET", "FETCH"].iter().any(|word| self.is(at, word)) {
-            return None;
-        }
-        let span = |(name, reference): (Range<usize>, usize)| {
-            (self.tokens[name.start].start..self.tokens[name.end - 1].end, self.tokens[reference].span())
-        };
-        let tables: Vec<_> = tables.into_iter().map(span).collect();
-        if tables.iter().any(|(name, _)| self.sql[name.clone()].windows(7).any(|w| w == b"$atone$")) {
-            return None;
-        }
-        let (from, bare) = (self.tokens[from].start, from == 1);
-        Some(Locking { tables, exclusive, weak, skips, waits, calls: false, from, bare })
+        Some(Locking {
+            tables,
+            exclusive: clauses.iter().any(|clause| clause.exclusive),
+            weak: clauses.iter().all(|clause| clause.weak),
+            skips: clauses.iter().any(|clause| clause.skips),
+            waits: clauses.iter().all(|clause| clause.waits),
+            calls: false,
+            from: self.tokens[outer.from].start,
+            bare: outer.from == 1,
+            derived: rewritten,
+        })
     }
 
-    /// The parenthesis depth before each token.
-    fn depths(&self) -> Vec<i32> {
-        let mut depth = 0;
-        let step = |token: &Token| {
-            let before = depth;
-            match token.text(self.sql) {
-                b"(" | b"[" => depth += 1,
-                b")" | b"]" => depth -= 1,
-                _ => {}
-            }
-            before
-        };
-        self.tokens.iter().map(step).collect()
-    }
-
-    /// The tables between FROM and `end`, each with its name and qualifier. None unless all are plain tables.
-    fn items(&self, mut at: usize, end: usize, depths: &[i32]) -> Option<Vec<(Range<usize>, usize)>> {
-        let mut items = Vec::new();
-        let any = |at: usize, words: &[&str]| words.iter().any(|word| self.is(at, word));
-        loop {
-            at += usize::from(self.is(at, "ONLY"));
-            let start = at;
-            loop {
-                if any(at, &JOINS) || any(at, &ENDS) || any(at, &NO_ALIAS) {
-                    return None;
-                }
-                self.name(at)?;
-                at += 1;
-                if !self.is_punct(at, b'.') {
-                    break;
-                }
-                at += 1;
-            }
-            let (name, mut reference) = (start..at, at - 1);
-            at += usize::from(self.is_punct(at, b'*'));
-            if self.is(at, "AS")
-                || self.name(at).is_some() && !any(at, &JOINS) && !any(at, &ENDS) && !any(at, &NO_ALIAS)
-            {
-                at += usize::from(self.is(at, "AS"));
-                self.name(at)?;
-                reference = at;
-                at += 1;
-            }
-            if self.is_punct(at, b'(') || any(at, &["TABLESAMPLE"]) {
-                return None;
-            }
-            items.push((name, reference));
-            // A join's condition.
-            if any(at, &["ON", "USING"]) {
-                while at < end
-                    && !(depths[at] == 0 && (self.is_punct(at, b',') || any(at, &JOINS) || any(at, &ENDS)))
-                {
-                    at += 1;
-                }
-            }
-            if at >= end || any(at, &ENDS) {
-                return Some(items);
-            }
-            if self.is_punct(at, b',') {
-                at += 1;
-                continue;
-            }
-            let joined = at;
-            while any(at, &JOINS) {
-                at += 1;
-            }
-            if at == joined {
-                return None;
-            }
-        }
+    /// The byte ranges of a table's name and qualifier. `None` for a derived table.
+    fn spans(&self, item: &Item) -> Option<(Range<usize>, Range<usize>)> {
+        let name = self.tokens[item.name.start].start..self.tokens[item.name.end - 1].end;
+        let quotable = !self.sql[name.clone()].windows(7).any(|text| text == b"$atone$");
+        (item.query.is_none() && quotable).then(|| (name, self.tokens[item.reference].span()))
     }
 }
 
@@ -251,6 +185,17 @@ mod tests {
     }
 
     #[test]
+    fn a_derived_table_passes_its_rows_up_without_showing_them() {
+        let rewritten = respelled(
+            "SELECT x.*, c.n FROM (SELECT t.a, 1 AS b FROM t LIMIT 1 FOR UPDATE) x LEFT JOIN c ON true",
+        );
+        let expected = "SELECT  x.a, x.b , c.n , $atone$ t $atone$::pg_catalog.regclass::pg_catalog.oid::pg_catalog.text, \
+            x.\"atone oid 0\", x.\"atone row 0\", '' FROM (SELECT t.a, 1 AS b , t.tableoid::pg_catalog.text AS \"atone oid 0\", \
+            pg_catalog.encode(pg_catalog.record_send(t.*), 'hex') AS \"atone row 0\" FROM t LIMIT 1 FOR UPDATE) x LEFT JOIN c ON true";
+        assert_eq!(rewritten.as_deref(), Some(expected));
+    }
+
+    #[test]
     fn wait_policy_is_reported() {
         let of = |sql: &str| match classify(sql.as_bytes(), true) {
             Class::Locking(Some(l)) => (l.exclusive, l.weak, l.skips, l.waits),
@@ -268,8 +213,14 @@ mod tests {
     #[test]
     fn ambiguous_reads_are_unclear() {
         for sql in [
-            "SELECT * FROM (SELECT * FROM t) x FOR UPDATE",
-            "SELECT * FROM (SELECT * FROM t FOR UPDATE) x",
+            "SELECT count(*) FROM (SELECT * FROM t FOR UPDATE) x",
+            "SELECT DISTINCT a FROM (SELECT * FROM t FOR UPDATE) x",
+            "SELECT to_json(x) FROM (SELECT * FROM t) x FOR UPDATE",
+            "SELECT x.* FROM (SELECT a + 1 FROM t) x FOR UPDATE",
+            "SELECT * FROM (SELECT * FROM t) x JOIN u USING (id) FOR UPDATE",
+            "SELECT 1 FROM (SELECT 1 FROM t) x, (SELECT 1 FROM u) y FOR UPDATE",
+            "SELECT 1 FROM (SELECT 1 FROM (SELECT 1 FROM t FOR UPDATE) y) x",
+            "SELECT 1 FROM t WHERE a IN (SELECT 1 FROM u FOR UPDATE)",
             "SELECT * FROM f() FOR UPDATE",
             "SELECT * FROM t, LATERAL (SELECT 1) x FOR UPDATE",
             "WITH x AS (SELECT 1) SELECT * FROM x FOR UPDATE",

@@ -1,6 +1,6 @@
 //! Reverse statements for PostgreSQL: values are parameters in binary form, never text.
 
-use super::{equals, quote, target};
+use super::{Matching, equals, quote, target};
 use crate::{
     record::RowEntry,
     table::{ColumnKind, Row, Table},
@@ -26,6 +26,15 @@ pub(crate) fn statement(
     let sql = match (from, to) {
         (None, None) => return Ok(None),
         (Some(from), Some(to)) if from == to => return Ok(None),
+        (Some(from), None) if table.is_keyless() => {
+            let copies = Matching::rows(table, &[from]);
+            values.params.extend(copies.params.iter().map(|(_, value)| value.map(<[u8]>::to_vec)));
+            let one = copies.select("t.tableoid, t.ctid", table);
+            format!("DELETE FROM {target} WHERE (tableoid, ctid) = ({one} LIMIT 1)")
+        }
+        (Some(_), Some(_)) if table.is_keyless() => {
+            return Err("the undo record updates a row without a key".into());
+        }
         (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
         // An identity column gets its old value back.
         (None, Some(to)) => {

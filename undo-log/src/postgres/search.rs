@@ -70,6 +70,9 @@ pub fn rows_at(table: &Table) -> String {
 /// Computes the net changes from the created rows, the old rows at their keys, and the deleted rows. In
 /// reverse order they re-insert first and delete last.
 pub fn net(table: &Table, made: &[Captured], before: Vec<Captured>, taken: Vec<Captured>) -> Vec<Net> {
+    if table.is_keyless() {
+        return made.iter().cloned().map(Net::New).chain(taken.into_iter().map(Net::Gone)).collect();
+    }
     let mut before: BTreeMap<Vec<u8>, Captured> =
         before.into_iter().map(|row| (row.key.bytes.clone(), row)).collect();
     let keys: BTreeSet<&[u8]> = made.iter().map(|row| &*row.key.bytes).collect();

@@ -164,6 +164,7 @@ pub(super) async fn read(
         fires: false,
         alone: false,
         quiet: checkable.then_some(keys_across),
+        foreign_keys: Vec::new(),
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,

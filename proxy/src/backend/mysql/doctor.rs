@@ -1,11 +1,36 @@
-//! The `doctor` checks for MySQL and MariaDB.
+//! The checks of `doctor` and `check` for MySQL and MariaDB.
 
 use super::{
-    BackendError, Connector, MySql, PoolLimits, ServerSettings, close_quietly, privileges, schema, server,
+    BackendError, Connector, MySql, PoolLimits, ServerSettings, catalog, close_quietly, privileges, schema,
+    server,
 };
-use crate::{backend::doctor::Finding, config::Account};
+use crate::{
+    backend::{Entry, doctor::Finding},
+    config::Account,
+};
+use mysql_async::prelude::Queryable;
+
+/// The tables of applications.
+const TABLES: &str = "SELECT TABLE_SCHEMA, TABLE_NAME FROM information_schema.TABLES \
+    WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') \
+    AND TABLE_SCHEMA NOT IN ('atone', 'mysql', 'sys', 'information_schema', 'performance_schema')";
 
 impl MySql {
+    /// Describes every table, without serving the database.
+    pub(in crate::backend) async fn all_tables(
+        name: &str,
+        account: &Account,
+    ) -> Result<Vec<Entry>, BackendError> {
+        let wrap = |source| BackendError::database(name, source);
+        let mut conn = Connector::new(name, account).connect().await?;
+        let (mariadb, mut entries) = (ServerSettings::read(&mut conn, name).await?.is_mariadb(), Vec::new());
+        for (schema, table) in conn.query::<(String, String), _>(TABLES).await.map_err(wrap)? {
+            entries.extend(catalog::read(&mut conn, mariadb, &schema, &table).await.map_err(wrap)?);
+        }
+        close_quietly(conn).await;
+        Ok(entries)
+    }
+
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,

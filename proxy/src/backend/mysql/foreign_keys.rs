@@ -163,10 +163,10 @@ fn sorted(keys: impl Iterator<Item = Key>, named: (&str, &str)) -> ForeignKeys {
     let here = |end: &(String, String)| (end.0.as_str(), end.1.as_str()) == named;
     for Key { child, parent, columns, on_delete, sets_null, on_update } in keys {
         if here(&child) {
-            found.parents.push(Parent { table: parent.clone(), columns: columns.clone() });
+            found.parents.push(Parent { table: parent.clone(), oid: 0, columns: columns.clone() });
         }
         if here(&parent) {
-            found.children.push(Reference { child, columns, on_delete, sets_null, on_update });
+            found.children.push(Reference { child, oid: 0, columns, on_delete, sets_null, on_update });
         }
     }
     found

@@ -46,7 +46,15 @@ const TABLE: &str = "SELECT n.nspname, c.relname, c.relkind::text, c.relpersiste
                 OR d.classid = 'pg_constraint'::regclass AND d.objid IN (SELECT e.oid FROM tree t \
                     JOIN pg_constraint e ON e.conrelid = t.oid) \
                 OR d.classid = 'pg_class'::regclass AND (d.objid IN (SELECT oid FROM tree) \
-                    OR d.objid IN (SELECT e.indexrelid FROM tree t JOIN pg_index e ON e.indrelid = t.oid)))) \
+                    OR d.objid IN (SELECT e.indexrelid FROM tree t JOIN pg_index e ON e.indrelid = t.oid)))), \
+    EXISTS (SELECT FROM tree t JOIN pg_constraint k ON k.conrelid = t.oid AND k.contype IN ('c', 'n') AND NOT k.convalidated) \
+        OR EXISTS (SELECT FROM pg_attribute a JOIN pg_constraint k ON k.contypid = a.atttypid AND NOT k.convalidated \
+            WHERE a.attrelid = c.oid AND a.atttypid >= 16384), \
+    EXISTS (SELECT FROM tree t JOIN pg_class p ON p.oid = t.oid AND p.relkind = 'r' AND p.relreplident IN ('d', 'n') \
+        JOIN pg_publication b ON b.pubdelete AND (b.puballtables \
+            OR b.oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid IN (p.oid, rc.oid)) \
+            OR b.oid IN (SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = p.relnamespace)) \
+        WHERE p.relreplident = 'n' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = p.oid AND i.indisprimary)) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     JOIN pg_class rc ON rc.oid = coalesce(pg_partition_root(c.oid), c.oid) \
     JOIN pg_namespace rn ON rn.oid = rc.relnamespace WHERE c.oid = $1";
@@ -144,6 +152,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         quiet: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
+        foreign_keys: across.keys.parents.clone(),
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
@@ -188,10 +197,25 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
             {
                 entry.table = Err(why);
             }
+            // Its rows are restored by DELETE and INSERT, which the referencing rows would notice.
+            if entry.table.as_ref().is_ok_and(Table::is_keyless) && !across.keys.children.is_empty() {
+                entry.table = Err("foreign keys reference it, but it has no key. Add a primary key".into());
+            }
+            let (deferrable, unvalidated) = (keys::deferrable(&keys), row.try_get(13)?);
             let forms = forms.into_iter().map(|form| form.unwrap_or(Form::Plain)).collect();
             let (nulls_equal, partitioned) = (keys::nulls_equal(&keys), kind == "p");
             let nullable = described.iter().filter(|d| d.stored.is_some()).map(|d| !d.not_null).collect();
-            let layout = Layout { oid, fields, forms, nullable, nulls_equal, partitioned, locked_as };
+            let layout = Layout {
+                oid,
+                fields,
+                forms,
+                nullable,
+                nulls_equal,
+                deferrable,
+                unvalidated,
+                partitioned,
+                locked_as,
+            };
             entry.layout = entry.table.is_ok().then_some(layout);
         }
     }
@@ -206,14 +230,20 @@ fn obstacle(row: &Row, (schema, kind, persistence): (&str, &str, &str)) -> Resul
         "r" | "p" if matches!(schema, "pg_catalog" | "information_schema" | "pg_toast") => {
             "it is a system catalog"
         }
-        "r" | "p" if persistence == "u" => "it is unlogged: a crash would empty it",
+        "r" | "p" if persistence == "u" => {
+            "it is unlogged: a crash would empty it. Run ALTER TABLE … SET LOGGED, or list it in exclude_tables"
+        }
         "r" | "p" if is(5)? => "one of its partitions is a foreign or unlogged table",
-        "r" | "p" if is(6)? => "it has rules, which rewrite statements",
+        "r" | "p" if is(6)? => "it has rules, which rewrite statements. Use triggers instead",
         "r" | "p" if is(4)? => {
-            "it has row level security, so a statement and its undo may see different rows"
+            "it has row level security, so a statement and its undo may see different rows. Write it outside global transactions"
+        }
+        "r" | "p" if is(14)? => {
+            "it is published without a replica identity, so an undo could not delete its rows. Add a primary key, or set \
+             REPLICA IDENTITY FULL"
         }
         "r" | "p" => return Ok(None),
-        "v" => "it is a view, not a table",
+        "v" => "it is a view, not a table. Write its table",
         "m" => "it is a materialized view, not a table",
         "f" => "it is a foreign table",
         "S" => "it is a sequence, not a table",
@@ -234,7 +264,7 @@ fn columns_of(rows: &[Row]) -> Result<Result<Columns, String>, Error> {
         let (schema, type_name): (String, String) = (row.try_get(5)?, row.try_get(6)?);
         if row.try_get(7)? {
             return Ok(Err(format!(
-                "its column {name} has type {type_name}, which has no usable binary format"
+                "its column {name} has type {type_name}, which has no usable binary format. Store it as text"
             )));
         }
         let stored = (!generated).then_some(columns.len());

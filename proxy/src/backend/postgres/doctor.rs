@@ -1,17 +1,48 @@
-//! The `doctor` checks for PostgreSQL.
+//! The checks of `doctor` and `check` for PostgreSQL.
 
 use super::{
-    BackendError, Connector, IdentityQuery, PoolLimits, Postgres, Publications, owners, requirements, schema,
-    surroundings,
+    BackendError, Connector, IdentityQuery, PoolLimits, Pools, Postgres, Publications, owners, requirements,
+    schema, surroundings,
 };
-use crate::{backend::doctor::Finding, config::Account};
+use crate::{
+    backend::{Entry, doctor::Finding},
+    config::Account,
+};
 
 const ABOUT: &str = "SELECT pg_catalog.current_setting('server_version'), \
     pg_catalog.current_setting('fsync')::bool AND (SELECT reset_val <> 'off' FROM pg_catalog.pg_settings \
         WHERE name = 'synchronous_commit'), \
     pg_catalog.current_setting('ssl')::bool";
 
+/// The tables of applications. Those that belong to an extension are left out.
+const TABLES: &str = "SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+    WHERE c.relkind IN ('r', 'p', 'f') AND c.relpersistence <> 't' AND NOT c.relispartition AND c.oid >= 16384 \
+    AND n.nspname <> 'atone' AND NOT EXISTS (SELECT FROM pg_depend d \
+        WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')";
+
 impl Postgres {
+    /// Describes every table, without serving the database.
+    pub(in crate::backend) async fn all_tables(
+        name: &str,
+        account: &Account,
+    ) -> Result<Vec<Entry>, BackendError> {
+        let database = |error| BackendError::database(name, error);
+        let connector = Connector::new(name, account);
+        let client = connector.connect().await?;
+        let identity_query = IdentityQuery::choose(&client).await.map_err(database)?;
+        let identity = identity_query.identify(&client).await.map_err(database)?;
+        let pools =
+            Pools::new(name, &connector, PoolLimits::new(account, None), (identity_query, &identity.name));
+        let (mut session, mut entries) = (pools.queries.get().await?, Vec::new());
+        for table in session.query(TABLES, &[]).await? {
+            if let Some(mut entry) = session.describe(table.try_get(0).map_err(database)?).await? {
+                session.check_owner(&mut entry, &account.trusted_owners).await?;
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+
     pub(in crate::backend) async fn examine(
         name: &str,
         account: &Account,

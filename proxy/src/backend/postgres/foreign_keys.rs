@@ -16,7 +16,7 @@ fn query(here: &str, there: &str, and: &str) -> String {
             NOT EXISTS (SELECT FROM pg_collation WHERE oid IN (ca.attcollation, pa.attcollation) AND NOT collisdeterministic), \
             ca.attname, ca.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid), ca.attgenerated <> '', \
             pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '', \
-            f.confdeltype IN ('n', 'd') \
+            f.confdeltype IN ('n', 'd'), o.oid \
         FROM pg_constraint f JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
         JOIN pg_class r ON r.oid = coalesce(pg_partition_root(o.oid), o.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
         CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
@@ -155,13 +155,14 @@ pub(super) fn read(children: &[Row], parents: &[Row]) -> Result<AllForeignKeys, 
             let columns =
                 pairs.iter().map(|pair| (pair.child.name.clone(), pair.parent.name.clone())).collect();
             let (other, of_all_rows) = ((row.try_get(1)?, row.try_get(2)?), row.try_get(4)?);
-            let (on_delete, on_update) = (row.try_get(5)?, row.try_get(6)?);
+            let (on_delete, on_update, oid) = (row.try_get(5)?, row.try_get(6)?, row.try_get(17)?);
             match (of_all_rows, own) {
-                (true, true) => across.keys.parents.push(Parent { table: other, columns }),
+                (true, true) => across.keys.parents.push(Parent { table: other, oid, columns }),
                 (true, false) => {
                     let sets_null = row.try_get(16)?;
                     across.keys.children.push(Reference {
                         child: other,
+                        oid,
                         columns,
                         on_delete,
                         sets_null,

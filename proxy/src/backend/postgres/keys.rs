@@ -24,7 +24,8 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     coalesce(o.oprname = '=' AND o.oprleft = a.atttypid AND o.oprright = a.atttypid \
         AND o.oprnamespace = (SELECT y.typnamespace FROM pg_type y WHERE y.oid = a.atttypid), false), \
     coalesce(to_jsonb(i) ->> 'indnullsnotdistinct' = 'true', false), i.indpred IS NOT NULL, \
-    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname, i.indisexclusion, l.oid IS NOT NULL \
+    CASE WHEN y.typsend <> 0 THEN y.oid ELSE 0 END, yn.nspname, y.typname, i.indisexclusion, l.oid IS NOT NULL, \
+    NOT i.indimmediate \
     FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) AND i.indislive \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
     CROSS JOIN LATERAL generate_series(0, i.indnkeyatts - 1) AS k(at) \
@@ -79,6 +80,7 @@ pub(super) struct Index {
     /// NULLS NOT DISTINCT.
     nulls_equal: bool,
     partial: bool,
+    deferrable: bool,
     /// It backs an exclusion constraint.
     excludes: bool,
     parts: Vec<Part>,
@@ -106,8 +108,17 @@ pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
         let oid = row.try_get(0)?;
         if indexes.last().is_none_or(|last| last.oid != oid) {
             let (name, whole, nulls_equal) = (row.try_get(1)?, row.try_get(2)?, row.try_get(8)?);
-            let (partial, excludes) = (row.try_get(9)?, row.try_get(13)?);
-            indexes.push(Index { oid, name, whole, nulls_equal, partial, excludes, parts: Vec::new() });
+            let (partial, excludes, deferrable) = (row.try_get(9)?, row.try_get(13)?, row.try_get(15)?);
+            indexes.push(Index {
+                oid,
+                name,
+                whole,
+                nulls_equal,
+                partial,
+                deferrable,
+                excludes,
+                parts: Vec::new(),
+            });
         }
         let part = Part {
             column: row.try_get(3)?,
@@ -128,6 +139,11 @@ pub(super) fn read(rows: &[Row]) -> Result<Vec<Index>, Error> {
 /// The names of the NULLS NOT DISTINCT indexes.
 pub(super) fn nulls_equal(indexes: &[Index]) -> Vec<String> {
     indexes.iter().filter(|index| index.nulls_equal).map(|index| index.name.clone()).collect()
+}
+
+/// The names of the DEFERRABLE indexes.
+pub(super) fn deferrable(indexes: &[Index]) -> Vec<String> {
+    indexes.iter().filter(|index| index.deferrable).map(|index| index.name.clone()).collect()
 }
 
 /// The indexes that are partial, contain more than stored columns, or are not locked by their plain values.
@@ -180,7 +196,7 @@ pub(super) fn unclear(indexes: &[Index], forms: &[Option<Form>], described: &[De
     })
 }
 
-/// The key that identifies rows, and the other unique keys.
+/// The key that identifies rows, and the other unique keys. Without such a key, the whole row identifies them.
 pub(super) fn choose(
     indexes: &[Index],
     forms: &[Option<Form>],
@@ -195,15 +211,19 @@ pub(super) fn choose(
             Ok(_) if index.partial || index.excludes => {}
             Ok((key, not_null)) if chosen.is_none() && index.whole && not_null => chosen = Some(key),
             Ok((key, _)) => uniques.push(key),
+            // [`derived`] covers it too.
+            Err(_) if !index.whole || index.parts.iter().any(|part| part.column.is_none()) => {}
             Err(why) => reasons.push(format!("{}: {why}", index.name)),
         }
     }
     match chosen {
         Some(key) => Ok((key, uniques)),
-        None if reasons.is_empty() => {
-            Err("it has no primary key, and no non-partial unique index on NOT NULL columns".into())
-        }
-        None => Err(format!("it has no key that identifies rows exactly ({})", reasons.join("; "))),
+        None if forms.is_empty() => Err("it has no stored column. Add a primary key".into()),
+        None if reasons.is_empty() => Ok((Key::whole_row(), uniques)),
+        None => Err(format!(
+            "it has no key that identifies rows exactly ({}). Add a unique NOT NULL column of another type",
+            reasons.join("; ")
+        )),
     }
 }
 
@@ -257,6 +277,7 @@ mod tests {
             whole,
             nulls_equal: false,
             partial: name == "partial",
+            deferrable: false,
             excludes: false,
             parts,
         }

@@ -2,6 +2,7 @@
 
 mod as_owner;
 mod catalog;
+mod committed;
 mod connect;
 mod coordinators;
 mod describe;
@@ -32,6 +33,7 @@ mod undo_log;
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
 pub use search::{HELD_LIMIT, Places};
+pub use tx::rows_per_query;
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
 
 use super::{
@@ -161,7 +163,7 @@ impl Postgres {
         let asked = std::time::Instant::now();
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
-            Box::pin(self.check_owner(&mut session, entry)).await?;
+            Box::pin(session.check_owner(entry, &self.trusted_owners)).await?;
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
         let entry = entry.map(Arc::new);
@@ -192,7 +194,7 @@ impl Postgres {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
         let key = |row: &&Captured| table.key_values(&row.row).into_iter().map(<[u8]>::to_vec).collect();
         let wanted: Vec<Vec<Vec<u8>>> = rows.iter().map(key).collect();
-        let (mut session, owner) = self.reader(entry, table).await?;
+        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {
             let (sql, params) = (before_images(table, keys.len(), false), tx::parameters(entry, keys));

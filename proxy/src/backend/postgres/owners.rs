@@ -6,7 +6,7 @@
 
 use super::{BackendError, Entry, Postgres, pool::Session};
 use crate::backend::doctor::Finding;
-use atone_undo_log::{postgres::quote, table::Table};
+use atone_undo_log::postgres::quote;
 use tokio_postgres::{Client, Error, Row, Statement, types::Type};
 
 /// A condition on `pg_proc p`: the function may run arbitrary SQL or have side effects. Only compiled immutable
@@ -199,28 +199,30 @@ impl Postgres {
     pub(super) async fn reader(
         &self,
         entry: &Entry,
-        table: &Table,
+        (schema, table): (&str, &str),
     ) -> Result<(Session, Option<String>), BackendError> {
         let (mut session, _) = self.query_connection().await?;
         if entry.trusted {
             return Ok((session, None));
         }
         // The entry may be a second old, so the table is examined again.
-        let name = qualified(&table.schema, &table.name);
+        let name = qualified(schema, table);
         session.begin("").await?;
         let lock = format!("LOCK TABLE {name} IN ACCESS SHARE MODE");
         let role = session.run_as_after(&lock, &name, &self.trusted_owners).await?.role(&entry.name)?;
         Ok((session, role))
     }
+}
 
+impl Session {
     /// Marks a table as one that cannot be captured, if its undo would need code that nobody may run.
     pub(super) async fn check_owner(
-        &self,
-        session: &mut Session,
+        &mut self,
         entry: &mut Entry,
+        trusted: &[String],
     ) -> Result<(), BackendError> {
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else { return Ok(()) };
-        let run_as = session.run_as(&qualified(&table.schema, &table.name), &self.trusted_owners).await?;
+        let run_as = self.run_as(&qualified(&table.schema, &table.name), trusted).await?;
         entry.trusted = run_as == RunAs::Trusted;
         let mut refusal = match run_as {
             RunAs::Trusted | RunAs::NoCode(_) => None,
@@ -231,7 +233,7 @@ impl Postgres {
                     .filter(|field| field.column.is_some())
                     .map(|field| field.kind)
                     .collect();
-                session.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
+                self.parameter_types(&types).await?.into_iter().find_map(Result::err).map(|name| {
                     format!("its type {name} contains a domain that runs code of {owner}. Add {owner} to trusted_owners")
                 })
             }
@@ -243,8 +245,7 @@ impl Postgres {
             entry.cascades.iter().chain(keys.clone().flat_map(|keys| &keys.children)).map(|key| &key.child);
         for (schema, name) in children.chain(keys.flat_map(|keys| &keys.parents).map(|key| &key.table)) {
             if refusal.is_none()
-                && let RunAs::Refused(why) =
-                    session.run_as(&qualified(schema, name), &self.trusted_owners).await?
+                && let RunAs::Refused(why) = self.run_as(&qualified(schema, name), trusted).await?
             {
                 refusal = Some(format!("its undo reads {schema}.{name}, and {why}"));
             }

@@ -17,7 +17,7 @@ impl Tx {
         let (Some(keys), Ok(table), Some(layout)) = (&entry.quiet, &entry.table, &entry.layout) else {
             return Ok(None);
         };
-        for Parent { table: (schema, name), columns } in &keys.parents {
+        for Parent { table: (schema, name), columns, .. } in &keys.parents {
             let (mut conditions, mut params) = (Vec::new(), Vec::new());
             for (mine, theirs) in columns {
                 let Some(at) = table.column(mine) else { continue };

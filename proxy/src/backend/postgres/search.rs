@@ -50,7 +50,7 @@ impl Postgres {
 
     /// The positions of rows that are or were locked, deleted or updated. None if there are too many.
     pub async fn held(&self, entry: &Entry, table: &Table) -> Result<Option<Places>, BackendError> {
-        let (mut session, owner) = self.reader(entry, table).await?;
+        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let query =
             Query { sql: &held(table, HELD_LIMIT + 1), params: &[], columns: &["text", "text", "int8"] };
         let rows = session.query_as(owner.as_deref(), query).await?;
@@ -67,7 +67,7 @@ impl Postgres {
     /// The rows at these positions.
     pub async fn rows_at(&self, entry: &Entry, places: &Places) -> Result<Vec<Captured>, BackendError> {
         let Ok(table) = &entry.table else { return Ok(Vec::new()) };
-        let (mut session, owner) = self.reader(entry, table).await?;
+        let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let params: [Param<'_>; 2] = [(&places.at, Type::TEXT), (&places.by, Type::TEXT)];
         let query = Query { sql: &rows_at(table), params: &params, columns: &["bytea"] };
         let rows = session.query_as(owner.as_deref(), query).await?;

@@ -9,9 +9,9 @@ use super::{
 use crate::backend::UNDO_LOG;
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
-    postgres::{Layout, before_images, hold_rows},
+    postgres::{Layout, Matching, before_images, hold_rows},
     reverse::Step,
-    table::{Captured, Table},
+    table::{Captured, Row, Table},
 };
 use std::{collections::HashMap, error::Error, sync::Arc};
 use tokio_postgres::{
@@ -67,8 +67,7 @@ impl ToSql for Raw<'_> {
 
 /// A column's type for a parameter. Only the OID matters.
 pub(super) fn type_of(layout: &Layout, column: usize) -> Type {
-    let field = layout.fields.iter().find(|f| f.column == Some(column));
-    type_numbered(field.map_or(0, |f| f.kind))
+    type_numbered(layout.type_of(column))
 }
 
 pub(super) fn type_numbered(oid: u32) -> Type {
@@ -79,6 +78,17 @@ pub(super) fn type_numbered(oid: u32) -> Type {
 pub(super) fn keys_per_query(table: &Table, as_owner: bool) -> usize {
     let params = if as_owner { PARAMS_AS_OWNER } else { PARAMS_PER_QUERY };
     ROWS_PER_QUERY.min(params / table.key.parts.len().max(1))
+}
+
+/// How many rows one query can name, with this many values each.
+pub fn rows_per_query(values: usize) -> usize {
+    ROWS_PER_QUERY.min(PARAMS_AS_OWNER / values.max(1)).max(1)
+}
+
+/// The values of a condition on rows of this table, with their types.
+pub(super) fn values<'r>(entry: &Entry, matching: &Matching<'r>) -> Vec<(Raw<'r>, Type)> {
+    let Some(layout) = &entry.layout else { return Vec::new() };
+    matching.params.iter().map(|(column, value)| (Raw(*value), type_of(layout, *column))).collect()
 }
 
 /// The key values, flattened.
@@ -273,6 +283,28 @@ impl Tx {
             let rows = self.query_as(role.as_deref(), query).await?;
             let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };
             found.extend(rows);
+        }
+        Ok(Some(found))
+    }
+
+    /// Every copy of these rows of a table without a key.
+    pub async fn copies(
+        &mut self,
+        entry: &Entry,
+        rows: &[&Row],
+    ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let Ok(table) = &entry.table else { return Ok(None) };
+        let (role, mut found) = (self.role((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
+        for rows in rows.chunks(rows_per_query(table.columns.len())) {
+            let matching = Matching::rows(table, rows);
+            let lock = if self.reading { "" } else { " FOR UPDATE" };
+            let (sql, params) =
+                (matching.select("pg_catalog.record_send(t.*)", table) + lock, values(entry, &matching));
+            let query = Query { sql: &sql, params: &bound(&params), columns: &["bytea"] };
+            let copies = self.query_as(role.as_deref(), query).await?;
+            let Some(copies) = self.decode(entry, &copies).await? else { return Ok(None) };
+            // Values may differ although their text forms are equal, and would then be counted twice.
+            found.extend(copies.into_iter().filter(|copy| rows.contains(&&copy.row)));
         }
         Ok(Some(found))
     }

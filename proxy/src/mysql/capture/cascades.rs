@@ -15,7 +15,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::capture::probe,
-    table::{Captured, ColumnKind, Table},
+    table::{Captured, Table},
 };
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -29,25 +29,6 @@ pub struct Written {
     pub entry: Arc<Entry>,
     pub rows: Vec<Captured>,
     pub effect: Effect,
-}
-
-/// Why a cascade from `parent` to `child` cannot be captured, if it cannot.
-pub fn unfollowable(parent: &Table, key: &Reference, child: Option<&Entry>) -> Option<String> {
-    let zoned = |(_, own): &(String, String)| {
-        parent.column(own).is_some_and(|at| parent.columns[at].kind == ColumnKind::Timestamp)
-    };
-    let why = match child.map(Entry::protectable) {
-        None => "the service account cannot see it".to_owned(),
-        Some(Err(why)) => why,
-        Some(Ok(_)) if key.columns.iter().any(zoned) => {
-            "the foreign key has a TIMESTAMP column (use DATETIME)".to_owned()
-        }
-        Some(Ok(_)) => return None,
-    };
-    Some(format!(
-        "a foreign key would cascade to {}.{}, which cannot be protected: {why}",
-        key.child.0, key.child.1
-    ))
 }
 
 /// The values that these rows have for a foreign key to them, as literals. One with a NULL has no children.
@@ -86,7 +67,7 @@ impl Session {
                     continue;
                 }
                 let child = self.frontend.mysql.table(&key.child.0, &key.child.1).await?;
-                if let Some(why) = unfollowable(table, key, child.as_deref()) {
+                if let Some(why) = key.unfollowable(table, child.as_deref()) {
                     return Err(StatementError::Refused(ClientError::table(&entry.name, &why)).into());
                 }
                 let child = child.ok_or_else(altered)?;

@@ -15,7 +15,7 @@ use atone_undo_log::{
             probe::{self, Place},
         },
     },
-    table::{ANY_VALUE, ColumnDefault, Key, Locked, Table},
+    table::{ColumnDefault, Key, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,26 +47,6 @@ struct Column {
     omitted: bool,
 }
 
-/// Why a table's rows cannot be found by this key, if they cannot.
-fn unsearchable(key: &Key) -> Option<String> {
-    let prefix = key.parts.iter().any(|part| part.prefix.is_some());
-    prefix.then(|| format!("its unique index {} covers only a prefix of a column", key.name))
-}
-
-/// Why the rows that REPLACE or ON DUPLICATE KEY UPDATE conflict with cannot be found in this table, if they cannot.
-pub fn conflicts_unknown(table: &Table) -> Option<String> {
-    let derived =
-        table.derived.iter().find(|key| key.locked == Locked::WithRow || key.name.ends_with(ANY_VALUE));
-    let why = match derived {
-        Some(key) => format!("its unique index {} is on a generated column or an expression", key.name),
-        None if table.is_keyless() && !table.uniques.is_empty() => {
-            "it has a unique index but no primary key".into()
-        }
-        None => table.uniques.iter().chain([&table.key]).find_map(unsearchable)?,
-    };
-    Some(format!("{why}, so the rows that an upsert would change cannot be found (use UPDATE, then INSERT)"))
-}
-
 impl Planner<'_> {
     /// Plans an INSERT whose keys are not all plain, or that may conflict.
     pub fn given(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
@@ -85,7 +65,7 @@ impl Planner<'_> {
         }
         let rows: Vec<&Row> = rows.iter().map(|row| &**row).collect();
         let overwrites = write.conflict != Conflict::Keep;
-        if let Some(why) = conflicts_unknown(table).filter(|_| overwrites) {
+        if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
             return Err(refused(why));
         }
         let in_key = |name: &str| table.key.parts.iter().any(|part| table.column(name) == Some(part.column));
@@ -112,7 +92,7 @@ impl Planner<'_> {
                 }
                 let pins = overwrites || *key == table.key && numbered.is_none();
                 let parts = key.parts.iter().map(|part| Ok((part.column, column(part.column, pins)?)));
-                match unsearchable(key).map_or_else(|| parts.collect::<Result<Vec<_>, String>>(), Err) {
+                match key.unsearchable().map_or_else(|| parts.collect::<Result<Vec<_>, String>>(), Err) {
                     Ok(parts) => {
                         columns.extend(parts);
                         keys.push(key.clone());

@@ -20,7 +20,6 @@ pub mod keys;
 pub mod matching;
 pub mod plan;
 pub mod probes;
-pub mod protection;
 pub mod returning;
 pub mod upsert;
 pub mod watch;

@@ -368,6 +368,7 @@ impl Planner<'_> {
                 fires: false,
                 alone: false,
                 quiet: None,
+                foreign_keys: Vec::new(),
                 layout: None,
                 index_values: IndexValues::default(),
                 trusted: false,

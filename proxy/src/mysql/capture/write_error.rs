@@ -96,7 +96,9 @@ pub fn write_error(error: txn::CommitError) -> WriteError {
         CommitError::Malformed(what) => StatementError::Aborted(ClientError::rolled_back(what)).into(),
         CommitError::NotPrimary => StatementError::Aborted(ClientError::not_primary()).into(),
         CommitError::Backend(error) => StatementError::Aborted(ClientError::backend(&error)).into(),
-        CommitError::Unsupported(table, why) | CommitError::Unsearchable(table, why) => {
+        CommitError::Unsupported(table, why)
+        | CommitError::Unsearchable(table, why)
+        | CommitError::Unrestorable(table, why) => {
             StatementError::Aborted(ClientError::table(&table, &why)).into()
         }
         CommitError::Changed(_) => {

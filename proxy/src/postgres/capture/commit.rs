@@ -1,9 +1,9 @@
 //! The PostgreSQL steps of phase one. It runs at the client's COMMIT, or at the Sync that ends an implicit
 //! transaction.
 
-use super::{counters::InternalQuery, key_changes};
+use super::counters::InternalQuery;
 use crate::{
-    backend::{Entry, Postgres, UNDO_LOG},
+    backend::{Entry, UNDO_LOG},
     postgres::{
         End, IDLE, Session,
         multi_statement::queue_internal,
@@ -11,15 +11,14 @@ use crate::{
         sync::Due,
     },
     txn::{
-        AfterImages, BRANCH_BYTES, Branch, Change, ClientError, CommitAttempt, CommitError, CommitOutcome,
-        Local, PhaseOne, ServerError, UndoRows,
+        AfterImages, Branch, ClientError, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne,
+        ServerError, UndoRows,
     },
     wire::postgres::{Bind, Fault},
 };
 use atone_protocol::Xid;
-use atone_undo_log::table::Captured;
 use bytes::Bytes;
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{io, sync::Arc};
 
 /// The maximum size of one part of an undo record.
 const PART_LIMIT: usize = 4 << 20;
@@ -191,89 +190,6 @@ pub fn commit_error_response(xid: Option<Xid>, error: CommitError) -> Vec<u8> {
     ClientError::commit_failed(xid, &error).response()
 }
 
-/// The returned rows in order. A row that was written again appears again.
-fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
-    branch.changes.iter().filter_map(|change| match change {
-        Change::Left { table, row, gone, new, .. } => {
-            Some(Left { table: *table, row, gone: *gone, new: *new })
-        }
-        Change::Updated(..)
-        | Change::Deleted(..)
-        | Change::Moved(..)
-        | Change::Locked { .. }
-        | Change::Inserted(..)
-        | Change::Resolved(..) => None,
-    })
-}
-
-/// How many before images one query reads.
-const READ_AT_ONCE: usize = 1_000;
-
-/// Before images by table index and canonical key.
-type Before = BTreeMap<(usize, Vec<u8>), Captured>;
-
-async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
-    let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
-    for left in left(branch) {
-        wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
-    }
-    let (mut before, mut bytes) = (Before::new(), 0);
-    for (table, rows) in wanted {
-        let rows: Vec<&Captured> = rows.into_values().collect();
-        for rows in rows.chunks(READ_AT_ONCE) {
-            let found = backend.before_images(&branch.tables[table], rows).await;
-            let found = found.map_err(CommitError::Backend)?;
-            // A small after image may have a large before image.
-            bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
-            if bytes > BRANCH_BYTES {
-                return Err(CommitError::TooLarge);
-            }
-            before.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
-        }
-    }
-    Ok(before)
-}
-
-/// The result of replaying the returned rows over the before images.
-enum Replayed {
-    /// The changes and the after images.
-    Known(Vec<Change>, AfterImages),
-    /// An updated row of this table has no before image, so a trigger changed its key.
-    Moved(String),
-}
-
-fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
-    let (mut changes, mut after) = (Vec::new(), AfterImages::new());
-    for left in left(branch) {
-        let id = (left.table, left.row.key.bytes.clone());
-        let entry = &branch.tables[left.table];
-        match (state.remove(&id), left.gone) {
-            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
-            (None, false) if left.new => {
-                changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
-            }
-            (None, false) if entry.fires => return Ok(Replayed::Moved(entry.name.clone())),
-            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
-            (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
-            (Some(was), false) => changes.push(Change::Updated(left.table, was)),
-        }
-        after.remove(&id);
-        if !left.gone {
-            after.insert(id.clone(), left.row.clone());
-            state.insert(id, left.row.clone());
-        }
-    }
-    Ok(Replayed::Known(changes, after))
-}
-
-/// A row as one statement returned it.
-struct Left<'a> {
-    table: usize,
-    row: &'a Captured,
-    gone: bool,
-    new: bool,
-}
-
 impl LocalCommit<'_> {
     pub async fn run(&mut self, pipeline: &mut Pipeline, reply: &mut Vec<u8>) -> io::Result<RunResult> {
         let Session { client, server, .. } = &mut *self.session;
@@ -290,42 +206,15 @@ impl Local for LocalCommit<'_> {
         let plain =
             |entry: &Arc<Entry>| !entry.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique());
         let told = branch.uncaptured.is_empty() && branch.moved.is_empty() && !branch.relinked;
-        told && branch.tables.iter().all(plain)
+        // A refusal after Register would doom the global transaction.
+        let may_be_refused =
+            |entry: &Arc<Entry>| entry.layout.as_ref().is_some_and(|layout| layout.unvalidated);
+        told && branch.unexplained.is_empty()
+            && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 
-    /// The service account reads the before images: it does not see the uncommitted changes, and the row
-    /// locks keep the rows stable. Tables with uncaptured changes are searched as a whole.
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let resource = self.session.resource.clone();
-        let backend =
-            resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
-        let mut after = AfterImages::new();
-        for name in std::mem::take(&mut branch.moved) {
-            if !branch.uncaptured.contains(&name) && !key_changes::collapse(branch, &name, &mut after) {
-                branch.uncaptured.insert(name);
-            }
-        }
-        let told = branch.changes.extract_if(.., |change| !matches!(change, Change::Left { .. }));
-        let told: Vec<Change> = told.collect();
-        let mut more = loop {
-            let (uncaptured, tables) = (&branch.uncaptured, &branch.tables);
-            branch.changes.retain(|change| match change {
-                Change::Left { table, .. } => !uncaptured.contains(&tables[*table].name),
-                _ => true,
-            });
-            let before = before(backend, branch).await?;
-            match replay(branch, before)? {
-                Replayed::Known(changes, after) => {
-                    branch.changes = changes;
-                    break after;
-                }
-                Replayed::Moved(name) => branch.uncaptured.insert(name),
-            };
-        };
-        branch.changes.extend(told);
-        after.append(&mut more);
-        self.search(branch, &mut after).await?;
-        Ok(after)
+        Box::pin(self.read_images(branch)).await
     }
 
     async fn client_gone(&mut self) {

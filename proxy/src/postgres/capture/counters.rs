@@ -116,6 +116,8 @@ pub struct Counters {
     pub before: usize,
     /// The rows being captured belong to one of those writes.
     pub before_baseline: bool,
+    /// Changes to system catalogs are expected in the next comparison.
+    pub ignores_catalogs: bool,
     /// A statement has run whose writes only the counters can reveal.
     alone: bool,
     /// The baseline was dropped within a transaction, whose deferred triggers may still fire.

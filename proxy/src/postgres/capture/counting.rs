@@ -5,10 +5,10 @@ use super::{
     write::{NOT_KEPT, UNCOUNTED},
 };
 use crate::{
-    backend::Entry,
     isolation::lock_wait,
     postgres::{
         End, Session,
+        isolation::local_writes::FIRST_USER_OID,
         pipeline::{Expected, ReplyAction},
         prepared::Prepared,
         scan::first_word,
@@ -106,8 +106,11 @@ impl Session {
 
     /// Deferred triggers fire at COMMIT, and must be counted even if the baseline was dropped.
     pub async fn count_what_is_deferred(&mut self) {
-        let fires =
-            |branch: &Branch| !branch.uncaptured.is_empty() || branch.tables.iter().any(|entry| !entry.alone);
+        let fires = |branch: &Branch| {
+            !branch.uncaptured.is_empty()
+                || !branch.unexplained.is_empty()
+                || branch.tables.iter().any(|entry| !entry.alone)
+        };
         let missing = self.writes.counters.are_missing() && self.writes.branch.as_ref().is_some_and(fires);
         if missing && (!self.checks_local_writes() || self.may_defer().await) {
             self.begin_counting();
@@ -177,7 +180,9 @@ impl Session {
         rows: &[Vec<Option<Vec<u8>>>],
         last_complete: Option<usize>,
     ) -> Result<(), End> {
-        for uncaptured in self.writes.counters.check(counts, Counters::has_written(rows)) {
+        let mut found = self.writes.counters.check(counts, Counters::has_written(rows));
+        found.retain(|table| table.oid >= FIRST_USER_OID || !self.writes.counters.ignores_catalogs);
+        for uncaptured in found {
             if let Err(failure) = self.uncaptured(&uncaptured).await {
                 self.reply.bytes.truncate(last_complete.unwrap_or(self.reply.bytes.len()));
                 self.state.refused = true;
@@ -208,12 +213,27 @@ impl Session {
         if resource.rules.excludes(&entry.name) {
             return Ok(());
         }
-        protectable(&entry).map_err(|why| refused(&why))?;
+        entry.restorable().map_err(|why| refused(&why))?;
         let branch = self.writes.open_branch();
         branch.written.insert(uncaptured.oid, entry.name.clone());
-        branch.uncaptured.insert(entry.name.clone());
+        *branch.unexplained.entry(entry.name.clone()).or_default() +=
+            uncaptured.counted - uncaptured.captured;
         branch.counted += usize::try_from(uncaptured.counted).unwrap_or(usize::MAX);
         self.check_row_limit(0)
+    }
+
+    /// Creates or drops a temporary function. Its catalog rows end with the session, and need no undo.
+    pub async fn define_temporary(&mut self, frame: &[u8]) -> Result<(), End> {
+        self.rely_on_counts(false);
+        self.check_counters().await?;
+        if self.state.skipping {
+            return Ok(());
+        }
+        self.pipeline.pass(frame, Expected::Execute);
+        self.writes.counters.ignores_catalogs = true;
+        let checked = self.check_counters().await;
+        self.writes.counters.ignores_catalogs = false;
+        checked
     }
 
     /// Runs a statement whose writes only the counters can reveal. `frame` is its Execute message.
@@ -270,16 +290,4 @@ impl Session {
         }
         Ok(())
     }
-}
-
-/// The table's definition, or the reason why an undo could not restore its rows.
-pub fn protectable(entry: &Entry) -> Result<&atone_undo_log::table::Table, String> {
-    if let Some(trigger) = entry.triggers.first() {
-        return Err(format!(
-            "it has the trigger {trigger}, which the undo would fire. To let the undo disable \
-                 ordinary triggers, run: GRANT SET ON PARAMETER session_replication_role TO the service \
-                 account"
-        ));
-    }
-    entry.table.as_ref().map_err(Clone::clone)
 }

@@ -3,13 +3,16 @@
 //! An extended RETURNING clause gives the after images. The service account reads the before images at COMMIT, since it still sees
 //! the old row versions. The server's row counters prove that no change was missed.
 
+mod cascades;
 pub mod columns;
 pub mod commit;
 pub mod counters;
 pub mod counting;
 pub mod hot_rows;
+mod images;
 pub mod key_changes;
 pub mod portals;
+mod restorable;
 pub mod rows;
 pub mod search;
 pub mod write;

@@ -1,9 +1,9 @@
 //! Adds the rows that a write returned to its branch.
 
-use super::{counters::UncapturedChange, counting::protectable, write::NOT_KEPT};
+use super::{counters::UncapturedChange, write::NOT_KEPT};
 use crate::{
     postgres::{Session, pipeline::CapturedRow},
-    txn::{BRANCH_BYTES, ClientError, size},
+    txn::{BRANCH_BYTES, Change, ClientError, size},
 };
 use atone_undo_log::{Unsupported, postgres::Verb};
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ impl Session {
             self.writes.counters.rely();
             return Ok(());
         }
-        let table = protectable(&entry).map_err(|why| ClientError::table(&entry.name, &why))?;
+        let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
         let layout =
             entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
         let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
@@ -44,7 +44,9 @@ impl Session {
             return Err(ClientError::unsupported(&Unsupported::new(what)));
         }
         let told = rows.iter().all(|row| row.old.is_some());
-        let moves = assigned.iter().any(|a| key(&a) || Some(a) == always) || upsert && entry.fires;
+        let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
+            || upsert && entry.fires
+            || table.is_keyless() && (upsert || verb == Verb::Update);
         let own = rows.iter().filter(|row| row.found == row.meant || layout.partitioned);
         let folds =
             backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(CapturedRow::records))).await;
@@ -82,7 +84,7 @@ impl Session {
         branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
         if uncaptured {
             branch.uncaptured.insert(entry.name.clone());
-        } else if moved {
+        } else if moved && !table.is_keyless() {
             branch.moved.insert(entry.name.clone());
         }
         let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
@@ -92,7 +94,20 @@ impl Session {
         self.check_row_limit(captured.len())?;
         let Some(branch) = self.writes.branch.as_mut() else { return Ok(()) };
         let at = branch.table(&entry);
-        branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
+        if table.is_keyless() {
+            // Each copy was removed or added. If the old rows are unknown, the scan replaces these changes.
+            branch.bytes = bytes;
+            for (now, old) in captured {
+                branch.changes.extend(old.flatten().map(|old| Change::Deleted(at, old)));
+                branch.changes.push(if verb == Verb::Delete {
+                    Change::Deleted(at, now)
+                } else {
+                    Change::Resolved(at, vec![now])
+                });
+            }
+        } else {
+            branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
+        }
         for child in children {
             let rows = rows.iter().filter(|row| row.found == child).count() as u64;
             let table = format!("a table that inherits from {}", entry.name);

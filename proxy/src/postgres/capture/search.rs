@@ -4,7 +4,7 @@
 //! A row was written by this transaction if the transaction sees it and its creator is still in progress. A
 //! row was deleted by it if it is visible outside both before and after the query, but not inside.
 
-use super::{commit::LocalCommit, counting::protectable, key_changes};
+use super::{commit::LocalCommit, key_changes};
 use crate::{
     backend::{Entry, HELD_LIMIT, Places, Postgres},
     postgres::pipeline::{Pipeline, ReplyAction},
@@ -17,8 +17,22 @@ use atone_undo_log::{
 };
 use std::sync::Arc;
 
-/// A query in the client's transaction, with its parameters.
-type InternalQuery = (String, Vec<String>);
+/// The OID of `text`, whose binary form is the text itself.
+const TEXT: u32 = 25;
+
+/// A query in the client's transaction.
+pub struct InternalQuery {
+    pub sql: String,
+    /// Each parameter's type, and its value in binary form.
+    pub params: Vec<(u32, Option<Vec<u8>>)>,
+}
+
+impl InternalQuery {
+    pub fn with_texts(sql: String, texts: impl IntoIterator<Item = String>) -> Self {
+        Self { sql, params: texts.into_iter().map(|text| (TEXT, Some(text.into_bytes()))).collect() }
+    }
+}
+
 /// Its rows.
 type Answer = Vec<Vec<Option<Vec<u8>>>>;
 
@@ -28,7 +42,7 @@ const FIRST: &str = "SELECT pg_catalog.current_setting('transaction_isolation'),
     CASE pg_catalog.current_setting('client_encoding') WHEN 'UTF8' THEN '' \
     ELSE pg_catalog.set_config('client_encoding', 'UTF8', true) END, \
     (SELECT pg_catalog.string_agg(c.oid::pg_catalog.regclass::pg_catalog.text, ', ') FROM pg_catalog.pg_class c \
-    WHERE c.oid = ANY ($1::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
+    WHERE c.oid = ANY ($1::pg_catalog.text::pg_catalog.oid[]) AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') \
     AND pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')))";
 
 impl LocalCommit<'_> {
@@ -43,9 +57,19 @@ impl LocalCommit<'_> {
         let entries = written(backend, branch).await?;
         let tables: Vec<&Table> = entries.iter().filter_map(|e| e.table.as_ref().ok()).collect();
         let newest = backend.newest_transaction().await.map_err(CommitError::Backend)?;
-        self.check_searchable(&entries).await?;
+        let isolation = self.check_readable(&entries).await?;
+        if isolation != "read committed" {
+            let why = format!(
+                "at isolation level {isolation} they cannot be distinguished from other transactions' changes (use READ \
+                 COMMITTED)"
+            );
+            return Err(CommitError::Unsearchable(
+                entries.first().map_or_else(String::new, |e| e.name.clone()),
+                why,
+            ));
+        }
         let questions: Vec<InternalQuery> =
-            tables.iter().map(|table| (own_rows(table, newest), Vec::new())).collect();
+            tables.iter().map(|table| InternalQuery::with_texts(own_rows(table, newest), [])).collect();
         let answers = self.run_queries(&questions, &entries).await?;
         let mut questions = Vec::new();
         for (entry, table) in entries.iter().zip(&tables) {
@@ -60,7 +84,7 @@ impl LocalCommit<'_> {
                 let why = format!("over {HELD_LIMIT} of its rows are, or once were, locked");
                 return Err(CommitError::Unsearchable(entry.name.clone(), why));
             };
-            questions.push((not_seen(table), vec![places.at, places.by]));
+            questions.push(InternalQuery::with_texts(not_seen(table), [places.at, places.by]));
         }
         let gone = self.run_queries(&questions, &entries).await?;
         for (((entry, table), made), gone) in entries.iter().zip(&tables).zip(answers).zip(gone) {
@@ -72,11 +96,15 @@ impl LocalCommit<'_> {
                 }
                 _ => Vec::new(),
             };
-            let keys: Vec<&Captured> = made.iter().collect();
+            let keys: Vec<&Captured> = made.iter().filter(|_| !table.is_keyless()).collect();
             let before = backend.before_images(entry, &keys).await.map_err(CommitError::Backend)?;
             let at = branch.table(entry);
             key_changes::record(branch, at, net(table, &made, before, taken));
-            after.extend(made.into_iter().map(|row| ((at, row.key.bytes.clone()), row)));
+            after.extend(
+                made.into_iter()
+                    .filter(|_| !table.is_keyless())
+                    .map(|row| ((at, row.key.bytes.clone()), row)),
+            );
         }
         let bytes: usize = after.values().map(|row| row.row.size()).sum();
         if branch.rows() > resource.max_rows || bytes > BRANCH_BYTES {
@@ -85,24 +113,17 @@ impl LocalCommit<'_> {
         Ok(())
     }
 
-    /// Checks the isolation level and the privileges first, since a failing query would abort the
-    /// transaction.
-    async fn check_searchable(&mut self, entries: &[Arc<Entry>]) -> Result<(), CommitError> {
+    /// Checks the privileges first, since a failing query would abort the transaction. Returns the isolation level.
+    pub async fn check_readable(&mut self, entries: &[Arc<Entry>]) -> Result<String, CommitError> {
         let oids: Vec<String> =
             entries.iter().filter_map(|e| Some(e.layout.as_ref()?.oid.to_string())).collect();
-        let first = (FIRST.to_owned(), vec![format!("{{{}}}", oids.join(","))]);
+        let first = InternalQuery::with_texts(FIRST.to_owned(), [format!("{{{}}}", oids.join(","))]);
         let row = self.run_queries(&[first], entries).await?.pop().and_then(|mut rows| rows.pop());
         let mut values = row.unwrap_or_default().into_iter();
         let mut text = || values.next().flatten().and_then(|value| String::from_utf8(value).ok());
         let (isolation, _, closed) = (text().unwrap_or_default(), text(), text());
-        let why = match closed {
-            Some(closed) => format!("the account may not read {closed}"),
-            None if isolation == "read committed" => return Ok(()),
-            None => format!(
-                "at isolation level {isolation} they cannot be distinguished from other transactions' \
-                 changes"
-            ),
-        };
+        let Some(closed) = closed else { return Ok(isolation) };
+        let why = format!("the account may not read {closed} (grant it SELECT)");
         let name = entries.first().map_or_else(String::new, |e| e.name.clone());
         Err(CommitError::Unsearchable(name, why))
     }
@@ -114,16 +135,17 @@ impl LocalCommit<'_> {
         entries: &[Arc<Entry>],
     ) -> Result<Vec<Answer>, CommitError> {
         let mut pipeline = Pipeline::default();
-        for (sql, params) in questions {
+        for InternalQuery { sql, params } in questions {
             let name = self.session.server.own_name();
             let bind = Bind {
                 portal: name.clone().into_bytes(),
                 statement: name.clone().into_bytes(),
-                formats: Vec::new(),
-                values: params.iter().map(|value| Some(value.clone().into_bytes())).collect(),
+                formats: vec![1],
+                values: params.iter().map(|(_, value)| value.clone()).collect(),
                 results: Vec::new(),
             };
-            pipeline.parse(&name, sql, &[], ReplyAction::Drop);
+            let types: Vec<u32> = params.iter().map(|(kind, _)| *kind).collect();
+            pipeline.parse(&name, sql, &types, ReplyAction::Drop);
             pipeline.bind(&bind, ReplyAction::Drop);
             pipeline.execute(&name, ReplyAction::Keep);
             pipeline.close(b'P', &name);
@@ -151,13 +173,14 @@ async fn written(backend: &Postgres, branch: &Branch) -> Result<Vec<Arc<Entry>>,
         let refused = |why: &str| CommitError::Unsearchable(name.clone(), why.to_owned());
         let entry = backend.entry(*oid).await.map_err(CommitError::Backend)?;
         let entry = entry.ok_or_else(|| refused("it was dropped"))?;
-        protectable(&entry).map_err(|why| refused(&why))?;
+        entry.restorable().map_err(|why| refused(&why))?;
         entries.push(entry);
     }
     Ok(entries)
 }
 
-async fn rows(
+/// Decodes rows that a query returned in hexadecimal.
+pub async fn rows(
     backend: &Postgres,
     entry: &Entry,
     table: &Table,

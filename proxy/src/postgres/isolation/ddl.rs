@@ -8,7 +8,7 @@ use crate::{
     isolation::lock_check::LockRequest,
     postgres::{
         End, IDLE, Session,
-        capture::commit::LocalCommit,
+        capture::{commit::LocalCommit, search::InternalQuery},
         pipeline::Expected,
         scan::{counts, first_word, sets_savepoint},
         statements::may_define,
@@ -140,7 +140,8 @@ impl LocalCommit<'_> {
     /// Waits until no global transaction holds a row of the affected tables, or a row that a new foreign key
     /// may reference.
     pub async fn check_tables(&mut self, named: &[String]) -> Result<(), CommitError> {
-        let rows = self.run_queries(&[(TAKEN.to_owned(), vec![named.join("\n")])], &[]).await?;
+        let rows =
+            self.run_queries(&[InternalQuery::with_texts(TAKEN.to_owned(), [named.join("\n")])], &[]).await?;
         let (mut taken, mut named, mut referred) = (Vec::new(), Vec::new(), Vec::new());
         for row in rows.into_iter().flatten() {
             let text = |at: usize| std::str::from_utf8(row.get(at)?.as_deref()?).ok();

@@ -111,7 +111,7 @@ impl Session {
             return Ok(());
         };
         let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
-            // A table without a key has no global locks, unless it had a key until recently.
+            // A table that cannot be captured has no global locks, unless it was just altered.
             self.whole_table(meant, &entry, gone);
             return Ok(());
         };
@@ -148,7 +148,8 @@ impl Session {
             |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
         let always = table.auto_increment.map(|c| &table.columns[c].name);
         let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-            || entry.fires && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
+            || (entry.fires || table.is_keyless())
+                && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
         let returns_old = rows.iter().all(|row| row.old.is_some());
         let many = self.check_row_limit(keys.len()).is_err();
         for oid in found {

@@ -63,8 +63,10 @@ impl Session {
             // An unknown table is temporary, or new in this transaction.
             let entry = backend.entry(*oid).await.map_err(|e| ClientError::backend(&e))?;
             let Some(entry) = entry.filter(|entry| !resource.rules.excludes(&entry.name)) else { continue };
-            let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, overflow.contains_key(oid))
-            else {
+            // A row can be skipped only by its key.
+            let by_table = overflow.contains_key(oid)
+                || locking.skips && entry.table.as_ref().is_ok_and(|t| t.is_keyless());
+            let (Ok(_), Some(layout), false) = (&entry.table, &entry.layout, by_table) else {
                 tables.insert(entry.name.clone());
                 continue;
             };

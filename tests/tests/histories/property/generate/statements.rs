@@ -171,8 +171,13 @@ impl Gen<'_> {
 
     fn select(&mut self, table: &Table) -> Statement {
         let whom = self.condition(table, "");
-        let tail = self.pick(&["", "", " FOR UPDATE"]);
-        self.finish("select", format!("SELECT * FROM {} WHERE {whom}{tail}", table.name))
+        let read = format!("SELECT * FROM {} WHERE {whom}", table.name);
+        let template = match self.pick(&["plain", "plain", "locking", "derived"]) {
+            "locking" => format!("{read} FOR UPDATE"),
+            "derived" => format!("SELECT a.* FROM ({read} FOR UPDATE) a"),
+            _ => read,
+        };
+        self.finish("select", template)
     }
 
     fn returning(&mut self, verb: &str, table: &Table) -> String {

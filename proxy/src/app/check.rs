@@ -1,0 +1,74 @@
+//! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
+
+use crate::{
+    backend::coverage::{self, Coverage},
+    config::{Config, Database},
+};
+use serde_json::json;
+
+/// Prints the report. Returns true if every table is fully protected.
+pub async fn run(config: Result<Config, String>, as_json: bool) -> bool {
+    let config = match config {
+        Ok(config) => config,
+        Err(error) => {
+            eprintln!("atone-proxy: {error}");
+            return false;
+        }
+    };
+    let mut results = Vec::new();
+    for database in &config.databases {
+        results.push((database.name.as_str(), examine(database).await));
+    }
+    let passed =
+        results.iter().all(|(_, result)| result.as_ref().is_ok_and(|coverage| coverage.gaps.is_empty()));
+    if as_json {
+        let database = |(name, result): &(&str, Result<Coverage, String>)| {
+            let mut value =
+                result.as_ref().map_or_else(|error| json!({"error": error}), |coverage| json!(coverage));
+            value["name"] = json!(name);
+            value
+        };
+        println!(
+            "{:#}",
+            json!({"ok": passed, "databases": results.iter().map(database).collect::<Vec<_>>()})
+        );
+    } else {
+        for line in results.iter().flat_map(|(name, result)| lines(name, result)) {
+            // A table's name must not reach the terminal as an escape sequence.
+            println!("{}", line.replace(char::is_control, " "));
+        }
+    }
+    passed
+}
+
+async fn examine(database: &Database) -> Result<Coverage, String> {
+    let examined = coverage::examine(&database.name, &database.account()?, &database.write_rules()).await;
+    examined.map_err(|error| error.to_string())
+}
+
+fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
+    let coverage = match result {
+        Ok(coverage) => coverage,
+        Err(error) => return vec![format!("FAIL  {error}")],
+    };
+    let mut lines = Vec::new();
+    for gap in &coverage.gaps {
+        lines.push(format!("FAIL  database '{name}': {}: {}", gap.table, gap.statements.join(", ")));
+        lines.extend([format!("      why: {}", gap.reason), format!("      fix: {}", gap.fix)]);
+    }
+    for listed in &coverage.unknown_excluded {
+        lines.push(format!("note  database '{name}': exclude_tables: no table is named {listed}"));
+    }
+    let mut named: Vec<&String> =
+        coverage.gaps.iter().map(|gap| &gap.table).chain(&coverage.excluded).collect();
+    named.sort();
+    named.dedup();
+    lines.push(format!(
+        "{}  database '{name}': {} of {} tables are fully protected, {} excluded",
+        if coverage.gaps.is_empty() { "ok  " } else { "note" },
+        coverage.tables - named.len(),
+        coverage.tables,
+        coverage.excluded.len()
+    ));
+    lines
+}

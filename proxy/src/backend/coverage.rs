@@ -1,0 +1,152 @@
+//! Finds the tables that global transactions cannot fully protect, from the catalog alone. It changes nothing.
+
+use super::{BackendError, Entry, MySql, Postgres, Reference};
+use crate::config::{Account, Dialect, WriteRules};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What to do if the table's definition must stay.
+const LAST_RESORT: &str =
+    "List it in exclude_tables if its changes need no undo, or write it outside global transactions";
+
+/// Writes to one table that a global transaction refuses.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Gap {
+    /// `schema.table`
+    pub table: String,
+    /// Of INSERT, UPDATE and DELETE.
+    pub statements: Vec<&'static str>,
+    pub reason: String,
+    pub fix: String,
+}
+
+/// The result for one database.
+#[derive(Debug, Serialize)]
+pub struct Coverage {
+    /// How many tables were examined.
+    pub tables: usize,
+    pub gaps: Vec<Gap>,
+    /// The tables that `exclude_tables` covers.
+    pub excluded: Vec<String>,
+    /// Its entries that name no table.
+    pub unknown_excluded: Vec<String>,
+}
+
+impl Gap {
+    /// A refusal gives its way out in a second sentence, or in parentheses at the end.
+    fn new(table: &str, statements: &[&'static str], refusal: &str) -> Self {
+        let in_parentheses = || refusal.strip_suffix(')')?.rsplit_once(" (");
+        let (reason, fix) =
+            refusal.split_once(". ").or_else(in_parentheses).unwrap_or((refusal, LAST_RESORT));
+        Self {
+            table: table.to_owned(),
+            statements: statements.to_vec(),
+            reason: reason.to_owned(),
+            fix: fix.to_owned(),
+        }
+    }
+}
+
+/// Examines every table that the service account can see.
+pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Result<Coverage, BackendError> {
+    let entries = match account.dialect {
+        Dialect::MySql => Box::pin(MySql::all_tables(name, account)).await?,
+        Dialect::Postgres => Box::pin(Postgres::all_tables(name, account)).await?,
+    };
+    let by_name: BTreeMap<&str, &Entry> = entries.iter().map(|entry| (entry.name.as_str(), entry)).collect();
+    let catalog = Catalog { by_name, dialect: account.dialect, rules };
+    let names = || catalog.by_name.keys();
+    let is_unknown = |listed: &&String| !names().any(|name| WriteRules::names(listed, name));
+    Ok(Coverage {
+        tables: entries.len(),
+        gaps: catalog.by_name.values().flat_map(|entry| catalog.gaps(entry)).collect(),
+        excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
+        unknown_excluded: rules.excluded().iter().filter(is_unknown).cloned().collect(),
+    })
+}
+
+struct Catalog<'a> {
+    by_name: BTreeMap<&'a str, &'a Entry>,
+    dialect: Dialect,
+    rules: &'a WriteRules,
+}
+
+impl Catalog<'_> {
+    fn gaps(&self, entry: &Entry) -> Vec<Gap> {
+        if let Some(why) = self.refusal(entry) {
+            return vec![Gap::new(&entry.name, &["INSERT", "UPDATE", "DELETE"], &why)];
+        }
+        let mut gaps: Vec<Gap> = Vec::new();
+        if entry.layout.as_ref().is_some_and(|layout| layout.unvalidated) && !self.rules.excludes(&entry.name)
+        {
+            let why = "an old row that violates its NOT VALID constraint could not be restored. Correct such rows, and \
+                 run VALIDATE CONSTRAINT";
+            gaps.push(Gap::new(&entry.name, &["UPDATE", "DELETE"], why));
+        }
+        if let (Dialect::MySql, Ok(table)) = (self.dialect, &entry.table)
+            && let Some(why) = table.conflicts_unknown().filter(|_| !self.rules.excludes(&entry.name))
+        {
+            gaps.push(Gap::new(&entry.name, &["INSERT"], &why));
+        }
+        for (statement, deletes) in [("UPDATE", false), ("DELETE", true)] {
+            let Some(why) = self.cascade(entry, deletes) else { continue };
+            let gap = Gap::new(&entry.name, &[statement], &why);
+            match gaps.last_mut().filter(|last| last.reason == gap.reason) {
+                Some(same) => same.statements.push(statement),
+                None => gaps.push(gap),
+            }
+        }
+        gaps
+    }
+
+    /// Why no write to this table is accepted.
+    fn refusal(&self, entry: &Entry) -> Option<String> {
+        let excluded = self.rules.excludes(&entry.name);
+        match self.dialect {
+            // A trigger of an excluded table may write others.
+            Dialect::MySql if excluded && entry.triggers.is_empty() && entry.cascades.is_empty() => None,
+            Dialect::MySql => entry.protectable().err(),
+            Dialect::Postgres if excluded => None,
+            Dialect::Postgres => entry.restorable().err(),
+        }
+    }
+
+    /// Why the cascades of a DELETE, or of an UPDATE of referenced columns, cannot be captured.
+    fn cascade(&self, entry: &Entry, deletes: bool) -> Option<String> {
+        let (mut open, mut seen) = (vec![(entry, deletes)], BTreeSet::new());
+        while let Some((parent, deletes)) = open.pop() {
+            let acts = |key: &&Reference| if deletes { key.on_delete } else { key.on_update };
+            for key in parent.cascades.iter().filter(acts) {
+                let name = format!("{}.{}", key.child.0, key.child.1);
+                let child = self.by_name.get(name.as_str()).copied();
+                let why = match (self.dialect, &parent.table) {
+                    (Dialect::MySql, Ok(table)) => key.unfollowable(table, child),
+                    _ => child.and_then(|child| self.refusal(child)).map(|why| key.unprotected(&why)),
+                };
+                if why.is_some() {
+                    return why;
+                }
+                let next = deletes && !key.sets_null;
+                open.extend(child.filter(|_| seen.insert((name, next))).map(|child| (child, next)));
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_split_into_reason_and_fix() {
+        for (refusal, reason, fix) in [
+            ("it has f(). Drop it (twice)", "it has f()", "Drop it (twice)"),
+            ("it is odd (drop it)", "it is odd", "drop it"),
+            ("it is odd", "it is odd", LAST_RESORT),
+        ] {
+            let gap = Gap::new("t", &[], refusal);
+            assert_eq!((&*gap.reason, &*gap.fix), (reason, fix));
+        }
+    }
+}

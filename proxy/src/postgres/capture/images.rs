@@ -1,0 +1,141 @@
+//! Completes a branch's images at its local commit.
+
+use super::{commit::LocalCommit, key_changes, restorable};
+use crate::{
+    backend::Postgres,
+    txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
+};
+use atone_undo_log::table::Captured;
+use std::collections::BTreeMap;
+
+impl LocalCommit<'_> {
+    /// The service account reads the before images: it does not see the uncommitted changes, and the row locks keep the
+    /// rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
+    pub async fn read_images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
+        let resource = self.session.resource.clone();
+        let backend =
+            resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
+        let mut after = AfterImages::new();
+        for name in std::mem::take(&mut branch.moved) {
+            if branch.unexplained.contains_key(&name) || !key_changes::collapse(branch, &name, &mut after) {
+                branch.uncaptured.insert(name);
+            }
+        }
+        loop {
+            drop_uncaptured(branch, &mut after);
+            match replay(branch, before(backend, branch).await?)? {
+                Replayed::Known(changes, mut more) => {
+                    branch.changes.retain(|change| !matches!(change, Change::Left { .. }));
+                    branch.changes.splice(..0, changes);
+                    after.append(&mut more);
+                    break;
+                }
+                Replayed::Moved(name) => branch.uncaptured.insert(name),
+            };
+        }
+        let explained = branch.unexplained.is_empty()
+            || branch.uncaptured.is_empty()
+                && Box::pin(self.follow_cascades(backend, branch, &mut after)).await?;
+        if !explained {
+            branch.uncaptured.extend(branch.unexplained.keys().cloned());
+            drop_uncaptured(branch, &mut after);
+        }
+        self.search(branch, &mut after).await?;
+        restorable::check(backend, branch, &after).await?;
+        Ok(after)
+    }
+}
+
+/// Drops what is known of the tables that will be scanned. The scan finds all their changes.
+fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
+    let Branch { changes, tables, uncaptured, .. } = branch;
+    let stays = |table: usize| !uncaptured.contains(&tables[table].name);
+    changes.retain(|change| matches!(change, Change::Locked { .. }) || stays(change.table()));
+    after.retain(|(table, _), _| stays(*table));
+}
+
+/// The returned rows in order. A row that was written again appears again.
+fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
+    branch.changes.iter().filter_map(|change| match change {
+        Change::Left { table, row, gone, new, .. } => {
+            Some(Left { table: *table, row, gone: *gone, new: *new })
+        }
+        Change::Updated(..)
+        | Change::Deleted(..)
+        | Change::Moved(..)
+        | Change::Locked { .. }
+        | Change::Inserted(..)
+        | Change::Resolved(..) => None,
+    })
+}
+
+/// How many before images one query reads.
+const READ_AT_ONCE: usize = 1_000;
+
+/// Before images by table index and canonical key.
+type Before = BTreeMap<(usize, Vec<u8>), Captured>;
+
+async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
+    let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
+    for left in left(branch) {
+        wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
+    }
+    let (mut before, mut bytes) = (Before::new(), 0);
+    for (table, rows) in wanted {
+        let rows: Vec<&Captured> = rows.into_values().collect();
+        for rows in rows.chunks(READ_AT_ONCE) {
+            let found = backend.before_images(&branch.tables[table], rows).await;
+            let found = found.map_err(CommitError::Backend)?;
+            // A small after image may have a large before image.
+            bytes += found.iter().map(|row| row.row.size()).sum::<usize>();
+            if bytes > BRANCH_BYTES {
+                return Err(CommitError::TooLarge);
+            }
+            before.extend(found.into_iter().map(|row| ((table, row.key.bytes.clone()), row)));
+        }
+    }
+    Ok(before)
+}
+
+/// The result of replaying the returned rows over the before images.
+enum Replayed {
+    /// The changes and the after images.
+    Known(Vec<Change>, AfterImages),
+    /// A row of this table has no before image, so a trigger or cascade changed its key.
+    Moved(String),
+}
+
+fn replay(branch: &Branch, mut state: Before) -> Result<Replayed, CommitError> {
+    let (mut changes, mut after) = (Vec::new(), AfterImages::new());
+    for left in left(branch) {
+        let id = (left.table, left.row.key.bytes.clone());
+        let entry = &branch.tables[left.table];
+        match (state.remove(&id), left.gone) {
+            (None, gone) if (gone || !left.new) && branch.unexplained.contains_key(&entry.name) => {
+                return Ok(Replayed::Moved(entry.name.clone()));
+            }
+            (None, true) => return Err(CommitError::Malformed("a deleted row has no before image")),
+            (None, false) if left.new => {
+                changes.push(Change::Resolved(left.table, vec![left.row.clone()]));
+            }
+            (None, false) if entry.fires => return Ok(Replayed::Moved(entry.name.clone())),
+            (None, false) => return Err(CommitError::Malformed("an updated row has no before image")),
+            (Some(was), true) => changes.push(Change::Deleted(left.table, was)),
+            (Some(was), false) => changes.push(Change::Updated(left.table, was)),
+        }
+        after.remove(&id);
+        if !left.gone {
+            after.insert(id.clone(), left.row.clone());
+            state.insert(id, left.row.clone());
+        }
+    }
+    Ok(Replayed::Known(changes, after))
+}
+
+/// A row as one statement returned it.
+struct Left<'a> {
+    table: usize,
+    row: &'a Captured,
+    gone: bool,
+    new: bool,
+}
