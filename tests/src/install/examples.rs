@@ -11,7 +11,7 @@ use std::process::Command;
 /// What builds and linters leave in an example's directory.
 const GENERATED: [&str; 5] = ["target", "node_modules", "__pycache__", ".venv", ".mypy_cache"];
 
-/// The directory of an example in the repository.
+/// The directory of an example in the repository. An absolute path stands for itself.
 pub fn folder(example: &str) -> PathBuf {
     workspace().join("examples").join(example)
 }

@@ -1,0 +1,59 @@
+//! `atone check` names the tables and statements that a global transaction then refuses.
+
+use crate::shop::Shop;
+use atone_tests::api::atone;
+use atone_tests::servers::Kind;
+use serde_json::{Value, json};
+
+async fn check(kind: Kind, tables: &[&str]) {
+    let mut shop = Shop::start(kind).await;
+    let config = shop.proxy.config().display().to_string();
+    let run = |more: &[&str]| {
+        atone("http://127.0.0.1:1", &[&["check", "--config", &config], more].concat()).unwrap()
+    };
+    let (code, report, _) = run(&[]);
+    assert!(code == 0 && report.contains("1 of 1 tables are fully protected"), "{report}");
+
+    let mut owner = if kind.is_postgres() { shop.direct().await } else { shop.admin().await };
+    for statement in tables.iter().chain(&["INSERT INTO child VALUES (1, 1)"]) {
+        owner.query(statement).await.expect(statement);
+    }
+    shop.restart_with("exclude_tables = [\"log\", \"missing\"]");
+    let (code, report, _) = run(&[]);
+    assert!(
+        code == 1 && report.contains("shop.t: DELETE\n      why: ") && report.contains("named missing"),
+        "{report}"
+    );
+    let (code, report, _) = run(&["--json"]);
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let gaps = report["databases"][0]["gaps"].as_array().unwrap();
+    let found: Vec<_> = gaps.iter().map(|gap| json!([gap["table"], gap["statements"]])).collect();
+    let expected = [json!(["shop.child", ["INSERT", "UPDATE", "DELETE"]]), json!(["shop.t", ["DELETE"]])];
+    assert_eq!((code, &found[..]), (1, &expected[..]), "{report:#}");
+
+    let (mut app, _) = shop.global().await;
+    for (gap, write) in gaps.iter().zip(["INSERT INTO child VALUES (2, 2)", "DELETE FROM t WHERE id = 1"]) {
+        let (_, message) = app.query(write).await.expect_err(write);
+        let why = gaps[0]["reason"].as_str().unwrap();
+        assert!(message.contains(why) && message.contains(gap["fix"].as_str().unwrap()), "{message}: {gap}");
+    }
+    for write in ["UPDATE t SET v = 0", "INSERT INTO log VALUES (1)", "INSERT INTO no_key VALUES (1)"] {
+        app.query(write).await.expect(write);
+    }
+}
+
+const CHILD: &str = "CREATE TABLE child (id INT PRIMARY KEY, t_id INT, FOREIGN KEY (t_id) REFERENCES t (id) ON DELETE CASCADE)";
+const NO_KEY: &str = "CREATE TABLE no_key (a INT)";
+
+#[tokio::test]
+async fn on_mysql() {
+    let trigger = "CREATE TRIGGER same BEFORE UPDATE ON child FOR EACH ROW SET NEW.id = NEW.id";
+    check(Kind::MySql, &["USE shop", CHILD, trigger, NO_KEY, "CREATE TABLE log (a INT) ENGINE = MyISAM"])
+        .await;
+}
+
+#[tokio::test]
+async fn on_postgres() {
+    let policy = "ALTER TABLE child ENABLE ROW LEVEL SECURITY";
+    check(Kind::Pg15, &[CHILD, policy, NO_KEY, "CREATE UNLOGGED TABLE log (a INT)"]).await;
+}
