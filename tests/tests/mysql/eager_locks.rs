@@ -13,7 +13,13 @@ INSERT INTO book VALUES (1, 1, 0), (2, 3, 0), (3, 3, 0);
 ";
 
 /// Each read, and the authors and books that it locks.
-const READS: [(&str, &[u8], &[u8]); 4] = [
+const READS: [(&str, &[u8], &[u8]); 5] = [
+    (
+        "SELECT `a`.*, `b`.`id` AS `b.id` FROM (SELECT `a`.`id`, `a`.`name` FROM `author` AS `a` WHERE `a`.`id` > 2 LIMIT 1) AS `a` \
+         LEFT OUTER JOIN `book` AS `b` ON `a`.`id` = `b`.`author` ORDER BY `b`.`id` FOR UPDATE",
+        &[3],
+        &[2, 3],
+    ),
     (
         "SELECT a.name, b.id FROM (SELECT id, name FROM author ORDER BY name LIMIT 1 FOR UPDATE) a \
          LEFT JOIN book b ON b.author = a.id ORDER BY b.id",

@@ -30,7 +30,7 @@ use crate::{
 };
 use atone_undo_log::{
     Unsupported,
-    mysql::analyze::{Locking, Locks, locks, nested_locks},
+    mysql::analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},
     table::Table,
 };
 use bytes::Bytes;
@@ -62,7 +62,7 @@ pub fn may_lock(text: &[u8]) -> bool {
 /// An analysed locking read.
 pub struct Read<'a> {
     pub text: &'a Bytes,
-    /// The text in UTF-8.
+    /// The text that was analyzed, in UTF-8.
     pub sql: Bytes,
     pub command: &'a Command,
     pub locking: Locking,
@@ -317,10 +317,13 @@ impl Session {
         // Outside a global transaction, cursors and derived tables are checked by table.
         let global = self.binding.is_bound();
         let readable = self.can_tell_locks(text, command, settings) && (global || !opens_cursor(command));
-        let sql = settings.in_utf8(text);
+        let mut sql = settings.in_utf8(text);
         let locking = match locks(&sql, settings.mode) {
             Locks::Of(locking) => Some(locking),
-            Locks::Unclear if global => nested_locks(&sql, settings.mode),
+            Locks::Unclear if global => {
+                sql = with_inner_clause(&sql, settings.mode).map_or(sql, Bytes::from);
+                nested_locks(&sql, settings.mode)
+            }
             Locks::Unclear | Locks::None => None,
         };
         let Some(locking) = locking.filter(|_| readable) else { return Ok(Err(unclear())) };

@@ -3,7 +3,7 @@
 
 mod nested;
 
-pub use nested::{Nested, nested_locks};
+pub use nested::{Nested, nested_locks, with_inner_clause};
 
 use super::{
     functions::{listed, unknown_call},

@@ -35,7 +35,7 @@ pub use computed::{
 pub use ddl::{Taken, taken};
 pub use functions::{Names, names_in};
 pub use join::{Join, Source};
-pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks};
+pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks, with_inner_clause};
 pub use names::TableName;
 pub use rows::{Query, Row, Rows, Value, ValueKind};
 pub use sole_target::sole_target;

@@ -65,6 +65,7 @@ pub fn sections() -> Vec<Section> {
                 row("SELECT … FOR UPDATE with LIMIT", "SELECT id, v FROM kv ORDER BY id LIMIT 1 FOR UPDATE"),
                 row("SELECT … FOR UPDATE of a subquery", "SELECT * FROM (SELECT * FROM kv) x FOR UPDATE"),
                 row("SELECT … FOR UPDATE in a derived table", "SELECT * FROM (SELECT id FROM kv LIMIT 1 FOR UPDATE) a LEFT JOIN other USING (id)"),
+                row("SELECT … FOR UPDATE of a derived table with LIMIT", "SELECT * FROM (SELECT id FROM kv LIMIT 1) a LEFT JOIN other USING (id) FOR UPDATE"),
                 row("SELECT … FOR UPDATE with ORDER BY a position", "SELECT id FROM kv ORDER BY 1 LIMIT 1 FOR UPDATE"),
                 row("SELECT … FOR UPDATE with GROUP BY", "SELECT v FROM kv GROUP BY v FOR UPDATE"),
                 row("SELECT … FOR UPDATE through a view", "SELECT * FROM seen FOR UPDATE").on("CREATE SQL SECURITY INVOKER VIEW seen AS SELECT id, v FROM other"),

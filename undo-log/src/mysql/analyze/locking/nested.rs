@@ -23,6 +23,23 @@ pub struct Nested {
     pub order: Range<usize>,
 }
 
+/// Repeats the locking clause of `SELECT … FROM (SELECT … LIMIT 1) a … FOR UPDATE` inside the derived table.
+/// Sequelize sends this form to lock those rows. None for any other statement.
+///
+/// A read with LIMIT is replaced by one of the locked rows, so the server never runs the original.
+pub fn with_inner_clause(sql: &[u8], mode: SqlMode) -> Option<Vec<u8>> {
+    let mut all = tokens(sql, mode).ok()?;
+    all.pop_if(|last| last.is_punct(sql, b';'));
+    let outer = Tokens { sql, tokens: &all };
+    let depths = outer.depths();
+    let from = (1..all.len()).find(|at| depths[*at] == 0 && outer.is(*at, "FROM"))?;
+    let close = (from + 2..all.len()).find(|at| depths[*at] == 1 && outer.is_punct(*at, b')'))?;
+    (from + 2..close).find(|at| depths[*at] == 1 && outer.is(*at, "LIMIT"))?;
+    let clause = (0..all.len()).find(|at| outer.is_clause(*at)).filter(|at| *at > close)?;
+    let (inner, rest) = sql.split_at(all[close - 1].end);
+    Some([inner, b" ", &sql[all[clause].start..all.last()?.end], rest].concat())
+}
+
 /// Analyzes such a read. None for any other statement.
 pub fn nested_locks(sql: &[u8], mode: SqlMode) -> Option<Locking> {
     let mut all = tokens(sql, mode).ok().filter(|_| std::str::from_utf8(sql).is_ok())?;
