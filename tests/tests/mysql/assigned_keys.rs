@@ -96,7 +96,7 @@ async fn an_undecided_row_cannot_be_referenced() {
             format!("UPDATE g SET p_id = {parent} WHERE w = 2 ORDER BY id LIMIT 1"),
             format!("REPLACE INTO g (id, w, p_id) VALUES (6, 6, {parent})"),
             format!("INSERT INTO g (id, p_id) SELECT 7, {parent}"),
-            format!("INSERT INTO g (id, p_id) VALUES (5, 1) ON DUPLICATE KEY UPDATE p_id = {parent}"),
+            format!("INSERT INTO g (id, p_id) VALUES (2, 1) ON DUPLICATE KEY UPDATE p_id = {parent}"),
             format!("UPDATE g, (SELECT 2 AS w) o SET g.p_id = {parent} WHERE g.w = o.w"),
             format!("UPDATE vg SET p_id = {parent} WHERE w = 2"),
             format!("CALL refers({parent})"),
