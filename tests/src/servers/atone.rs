@@ -45,7 +45,11 @@ impl Service {
     ) -> Result<Self> {
         let bug = match profile {
             Profile::Planted(bug) => bug,
-            Profile::Debug | Profile::Demo | Profile::Release | Profile::Previous(_) => "",
+            Profile::Debug
+            | Profile::Demo
+            | Profile::Release
+            | Profile::Previous(_)
+            | Profile::Prebuilt(_) => "",
         };
         let dir = TempDir::new(name)?;
         let file = dir.join("config.toml");
@@ -301,7 +305,8 @@ impl Proxy {
         Self::launch(Profile::Debug, coordinator.map(Coordinator::grpc).as_deref(), databases, "")
     }
 
-    fn launch(
+    /// Starts a proxy with these `[[database]]` sections, and this text appended to its configuration.
+    pub fn launch(
         profile: Profile,
         coordinator: Option<&str>,
         databases: &[Section],

@@ -18,6 +18,8 @@ pub enum Profile {
     Planted(&'static str),
     /// Not built: the proxy and the coordinator of a previous release are in this directory.
     Previous(&'static Path),
+    /// Not built: all three programs are in this directory.
+    Prebuilt(&'static Path),
 }
 
 impl Profile {
@@ -41,6 +43,7 @@ pub fn binaries(profile: Profile) -> Result<Binaries> {
     static BUILT: Mutex<Vec<(Profile, Binaries)>> = Mutex::new(Vec::new());
     let profile = match profile {
         Profile::Previous(dir) => return previous(dir),
+        Profile::Prebuilt(dir) => return prebuilt(dir),
         // One build holds all planted bugs.
         Profile::Planted(_) => Profile::Planted(""),
         Profile::Debug | Profile::Demo | Profile::Release => profile,
@@ -78,7 +81,9 @@ fn build(profile: Profile) -> Result<Binaries> {
         }
         Profile::Demo => command.args(["--profile=demo", "--workspace"]).stderr(Stdio::inherit()),
         // `--examples` selects the dependency features of `cargo test`, so that no dependency is compiled again.
-        Profile::Debug | Profile::Previous(_) => command.args(["--workspace", "--examples"]),
+        Profile::Debug | Profile::Previous(_) | Profile::Prebuilt(_) => {
+            command.args(["--workspace", "--examples"])
+        }
         Profile::Planted(_) => command.args([
             "--workspace",
             "--examples",
@@ -90,12 +95,18 @@ fn build(profile: Profile) -> Result<Binaries> {
     Ok(Binaries { proxy: find("atone-proxy")?, coordinator: find("atone-tc")?, atone: find("atone")? })
 }
 
+fn program_in(dir: &Path, name: &str) -> Result<PathBuf> {
+    let program = Some(dir.join(name)).filter(|program| program.is_file());
+    program.or_fail(format!("there is no {name} in {}", dir.display()))
+}
+
+fn prebuilt(dir: &Path) -> Result<Binaries> {
+    let find = |name: &str| program_in(dir, name);
+    Ok(Binaries { proxy: find("atone-proxy")?, coordinator: find("atone-tc")?, atone: find("atone")? })
+}
+
 fn previous(dir: &Path) -> Result<Binaries> {
-    let find = |name: &str| {
-        let program = Some(dir.join(name)).filter(|program| program.is_file());
-        program.or_fail(format!("there is no {name} in {}", dir.display()))
-    };
-    let (proxy, coordinator) = (find("atone-proxy")?, find("atone-tc")?);
+    let (proxy, coordinator) = (program_in(dir, "atone-proxy")?, program_in(dir, "atone-tc")?);
     // An operator who upgrades already has the new CLI.
     Ok(Binaries { proxy, coordinator, atone: binaries(Profile::Debug)?.atone })
 }

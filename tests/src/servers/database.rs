@@ -182,13 +182,18 @@ impl Database {
 
     /// Starts a new server.
     pub fn start_with(kind: Kind, durability: Durability) -> Result<Self> {
-        Launch::new(kind, durability, &[])?.start().map(Self::unpooled)
+        Self::start_custom(kind, durability, &[])
     }
 
     /// Starts a new server with lazy commits and extra options: flags for MySQL and MariaDB (`--tls-version=`), or
     /// settings for PostgreSQL (`ssl=on`).
     pub fn start_with_options(kind: Kind, options: &[&str]) -> Result<Self> {
-        Launch::new(kind, Durability::Lazy, options)?.start().map(Self::unpooled)
+        Self::start_custom(kind, Durability::Lazy, options)
+    }
+
+    /// Starts a new server with this durability and extra options.
+    pub fn start_custom(kind: Kind, durability: Durability, options: &[&str]) -> Result<Self> {
+        Launch::new(kind, durability, options)?.start().map(Self::unpooled)
     }
 
     /// Starts a new server of another release, with lazy commits and extra flags.
