@@ -1,0 +1,130 @@
+//! Installs and starts the Java programs: Seata's server from Maven Central, and the load generator.
+
+use atone_tests::install::{self, program, run};
+use atone_tests::servers::{binaries::workspace, ports, process::Process, temp_dir::TempDir};
+use atone_tests::{Context, Result};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+const SOURCES: [&str; 3] = ["client/pom.xml", "client/Bench.java", "server/pom.xml"];
+
+/// The installed programs.
+pub struct Java {
+    java: PathBuf,
+    dir: PathBuf,
+}
+
+impl Java {
+    pub fn install() -> Result<Self> {
+        let jdk = ["default-jdk-headless"];
+        let (java, javac, maven) =
+            (program("java", &jdk)?, program("javac", &jdk)?, program("mvn", &["maven"])?);
+        let (sources, mut hasher) = (workspace().join("tests/benches/comparison/java"), DefaultHasher::new());
+        for file in SOURCES {
+            fs::read(sources.join(file)).or_fail(file)?.hash(&mut hasher);
+        }
+        let dir = install::once(&format!("seata-{:x}", hasher.finish()), |dir| {
+            install::step("installing Seata and compiling the load generator");
+            let _lock = install::lock("maven")?;
+            for part in ["client", "server"] {
+                let mut resolve = Command::new(&maven);
+                resolve.args(["--quiet", "--batch-mode", "--file"]).arg(sources.join(part).join("pom.xml"));
+                resolve.arg("org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath");
+                resolve.arg(format!("-Dmaven.repo.local={}", install::cache().join("maven").display()));
+                run(resolve.arg(format!("-Dmdep.outputFile={}", dir.join(part).display())))?;
+            }
+            let jars = fs::read_to_string(dir.join("client")).or_fail("the client's class path")?;
+            let mut compile = Command::new(javac);
+            compile.args(["-proc:none", "-cp", &jars, "-d"]).arg(dir.join("classes"));
+            run(compile.arg(sources.join("client/Bench.java"))).map(drop)
+        })?;
+        Ok(Self { java, dir })
+    }
+
+    /// A JVM that works in `dir`, and finds its configuration there.
+    fn command(&self, part: &str, dir: &TempDir) -> Result<Command> {
+        let jars = fs::read_to_string(self.dir.join(part)).or_fail(format!("the {part}'s class path"))?;
+        let mut command = Command::new(&self.java);
+        command.args(["-Xmx2g", "-XX:+UseParallelGC", "-Djava.net.preferIPv4Stack=true", "-cp"]);
+        command.arg(format!("{}:{}:{jars}", dir.path().display(), self.dir.join("classes").display()));
+        command.current_dir(dir.path());
+        Ok(command)
+    }
+
+    /// Starts Seata's server. By default it answers before its log is on the disk.
+    pub fn server(&self, flushes: bool) -> Result<SeataServer> {
+        let (dir, port) = (TempDir::new("seata")?, ports::free());
+        let mut command = self.command("server", &dir)?;
+        command.args([format!("-Dserver.servicePort={port}"), format!("-Dserver.port={}", ports::free())]);
+        command.args(["-Dserver.address=127.0.0.1", "-Dlog.home=logs", "-Dstore.file.dir=store"]);
+        // By default it logs every step and every lock conflict.
+        command.args(["-Dlogging.level.root=WARN", "-Dlogging.level.io.seata.core.exception=OFF"]);
+        command.args(flushes.then_some("-Dstore.file.flushDiskMode=sync"));
+        let mut process =
+            Process::start("seata", command.arg("io.seata.server.ServerApplication"), &dir.join("log"))?;
+        process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok())?;
+        Ok(SeataServer { process, port, _dir: dir })
+    }
+
+    /// Starts a load generator. Its arguments are described in `Bench.java`.
+    pub fn generator(&self, args: &[String], seata: Option<&SeataServer>) -> Result<Generator> {
+        let dir = TempDir::new("generator")?;
+        if let Some(SeataServer { port, .. }) = seata {
+            let registry =
+                "registry.type = \"file\"\nconfig.type = \"file\"\nconfig.file.name = \"file.conf\"\n";
+            let service = format!(
+                "service.vgroupMapping.default_tx_group = \"default\"\nservice.default.grouplist = \"127.0.0.1:{port}\"\n"
+            );
+            fs::write(dir.join("registry.conf"), registry).or_fail("registry.conf")?;
+            fs::write(dir.join("file.conf"), service).or_fail("file.conf")?;
+        }
+        let mut command = self.command("client", &dir)?;
+        command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "Bench"]).args(args);
+        let log = File::create(dir.join("log")).or_fail("the load generator's log")?;
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn();
+        let mut child = child.or_fail("cannot start the load generator")?;
+        let answers = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        Ok(Generator { child, answers, dir })
+    }
+}
+
+pub struct SeataServer {
+    pub process: Process,
+    port: u16,
+    _dir: TempDir,
+}
+
+/// A running load generator. It also ends when its input does, so it cannot outlive this process for long.
+pub struct Generator {
+    child: Child,
+    answers: BufReader<ChildStdout>,
+    dir: TempDir,
+}
+
+impl Generator {
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Makes one run, and returns its result.
+    pub fn ask(&mut self, request: &str) -> Result<Value> {
+        let (input, mut line) = (self.child.stdin.as_mut().expect("stdin is piped"), String::new());
+        let asked = writeln!(input, "{request}").and_then(|()| self.answers.read_line(&mut line));
+        asked.ok().and_then(|_| serde_json::from_str(&line).ok()).ok_or_else(|| {
+            let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
+            atone_tests::Failure::new(format!("the load generator failed:\n{log}"))
+        })
+    }
+}
+
+impl Drop for Generator {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

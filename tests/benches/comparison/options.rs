@@ -1,0 +1,167 @@
+//! The command line.
+
+use atone_tests::servers::{Kind, binaries::Profile};
+use atone_tests::{Context, Failure, Result};
+use std::{fmt, str::FromStr};
+
+pub const USAGE: &str = "usage: cargo bench --bench comparison -- [PART...] [OPTION...]
+
+parts (default: all)
+  seata     transactions per second of the same JDBC statements in each mode
+  cpu       CPU time of the database and the proxy for one UPDATE by key
+  tables    CPU time of a PostgreSQL branch among many tables
+  rollback  time to write and roll back many rows
+
+options
+  --cells LIST    for seata: SERVER:WORKLOAD:CLIENTS, such as mysql:update:16,postgres:hot:64
+                  workloads: update, order (SELECT, UPDATE, INSERT), hot (one row), rollback
+  --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
+                  atone-session (atone_join); default: all
+  --servers LIST  for cpu and rollback: mysql, mariadb, postgres; default: mysql,postgres
+  --seconds N     length of one measurement (3)
+  --rounds N      interleaved rounds (3)
+  --warm FACTOR   scales the JVMs' warm-up (1)
+  --tables N      for tables (10000)
+  --rows N        for rollback (90000)
+  --binaries DIR  use atone-proxy, atone-tc and atone from DIR, and build nothing";
+
+const CELLS: &str =
+    "mysql:update:1,mysql:update:16,mysql:order:16,mysql:hot:64,mysql:rollback:16,postgres:update:16";
+const SERVERS: [(&str, Kind); 3] =
+    [("mysql", Kind::MySql), ("mariadb", Kind::Maria), ("postgres", Kind::Pg18)];
+const MODES: [&str; 6] = ["local", "xa", "seata", "seata-sync", "atone", "atone-session"];
+const WORKLOADS: [(&str, Workload); 4] = [
+    ("update", Workload::Update),
+    ("order", Workload::Order),
+    ("hot", Workload::Hot),
+    ("rollback", Workload::Rollback),
+];
+const PARTS: [(&str, Part); 4] =
+    [("seata", Part::Seata), ("cpu", Part::Cpu), ("tables", Part::Tables), ("rollback", Part::Rollback)];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    Seata,
+    Cpu,
+    Tables,
+    Rollback,
+}
+
+/// `Bench.java` defines these.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Workload {
+    Update,
+    Order,
+    Hot,
+    Rollback,
+}
+
+/// One row of the comparison with Seata.
+#[derive(Clone, Copy)]
+pub struct Cell {
+    pub kind: Kind,
+    pub workload: Workload,
+    pub clients: u32,
+}
+
+impl Cell {
+    fn parse(text: &str) -> Result<Self> {
+        let [server, workload, clients] = text.split(':').collect::<Vec<_>>()[..] else {
+            return Err(Failure::new(format!("the cell {text} is not SERVER:WORKLOAD:CLIENTS")));
+        };
+        Ok(Self {
+            kind: one_of(&SERVERS, server)?,
+            workload: one_of(&WORKLOADS, workload)?,
+            clients: positive(clients)?,
+        })
+    }
+}
+
+impl fmt::Display for Cell {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}, {:?}, {} clients", self.kind, self.workload, self.clients)
+    }
+}
+
+pub struct Options {
+    pub parts: Vec<Part>,
+    pub cells: Vec<Cell>,
+    pub modes: Vec<&'static str>,
+    pub servers: Vec<Kind>,
+    pub seconds: f64,
+    pub rounds: usize,
+    pub warm: f64,
+    pub tables: u32,
+    pub rows: u32,
+    pub profile: Profile,
+}
+
+impl Options {
+    pub fn parse(args: &[String]) -> Result<Self> {
+        let mut options = Self {
+            parts: Vec::new(),
+            cells: list(CELLS, Cell::parse)?,
+            modes: MODES.to_vec(),
+            servers: vec![Kind::MySql, Kind::Pg18],
+            seconds: 3.0,
+            rounds: 3,
+            warm: 1.0,
+            tables: 10_000,
+            rows: 90_000,
+            profile: Profile::OWN,
+        };
+        let mut args = args.iter().map(String::as_str);
+        while let Some(arg) = args.next() {
+            // `cargo bench` appends `--bench`.
+            let mut value =
+                || args.next().filter(|value| *value != "--bench").or_fail(format!("{arg} needs a value"));
+            match arg {
+                "--bench" => {}
+                "--cells" => options.cells = list(value()?, Cell::parse)?,
+                "--modes" => {
+                    options.modes = list(value()?, |mode| one_of(&MODES.map(|name| (name, name)), mode))?
+                }
+                "--servers" => options.servers = list(value()?, |server| one_of(&SERVERS, server))?,
+                "--seconds" => options.seconds = positive(value()?)?,
+                "--rounds" => options.rounds = positive(value()?)?,
+                "--warm" => options.warm = positive(value()?)?,
+                "--tables" => options.tables = positive(value()?)?,
+                "--rows" => options.rows = positive(value()?)?,
+                "--binaries" => {
+                    let dir = value()?;
+                    let dir = std::fs::canonicalize(dir).or_fail(dir)?;
+                    options.profile = Profile::Prebuilt(Box::leak(dir.into_boxed_path()));
+                }
+                _ if arg.starts_with('-') => {
+                    return Err(Failure::new(format!("unknown option {arg}\n\n{USAGE}")));
+                }
+                _ => options.parts.push(one_of(&PARTS, arg)?),
+            }
+        }
+        if options.parts.is_empty() {
+            options.parts = PARTS.map(|(_, part)| part).to_vec();
+        }
+        Ok(options)
+    }
+
+    pub fn starts_seata(&self) -> bool {
+        self.parts.contains(&Part::Seata) && self.modes.iter().any(|mode| mode.starts_with("seata"))
+    }
+}
+
+fn list<T>(text: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Vec<T>> {
+    text.split(',').map(parse).collect()
+}
+
+fn one_of<T: Copy>(known: &[(&str, T)], text: &str) -> Result<T> {
+    let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+    let found = known.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
+    found.or_fail(format!("{text} is not one of {}", names.join(", ")))
+}
+
+fn positive<T: FromStr + PartialOrd + Default>(text: &str) -> Result<T> {
+    text.parse()
+        .ok()
+        .filter(|number| *number > T::default())
+        .or_fail(format!("{text} is not a positive number"))
+}

@@ -1,0 +1,218 @@
+//! Transactions over two servers, with the same JDBC statements in each mode. The modes take turns in every round.
+
+use crate::java::{Generator, Java, SeataServer};
+use crate::lab::{self, ACCOUNTS, Server, cpu_seconds, median, number, run};
+use crate::options::{Cell, Options, Workload};
+use atone_tests::servers::database::{APP, Durability};
+use atone_tests::servers::{Kind, Proxy};
+use atone_tests::{Context, Failure, Result};
+
+/// One way to run the transactions, with its own JVM.
+struct Mode {
+    name: &'static str,
+    generator: Generator,
+    /// The process between client and databases: the proxy, or Seata's server.
+    middle: Option<u32>,
+    /// Where it keeps undo records.
+    undo: Option<&'static str>,
+    _seata: Option<SeataServer>,
+}
+
+/// One measurement.
+struct Run {
+    rate: f64,
+    p50_ms: f64,
+    p99_ms: f64,
+    failed: f64,
+    /// CPU milliseconds per transaction of the client, the middle and the databases.
+    cpu: [f64; 3],
+}
+
+pub async fn measure(options: &Options, java: &Java) -> Result<()> {
+    let mut servers: Vec<Server> = Vec::new();
+    for cell in &options.cells {
+        if !servers.iter().any(|server| server.database.kind() == cell.kind) {
+            servers.extend([start_server(cell.kind).await?, start_server(cell.kind).await?]);
+        }
+    }
+    let mut proxy = lab::proxy(options.profile, &servers)?;
+    let mut modes = Vec::new();
+    for name in &options.modes {
+        let mut mode = Mode::start(name, options, java, &servers, &mut proxy)?;
+        mode.warm_up(options, &mut servers).await?;
+        modes.push(mode);
+    }
+    let mut results: Vec<Vec<Vec<Run>>> =
+        options.cells.iter().map(|_| modes.iter().map(|_| Vec::new()).collect()).collect();
+    for round in 0..options.rounds {
+        for (cell, by_mode) in options.cells.iter().zip(&mut results) {
+            // Waits for a hot row take seconds.
+            let seconds = options.seconds * if cell.workload == Workload::Hot { 2.0 } else { 1.0 };
+            for turn in 0..modes.len() {
+                let at = (round + turn) % modes.len();
+                if modes[at].runs(cell) {
+                    by_mode[at].push(modes[at].run(&mut servers, cell, 1.0, seconds).await?);
+                }
+            }
+        }
+    }
+    report(options, &results);
+    Ok(())
+}
+
+async fn start_server(kind: Kind) -> Result<Server> {
+    let mut server = Server::start(kind, Durability::Full).await?;
+    server.create_accounts("account", ACCOUNTS).await?;
+    let (serial, bytes, time, key) = match kind.is_postgres() {
+        true => ("BIGSERIAL", "BYTEA", "TIMESTAMP(0)", "id SERIAL PRIMARY KEY, UNIQUE (xid, branch_id)"),
+        false => ("BIGINT AUTO_INCREMENT", "LONGBLOB", "DATETIME(6)", "PRIMARY KEY (xid, branch_id)"),
+    };
+    let entry = format!(
+        "id {serial} PRIMARY KEY, account_id INT NOT NULL, amount INT NOT NULL, note VARCHAR(64) NOT NULL"
+    );
+    run(&mut server.direct, &format!("CREATE TABLE entry ({entry})")).await?;
+    // Seata's client writes this table.
+    let undo = format!(
+        "branch_id BIGINT NOT NULL, xid VARCHAR(128) NOT NULL, context VARCHAR(128) NOT NULL, \
+         rollback_info {bytes} NOT NULL, log_status INT NOT NULL, log_created {time} NOT NULL, \
+         log_modified {time} NOT NULL, {key}"
+    );
+    run(&mut server.direct, &format!("CREATE TABLE undo_log ({undo})")).await?;
+    Ok(server)
+}
+
+impl Mode {
+    fn start(
+        name: &'static str,
+        options: &Options,
+        java: &Java,
+        servers: &[Server],
+        proxy: &mut Proxy,
+    ) -> Result<Self> {
+        let seata = name.starts_with("seata").then(|| java.server(name == "seata-sync")).transpose()?;
+        let proxied = name.starts_with("atone");
+        let (middle, undo) = match &seata {
+            Some(seata) => (Some(seata.process.pid()), Some("shop.undo_log WHERE log_status = 0")),
+            None if proxied => (Some(proxy.pid()?), Some("atone.undo_log")),
+            None => (None, None),
+        };
+        let mut args = vec![name.to_owned(), APP.0.to_owned(), APP.1.to_owned()];
+        for pair in servers.chunks(2) {
+            let kind = pair[0].database.kind();
+            let clients =
+                options.cells.iter().filter(|cell| cell.kind == kind).map(|cell| cell.clients).max();
+            args.extend([format!("{kind:?}"), (clients.unwrap_or_default() + 8).to_string()]);
+            args.extend(pair.iter().map(|server| {
+                jdbc_url(kind, if proxied { proxy.port_of(&server.name()) } else { server.database.port() })
+            }));
+        }
+        Ok(Self { name, generator: java.generator(&args, seata.as_ref())?, middle, undo, _seata: seata })
+    }
+
+    fn runs(&self, cell: &Cell) -> bool {
+        self.name != "local" || cell.workload != Workload::Rollback
+    }
+
+    /// Uses few clients, so that the JIT compilers get a core. Seata has far more code to compile, and gets more time.
+    async fn warm_up(&mut self, options: &Options, servers: &mut [Server]) -> Result<()> {
+        let (first, further) = if self.name.starts_with("seata") { (72.0, 10.0) } else { (8.0, 2.0) };
+        for (at, cell) in options.cells.iter().enumerate() {
+            if self.runs(cell) {
+                let seconds = options.warm * if at == 0 { first } else { further };
+                self.run(servers, &Cell { clients: 4, ..*cell }, 0.0, seconds).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Measures for `seconds` after `ramp`. Fails unless the tables hold exactly the committed transactions.
+    async fn run(&mut self, servers: &mut [Server], cell: &Cell, ramp: f64, seconds: f64) -> Result<Run> {
+        let pair =
+            servers.chunks_mut(2).find(|pair| pair[0].database.kind() == cell.kind).or_fail("servers")?;
+        let pids = [
+            vec![self.generator.pid()],
+            Vec::from_iter(self.middle),
+            pair.iter().map(|s| s.database.pid()).collect(),
+        ];
+        let used = || pids.each_ref().map(|pids| cpu_seconds(pids));
+        let (before, cpu_before) = (totals(pair).await?, used());
+        let answer = self
+            .generator
+            .ask(&format!("{:?} {:?} {} {ramp} {seconds}", cell.kind, cell.workload, cell.clients))?;
+        if let Some(undo) = self.undo {
+            for server in pair.iter_mut() {
+                server.drain(undo).await?;
+            }
+        }
+        let cpu_after = used();
+        let figure = |name: &str| answer[name].as_f64().unwrap_or(f64::NAN);
+        let rate = figure("measured") / seconds;
+        eprintln!("{cell}, {}: {rate:.0} per second; errors: {}", self.name, answer["errors"]);
+
+        let done = answer["done"].as_u64().or_fail("the number of transactions")?;
+        let commits = if cell.workload == Workload::Rollback { 0 } else { done };
+        let added = [commits, if cell.workload == Workload::Order { commits } else { 0 }];
+        let expected: Vec<u64> =
+            before.iter().zip(added.iter().cycle()).map(|(old, added)| old + added).collect();
+        let found = totals(pair).await?;
+        if found != expected {
+            return Err(Failure::new(format!(
+                "{cell}, {}: the totals are {found:?}, not {expected:?}",
+                self.name
+            )));
+        }
+        Ok(Run {
+            rate,
+            p50_ms: figure("p50") / 1e3,
+            p99_ms: figure("p99") / 1e3,
+            failed: figure("failed") / (figure("failed") + figure("done")),
+            cpu: [0, 1, 2].map(|at| (cpu_after[at] - cpu_before[at]) * 1e3 / figure("done")),
+        })
+    }
+}
+
+fn jdbc_url(kind: Kind, port: u16) -> String {
+    match kind.is_postgres() {
+        true => format!("jdbc:postgresql://127.0.0.1:{port}/shop?sslmode=disable&currentSchema=shop"),
+        false => format!(
+            "jdbc:mysql://127.0.0.1:{port}/shop?sslMode=DISABLED&allowPublicKeyRetrieval=true\
+             &useLocalSessionState=true&cachePrepStmts=true"
+        ),
+    }
+}
+
+/// The sum of the accounts and the number of entries, for each server.
+async fn totals(pair: &mut [Server]) -> Result<Vec<u64>> {
+    let mut totals = Vec::new();
+    for server in pair {
+        totals.push(number(&mut server.direct, "SELECT SUM(v) FROM account").await?);
+        totals.push(number(&mut server.direct, "SELECT COUNT(*) FROM entry").await?);
+    }
+    Ok(totals)
+}
+
+/// Prints the medians of the rounds. `results` has the runs by cell and mode.
+fn report(options: &Options, results: &[Vec<Vec<Run>>]) {
+    println!(
+        "\n| cell | mode | per second | / seata | p50, ms | p99, ms | failed | CPU, ms: client | middle | databases |"
+    );
+    println!("|---|---|---|---|---|---|---|---|---|---|");
+    let seata = options.modes.iter().position(|mode| *mode == "seata");
+    for (cell, by_mode) in options.cells.iter().zip(results) {
+        for (mode, runs) in options.modes.iter().zip(by_mode).filter(|(_, runs)| !runs.is_empty()) {
+            let of = |figure: &dyn Fn(&Run) -> f64| median(runs.iter().map(figure));
+            // Each round gives its own ratio, because the machine's other load varies between rounds.
+            let ratio = seata
+                .map(|at| median(runs.iter().zip(&by_mode[at]).map(|(run, seata)| run.rate / seata.rate)));
+            let [client, middle, databases] = [0, 1, 2].map(|at| of(&|run| run.cpu[at]));
+            println!(
+                "| {cell} | {mode} | {:.0} | {} | {:.1} | {:.1} | {:.1}% | {client:.2} | {middle:.2} | {databases:.2} |",
+                of(&|run| run.rate),
+                ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
+                of(&|run| run.p50_ms),
+                of(&|run| run.p99_ms),
+                of(&|run| run.failed) * 100.0,
+            );
+        }
+    }
+}
