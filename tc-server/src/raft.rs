@@ -16,6 +16,7 @@ mod members;
 mod message;
 mod node;
 mod peers;
+mod read_barrier;
 mod recover;
 mod segments;
 mod snapshot;

@@ -12,6 +12,7 @@ use super::log_store::LogStore;
 use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
 use super::peers::{Network, Peers};
+use super::read_barrier::ReadBarrier;
 use super::recover::{LogError, REPLACE_NODE};
 use super::snapshot::{self, SnapshotError};
 use super::startup::LoadedNode;
@@ -93,6 +94,7 @@ pub struct Node {
     /// Held while a snapshot is built.
     building: Arc<Mutex<()>>,
     snapshot_after: u64,
+    read_barrier: ReadBarrier,
 }
 
 /// Bytes of log kept before the snapshot point, for lagging followers and new nodes.
@@ -171,6 +173,7 @@ impl Node {
             commands,
             log,
             building,
+            read_barrier: ReadBarrier::default(),
             snapshot_after,
         };
         Ok((node, batcher.run()))
@@ -303,7 +306,9 @@ impl Node {
 
     /// Returns once every entry acknowledged before the call is applied here (ReadIndex; no lease).
     pub async fn linearize(&self) -> Result<(), String> {
-        self.raft.ensure_linearizable().await.map(drop).map_err(|error| error.to_string())
+        let confirm =
+            async { self.raft.ensure_linearizable().await.map(drop).map_err(|error| error.to_string()) };
+        Box::pin(self.read_barrier.pass(confirm)).await
     }
 
     /// Handles a Raft request from another node.
