@@ -1,5 +1,6 @@
 //! Catalog entries: what the proxy knows about a table.
 
+use super::schema_version::Confirmed;
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
     table::{ColumnKind, Table},
@@ -39,6 +40,7 @@ pub struct Entry {
     pub index_values: IndexValues,
     /// PostgreSQL: its owner's code may run as the service account.
     pub trusted: bool,
+    pub confirmed: Confirmed,
 }
 
 impl Entry {

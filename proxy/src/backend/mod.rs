@@ -13,10 +13,12 @@ mod entry;
 mod error;
 mod hold;
 mod lineage;
+mod load_turns;
 mod mysql;
 mod pool_limits;
 mod postgres;
 mod primary;
+mod schema_version;
 mod ttl_cache;
 mod tx;
 
@@ -44,7 +46,7 @@ use pool_limits::PoolLimits;
 use primary::Server;
 use std::{
     sync::{Arc, atomic::AtomicBool},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tokio::sync::Notify;
 
@@ -262,10 +264,14 @@ impl Backend {
     }
 
     /// The name of a table whose columns, triggers or foreign keys have changed since it was first written,
-    /// if any.
-    pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
+    /// if any. The caller has held their locks since `locked`.
+    pub async fn changed(
+        &self,
+        tables: &[Arc<Entry>],
+        locked: Instant,
+    ) -> Result<Option<String>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.changed(tables).await,
+            Side::MySql(mysql) => mysql.changed(tables, locked).await,
             Side::Postgres(postgres) => postgres.changed(tables).await,
         }
     }

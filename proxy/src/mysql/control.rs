@@ -1,19 +1,12 @@
-//! Control statements on MySQL. The proxy executes them and lets the server render the result, so that it has
-//! the client's character set, flags and format.
+//! Control statements on MySQL, which the proxy executes itself.
 
-use super::{Command, End, QueryResult, Session, server::one_row};
+use super::{Command, End, QueryResult, Session};
 use crate::{
     txn::{
         Binding, ClientError,
         control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
     },
-    wire::mysql::{
-        capability::DEPRECATE_EOF,
-        command,
-        packet::{self, Reader},
-        params::Param,
-        reply::OkPacket,
-    },
+    wire::mysql::{command, packet, params::Param},
 };
 use atone_undo_log::{
     Unsupported,
@@ -99,13 +92,10 @@ impl Session {
             {
                 self.relay(command.clone()).await.map(drop)
             }
-            (Ok(result), Reply::Text(_)) => {
-                let query = query(&result, control.column_name());
-                let payload = self.server.query_payload(&query);
-                let frames = packet::frames(&payload, 0).0.into();
-                self.relay(Command { frames, payload: payload.into() }).await.map(drop)
+            (Ok(result), reply) => {
+                let binary = matches!(reply, Reply::Binary(_));
+                self.send_control_result(result.as_deref(), control.column_name(), binary).await
             }
-            (Ok(result), Reply::Binary(_)) => self.send_binary_result(&result, control.column_name()).await,
         }
     }
 
@@ -116,39 +106,6 @@ impl Session {
             self.state.status = ok.status;
         }
         Ok(())
-    }
-
-    /// Has the server render the value as text, and converts the row to binary.
-    async fn send_binary_result(&mut self, result: &Option<String>, column: &str) -> Result<(), End> {
-        let payload = self.server.query_payload(&query(result, column));
-        self.server.packets.send(&payload, 0).await?;
-        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        // The packets are: column count, column definition, optional EOF, row, end.
-        let row_at = if deprecate_eof { 2 } else { 3 };
-        let mut frames = Vec::new();
-        for at in 0..row_at + 2 {
-            let part = self.server.packets.packet(1 << 20).await?;
-            if at == row_at + 1 {
-                self.note_end(&part.payload, deprecate_eof);
-            }
-            let ends = part.payload.first() == Some(&0xff);
-            let payload =
-                if at == row_at && !ends { binary_row(&part.payload) } else { part.payload.to_vec() };
-            frames.extend(packet::frames(&payload, part.sequence).0);
-            if ends {
-                break;
-            }
-        }
-        Ok(self.client.write(&frames).await?)
-    }
-
-    /// Stores the status flags of the packet that ends a result set.
-    fn note_end(&mut self, payload: &[u8], deprecate_eof: bool) {
-        let status = match deprecate_eof {
-            true => OkPacket::read(payload).map(|ok| ok.status),
-            false => payload.get(3..5).map(|s| u16::from_le_bytes([s[0], s[1]])),
-        };
-        self.state.status = status.unwrap_or(self.state.status);
     }
 }
 
@@ -188,7 +145,6 @@ impl ControlSession for Session {
             let message = "cannot begin or join under LOCK TABLES, which the proxy's BEGIN would release; UNLOCK TABLES first";
             return Err(ClientError::misuse(message).into());
         }
-        self.settings.real_tables.clear();
         self.local_writes.clear();
         let account = self.settings().await.map_err(ControlError::End)?.account.clone();
         control::confirm_primary(&self.resource, self.server.identity.as_deref().unwrap_or_default()).await?;
@@ -197,19 +153,6 @@ impl ControlSession for Session {
 
     async fn discard_writes(&mut self) -> Result<(), End> {
         self.roll_back_local().await
-    }
-}
-
-fn query(result: &Option<String>, column: &str) -> String {
-    let value = result.as_ref().map_or("NULL".to_owned(), |a| format!("'{a}'"));
-    one_row(&format!("SELECT {value} AS {}", identifier(column)))
-}
-
-/// A binary row with one nullable string: header, NULL bitmap with two unused bits, value.
-fn binary_row(text: &[u8]) -> Vec<u8> {
-    match Reader(text).0.first() {
-        Some(0xfb) => vec![0, 0b100],
-        _ => [&[0, 0], text].concat(),
     }
 }
 

@@ -7,6 +7,7 @@ mod access;
 mod auth;
 mod capture;
 mod control;
+mod control_result;
 mod diagnostics;
 mod error;
 mod forward;

@@ -4,6 +4,7 @@ use super::{
     Frontend,
     capture::write::Execution,
     control,
+    control_result::ControlResults,
     diagnostics::DiagnosticsArea,
     handshake::Connected,
     isolation::{
@@ -80,6 +81,7 @@ pub struct Session {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub binding: Binding,
+    pub control_results: ControlResults,
     pub tags: Tags,
     pub joining: Joining,
     /// In a global transaction: what the open local transaction has written.
@@ -107,6 +109,7 @@ impl Session {
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             binding,
+            control_results: ControlResults::default(),
             tags: Tags::new(attributes, answer.capabilities & capability::QUERY_ATTRIBUTES != 0),
             joining: Joining::default(),
             branch: None,
@@ -339,6 +342,7 @@ impl Session {
                     effect = scan::effect(&text);
                 }
                 self.settings.note_effect(effect, Some(&text));
+                self.settings.note_unchecked(Some(&text));
                 if self.checks_local_writes() {
                     match self.run_local(&text, command, Some(Execution::Text)).await? {
                         Some(left) => command = left,
@@ -359,6 +363,7 @@ impl Session {
                 let statement_text =
                     sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
                 self.settings.note_effect(effect, statement_text.as_deref());
+                self.settings.note_unchecked(text.as_deref());
                 if self.checks_local_writes() {
                     match self.run_local_prepared(text, command).await? {
                         Some(left) => command = left,

@@ -115,6 +115,17 @@ impl SessionSettings {
         }
     }
 
+    /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
+    pub fn note_unchecked(&mut self, sql: Option<&[u8]>) {
+        let calls_nothing = |sql: &[u8]| {
+            let is = |word: &&str| first_word(sql).eq_ignore_ascii_case(word.as_bytes());
+            ["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"].iter().any(is) && !sql.contains(&b'(')
+        };
+        if !self.real_tables.is_empty() && !sql.is_some_and(calls_nothing) {
+            self.real_tables.clear();
+        }
+    }
+
     /// Applies the recorded effect, once its statement has run.
     pub fn take_effect(&mut self) {
         let effect = std::mem::replace(&mut self.pending, Effect::None);

@@ -221,14 +221,6 @@ impl Session {
     }
 }
 
-/// Turns `synchronous_commit` on for a branch. A crash must not lose a commit that other branches rely on.
-pub fn be_durable(pipeline: &mut Pipeline, name: &str) {
-    let sql = "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
-        WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
-    queue_internal(pipeline, name, sql, ReplyAction::Drop);
-    pipeline.close(b'P', name);
-}
-
 /// Queues Parse, Bind, Execute and Close for one of the proxy's own statements.
 pub fn queue_internal(pipeline: &mut Pipeline, name: &str, sql: &str, action: ReplyAction) {
     pipeline.parse(name, sql, &[], ReplyAction::Drop);

@@ -102,6 +102,8 @@ impl Session {
                 self.fire_deferred();
             }
             self.queue_counters(InternalQuery::Counts);
+        } else if !self.state.skipping && !self.state.block && self.defers_uncounted().await {
+            self.fire_deferred();
         }
         if self.flush_speculation().await? {
             return Box::pin(self.on_sync()).await;

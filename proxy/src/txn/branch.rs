@@ -6,6 +6,7 @@ use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
+    time::Instant,
 };
 
 /// The size limit for a branch's before images, and separately for its after images.
@@ -50,6 +51,8 @@ pub struct Branch {
     pub links: bool,
     /// Rows that referenced a missing parent before the branch, by table index and canonical key.
     pub orphans: BTreeSet<(usize, Vec<u8>)>,
+    /// MySQL: it has held the metadata locks of all its tables since then, if that is known.
+    pub locked: Option<Instant>,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
@@ -124,6 +127,7 @@ impl Branch {
             named: Vec::new(),
             links: false,
             orphans: BTreeSet::new(),
+            locked: None,
             statements: 0,
             savepoints: Vec::new(),
         }
@@ -139,6 +143,7 @@ impl Branch {
 
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
+        self.locked = None;
         let known = self.tables.iter().position(|t| t.name == entry.name && t.table == entry.table);
         known.unwrap_or_else(|| {
             self.tables.push(entry.clone());

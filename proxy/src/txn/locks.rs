@@ -142,6 +142,7 @@ mod tests {
             layout: None,
             index_values: IndexValues::default(),
             trusted: false,
+            confirmed: Default::default(),
         }));
         branch.changes = changes;
         let image = |row: Captured| ((0, row.key.bytes.clone()), row);

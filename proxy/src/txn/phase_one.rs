@@ -222,7 +222,7 @@ impl<L: Local> PhaseOne<'_, L> {
             metrics.register.observe(begun.elapsed());
             answer
         });
-        let same = self.backend.changed(&tables);
+        let same = self.backend.changed(&tables, branch.locked.unwrap_or_else(Instant::now));
         let images = async {
             match read {
                 Some(read) => Ok(read),

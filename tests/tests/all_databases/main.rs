@@ -7,6 +7,7 @@ mod indirect_writes;
 mod large_statements;
 mod orms;
 mod rights;
+mod schema_changes;
 mod shop;
 mod supported_sql;
 mod table_check;

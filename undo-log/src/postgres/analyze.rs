@@ -103,6 +103,8 @@ pub struct Write {
     pub values: bool,
     /// It calls functions that may write.
     pub calls: bool,
+    /// It reaches nothing but its own table, provided that these names are columns of it.
+    pub contained: Option<Vec<String>>,
 }
 
 impl Write {
@@ -448,9 +450,11 @@ impl Tokens<'_> {
             at += 1;
         }
         let (assigned, returning) = self.clauses(at)?;
+        let calls = self.may_call_writer_beside(&table);
         Some(Write {
             verb,
-            calls: self.may_call_writer_beside(&table),
+            calls,
+            contained: if first == 0 && !calls { self.column_names(&table, &reference) } else { None },
             table,
             reference,
             assigned,

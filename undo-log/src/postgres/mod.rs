@@ -8,6 +8,7 @@ pub mod analyze;
 mod binary;
 mod bodies;
 mod comparison;
+mod contained;
 mod control;
 mod derived;
 mod folds;

@@ -1,7 +1,9 @@
 //! Table descriptions from `information_schema`, cached for a second.
 
-use super::{derived, footprint::Footprint, foreign_keys::of_table, writers::Writers};
-use crate::backend::{Entry, ForeignKeys, Reference, ttl_cache::TtlCache};
+use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
+use crate::backend::{
+    Entry, ForeignKeys, Reference, load_turns::LoadTurns, schema_version::SharedVersion, ttl_cache::TtlCache,
+};
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
     postgres::IndexValues,
@@ -27,6 +29,8 @@ type Known<T> = (Instant, T);
 pub struct Catalog {
     mariadb: bool,
     tables: Cache<(String, String), Known<Arc<Entry>>>,
+    pub(super) turns: LoadTurns,
+    pub(super) version: SharedVersion,
     /// Names through which a read may write.
     pub(super) writers: TtlCache<Writers>,
     /// The dependencies between tables, views and routines.
@@ -36,7 +40,8 @@ pub struct Catalog {
 impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
         let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
-        Self { mariadb, tables: Cache::new(CAPACITY), writers, footprint }
+        let (turns, version) = Default::default();
+        Self { mariadb, tables: Cache::new(CAPACITY), turns, version, writers, footprint }
     }
 
     /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata
@@ -78,10 +83,11 @@ impl Catalog {
         table: &str,
     ) -> Result<Option<Arc<Entry>>, mysql_async::Error> {
         let asked = Instant::now();
+        let version = version::read(conn, self.mariadb).await;
         let entry = read(conn, self.mariadb, schema, table).await?.map(Arc::new);
-
         // A missing table is not cached: it may be created and written at any moment.
         if let Some(entry) = &entry {
+            entry.confirmed.set(version);
             self.tables.insert((schema.to_owned(), table.to_owned()), (asked, entry.clone()));
         }
         Ok(entry)
@@ -168,6 +174,7 @@ pub(super) async fn read(
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
+        confirmed: Default::default(),
     }))
 }
 

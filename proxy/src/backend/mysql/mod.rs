@@ -18,6 +18,7 @@ mod schema;
 mod server;
 mod tx;
 mod undo_log;
+mod version;
 mod writers;
 
 use super::{
@@ -35,7 +36,10 @@ use mysql_async::{Conn, Pool, prelude::Queryable};
 pub use reads::Visibility;
 use requirements::ServerSettings;
 use server::Pools;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 pub(super) use tx::{DATA_ERRORS, ORDER_ERRORS, Tx};
 
 /// Timeout for reading the definitions of all routines, triggers and views.
@@ -151,6 +155,10 @@ impl MySql {
         if let Some(known) = self.catalog.recent(schema, table) {
             return Ok(Some(known));
         }
+        let _turn = self.catalog.turns.take((schema, table)).await;
+        if let Some(known) = self.catalog.recent(schema, table) {
+            return Ok(Some(known));
+        }
         let (mut conn, _) = self.query_connection().await?;
         self.catalog.load(&mut conn, schema, table).await.map_err(|e| self.wrap(e))
     }
@@ -224,13 +232,19 @@ impl MySql {
     }
 
     /// The name of a table that has gained triggers or foreign keys since it was first written, if any.
-    pub(super) async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
-        let (mut conn, _) = self.query_connection().await?;
-        for entry in tables {
+    pub(super) async fn changed(
+        &self,
+        tables: &[Arc<Entry>],
+        locked: Instant,
+    ) -> Result<Option<String>, BackendError> {
+        let version = self.schema_version(locked).await;
+        for entry in tables.iter().filter(|entry| !entry.confirmed.is_at(version)) {
+            let (mut conn, _) = self.query_connection().await?;
             if !self.catalog.unchanged(&mut conn, entry).await.map_err(|e| self.wrap(e))? {
                 self.catalog.forget();
                 return Ok(Some(entry.name.clone()));
             }
+            entry.confirmed.set(version);
         }
         Ok(None)
     }

@@ -1,7 +1,7 @@
 //! Table descriptions, cached for a second.
 
 use super::footprint::CatalogObject;
-use crate::backend::{Entry, ttl_cache::TtlCache};
+use crate::backend::{Entry, load_turns::LoadTurns, ttl_cache::TtlCache};
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
 use std::{
@@ -17,6 +17,7 @@ const CAPACITY: usize = 10_000;
 
 pub(super) struct Catalog {
     tables: Cache<u32, (Instant, Option<Arc<Entry>>)>,
+    pub turns: LoadTurns,
     expressions: Cache<u32, IndexValues>,
     /// Whether any trigger is deferrable.
     deferrable: Mutex<Option<(Instant, bool)>>,
@@ -27,7 +28,7 @@ impl Catalog {
     pub fn new() -> Self {
         let (tables, expressions, deferrable) =
             (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
-        Self { tables, expressions, deferrable, procedures: TtlCache::new(TTL) }
+        Self { tables, turns: LoadTurns::default(), expressions, deferrable, procedures: TtlCache::new(TTL) }
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {

@@ -156,6 +156,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         layout: None,
         index_values: IndexValues::default(),
         trusted: false,
+        confirmed: Default::default(),
     };
     entry.alone &= !across.cascades;
     if can_be_quiet {

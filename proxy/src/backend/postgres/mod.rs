@@ -29,6 +29,7 @@ mod surroundings;
 pub(crate) mod tests;
 mod tx;
 mod undo_log;
+mod version;
 
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
@@ -159,10 +160,16 @@ impl Postgres {
         if let Some(known) = self.catalog.recent(oid) {
             return Ok(known);
         }
+        let _turn = self.catalog.turns.take(oid).await;
+        if let Some(known) = self.catalog.recent(oid) {
+            return Ok(known);
+        }
         let (mut session, _) = self.query_connection().await?;
         let asked = std::time::Instant::now();
+        let version = session.schema_version(oid).await?;
         let mut entry = session.describe(oid).await?;
         if let Some(entry) = &mut entry {
+            entry.confirmed.set(version);
             Box::pin(session.check_owner(entry, &self.trusted_owners)).await?;
             entry.index_values = self.index_values(&mut session, entry).await?;
         }
@@ -203,26 +210,6 @@ impl Postgres {
         }
         session.end_reading().await?;
         self.decode(&mut session, entry, &found).await
-    }
-
-    /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
-    /// written, if any. The local transaction's table locks prevent later changes.
-    pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
-        let (mut session, _) = self.query_connection().await?;
-        for entry in tables {
-            let Some(oid) = entry.layout.as_ref().map(|l| l.oid) else { return Ok(Some(entry.name.clone())) };
-            let now = session.describe(oid).await?;
-            let same = now.is_some_and(|now| {
-                (&now.name, &now.table, &now.layout) == (&entry.name, &entry.table, &entry.layout)
-                    && (&now.triggers, now.fires, &now.cascades, &now.quiet)
-                        == (&entry.triggers, entry.fires, &entry.cascades, &entry.quiet)
-            });
-            if !same {
-                self.catalog.forget();
-                return Ok(Some(entry.name.clone()));
-            }
-        }
-        Ok(None)
     }
 
     /// Clears the catalog cache after DDL through this proxy.

@@ -51,6 +51,8 @@ pub(super) struct Connection {
     client: Client,
     /// The catalog queries, which take longer to plan than to run.
     pub catalog: OnceCell<Vec<Statement>>,
+    /// The query for a table's schema version.
+    pub version: OnceCell<Statement>,
 }
 
 impl Deref for Connection {
@@ -129,7 +131,7 @@ impl Pool {
         if here.map_err(|error| BackendError::database(&self.0.name, error))?.name != self.0.primary {
             return Err(BackendError::ServerChanged(self.0.name.clone()));
         }
-        Ok(session(Arc::new(Connection { client, catalog: OnceCell::new() })))
+        Ok(session(Arc::new(Connection { client, catalog: OnceCell::new(), version: OnceCell::new() })))
     }
 
     pub fn close_idle(&self) {

@@ -21,6 +21,7 @@ use atone_undo_log::{
     },
     table::{Captured, Table},
 };
+use std::time::Instant;
 
 /// A condition's value is invalid for its column, such as a zero date. MySQL raises this for a SELECT, but a
 /// write with the same condition may succeed or raise another error.
@@ -44,6 +45,7 @@ impl Session {
             Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => unread = Some(error.message()),
             Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
         }
+        branch.locked = (plan.image.is_some() && unread.is_none()).then(Instant::now);
         let written = |column: usize| {
             write.verb == Verb::Delete
                 || write.assigned.iter().any(|name| description.column(name) == Some(column))

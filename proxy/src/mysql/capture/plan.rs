@@ -372,6 +372,7 @@ impl Planner<'_> {
                 layout: None,
                 index_values: IndexValues::default(),
                 trusted: false,
+                confirmed: Default::default(),
             }),
             _ => entry,
         })

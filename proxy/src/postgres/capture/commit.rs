@@ -3,7 +3,7 @@
 
 use super::counters::InternalQuery;
 use crate::{
-    backend::{Entry, UNDO_LOG},
+    backend::Entry,
     postgres::{
         End, IDLE, Session,
         multi_statement::queue_internal,
@@ -14,7 +14,7 @@ use crate::{
         AfterImages, Branch, ClientError, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne,
         ServerError, UndoRows,
     },
-    wire::postgres::{Bind, Fault},
+    wire::postgres::Fault,
 };
 use atone_protocol::Xid;
 use bytes::Bytes;
@@ -60,7 +60,7 @@ impl Session {
             // Prove that nothing was written, and commit, in one round trip.
             self.queue_counters(InternalQuery::Proof);
         } else {
-            if self.expects_counts() {
+            if self.expects_counts() || self.defers_uncounted().await {
                 self.fire_deferred();
             }
             match self.checks_local_writes() {
@@ -231,33 +231,25 @@ impl Local for LocalCommit<'_> {
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let mut pipeline = Pipeline::default();
-        crate::postgres::multi_statement::be_durable(&mut pipeline, &self.session.server.own_name());
-        let name = self.session.server.own_name();
-        let sql = format!(
-            "INSERT INTO {UNDO_LOG} (xid, branch_id, part, parts, status, record) VALUES ($1, $2, $3, $4, 'NORMAL', $5)"
-        );
-        // text, int8, int2, int2, bytea
-        pipeline.parse(&name, &sql, &[25, 20, 21, 21, 17], ReplyAction::Drop);
+        self.session.statements.names_in_use = true;
+        let queries = &mut self.session.writes.counters;
+        queries.queue(&mut pipeline, InternalQuery::Durable, Vec::new(), ReplyAction::Drop);
         for (at, part) in undo.parts.iter().enumerate().rev() {
-            let bind = Bind {
-                portal: name.clone().into_bytes(),
-                statement: name.clone().into_bytes(),
-                formats: vec![1],
-                values: vec![
-                    Some(undo.xid.to_string().into_bytes()),
-                    Some(undo.branch.as_u64().to_be_bytes().to_vec()),
-                    Some((at as u16).to_be_bytes().to_vec()),
-                    Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
-                    Some(part.to_vec()),
-                ],
-                results: Vec::new(),
-            };
-            pipeline.bind(&bind, ReplyAction::Drop);
-            pipeline.execute(&name, ReplyAction::Drop);
-            pipeline.close(b'P', &name);
+            let values = vec![
+                Some(undo.xid.to_string().into_bytes()),
+                Some(undo.branch.as_u64().to_be_bytes().to_vec()),
+                Some((at as u16).to_be_bytes().to_vec()),
+                Some((undo.parts.len() as u16).to_be_bytes().to_vec()),
+                Some(part.to_vec()),
+            ];
+            queries.queue(&mut pipeline, InternalQuery::Undo, values, ReplyAction::Drop);
         }
-        pipeline.close(b'S', &name);
-        self.finish(pipeline).await
+        let attempt = self.finish(pipeline).await?;
+        self.session.writes.counters.answered(false);
+        if matches!(attempt, CommitAttempt::Refused(_)) {
+            self.session.writes.counters.prepare_again();
+        }
+        Ok(attempt)
     }
 
     async fn roll_back_local_transaction(&mut self) {

@@ -4,7 +4,10 @@
 //! The counts carry over between transactions until the server flushes them, which it does only between
 //! transactions. So only differences within one transaction are meaningful.
 
-use crate::wire::postgres::Bind;
+use crate::{
+    postgres::pipeline::{Pipeline, ReplyAction},
+    wire::postgres::Bind,
+};
 use std::collections::BTreeMap;
 
 /// The counts of all tables. System catalogs are included, so DDL shows too.
@@ -35,7 +38,7 @@ macro_rules! changed {
 }
 
 /// The portal for all of these queries.
-pub const PORTAL: &str = "atone counts";
+const PORTAL: &str = "atone counts";
 
 /// The queries that the proxy runs around the client's statements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +57,12 @@ pub enum InternalQuery {
     Touched,
     /// The search path.
     Path,
+    /// The table that a name means, after a write without counters.
+    Target,
+    /// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
+    Durable,
+    /// Inserts one part of an undo record.
+    Undo,
 }
 
 impl InternalQuery {
@@ -83,6 +92,18 @@ impl InternalQuery {
             Self::Locking => crate::postgres::isolation::read_committed::LOCKING,
             Self::Touched => crate::postgres::isolation::read_committed::TOUCHED,
             Self::Path => crate::postgres::isolation::fenced::PATH,
+            Self::Target => {
+                "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, \
+                 pg_catalog.current_setting('atone.lock_wait', true)"
+            }
+            Self::Durable => {
+                "SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
+                 WHERE pg_catalog.current_setting('synchronous_commit') = 'off'"
+            }
+            Self::Undo => {
+                "INSERT INTO atone.undo_log (xid, branch_id, part, parts, status, record) VALUES ($1::pg_catalog.text, \
+                 $2::pg_catalog.int8, $3::pg_catalog.int2, $4::pg_catalog.int2, 'NORMAL', $5::pg_catalog.bytea)"
+            }
         }
     }
 }
@@ -191,11 +212,6 @@ impl Counters {
         }
     }
 
-    /// Takes the names of the statements to close.
-    pub fn stale(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.stale)
-    }
-
     /// Counts captured rows.
     pub fn captured(&mut self, table: u32, rows: u64) {
         if !self.before_baseline {
@@ -203,26 +219,32 @@ impl Counters {
         }
     }
 
-    /// The Parse, if one is needed, and the Bind for a query. The caller executes [`PORTAL`].
-    pub fn ask(&mut self, query: InternalQuery) -> (Option<(String, &'static str)>, Bind) {
-        let known = self.statements.get(&query).cloned();
-        let parse = known.is_none();
-        let name = known.unwrap_or_else(|| {
+    /// Queues a query, and prepares it on first use. `values` are in binary format.
+    pub fn queue(
+        &mut self,
+        pipeline: &mut Pipeline,
+        query: InternalQuery,
+        values: Vec<Option<Vec<u8>>>,
+        action: ReplyAction,
+    ) {
+        self.stale.drain(..).for_each(|name| pipeline.close(b'S', &name));
+        let name = self.statements.entry(query).or_insert_with(|| {
             self.names += 1;
-            format!("atone counts {}", self.names)
-        });
-        if parse {
+            let name = format!("atone counts {}", self.names);
             self.fresh.push(query);
-        }
-        self.statements.insert(query, name.clone());
-        let bind = Bind {
-            portal: PORTAL.into(),
-            statement: name.clone().into_bytes(),
-            formats: Vec::new(),
-            values: Vec::new(),
-            results: Vec::new(),
-        };
-        (parse.then(|| (name, query.sql())), bind)
+            pipeline.parse(&name, query.sql(), &[], ReplyAction::Drop);
+            name
+        });
+        let (statement, formats) = (name.clone().into_bytes(), vec![1; values.len().min(1)]);
+        let bind = Bind { portal: PORTAL.into(), statement, formats, values, results: Vec::new() };
+        pipeline.bind(&bind, ReplyAction::Drop);
+        pipeline.execute(PORTAL, action);
+        pipeline.close(b'P', PORTAL);
+    }
+
+    /// Has all queries prepared again, after an error that may mean that one is missing.
+    pub fn prepare_again(&mut self) {
+        self.stale.extend(std::mem::take(&mut self.statements).into_values());
     }
 
     /// The value of `atone.lock_wait`, which the baseline and count queries also return.

@@ -6,11 +6,11 @@ use crate::{
     txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
 };
 use atone_undo_log::table::Captured;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl LocalCommit<'_> {
-    /// The service account reads the before images: it does not see the uncommitted changes, and the row locks keep the
-    /// rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
+    /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
+    /// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
     pub async fn read_images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
         let resource = self.session.resource.clone();
         let backend =
@@ -57,8 +57,9 @@ fn drop_uncaptured(branch: &mut Branch, after: &mut AfterImages) {
 /// The returned rows in order. A row that was written again appears again.
 fn left(branch: &Branch) -> impl Iterator<Item = Left<'_>> {
     branch.changes.iter().filter_map(|change| match change {
-        Change::Left { table, row, gone, new, .. } => {
-            Some(Left { table: *table, row, gone: *gone, new: *new })
+        Change::Left { table, row, gone, new, old, .. } => {
+            let old = if *gone { Some(Some(row)) } else { old.as_ref().map(Option::as_ref) };
+            Some(Left { table: *table, row, gone: *gone, new: *new, old })
         }
         Change::Updated(..)
         | Change::Deleted(..)
@@ -77,10 +78,15 @@ type Before = BTreeMap<(usize, Vec<u8>), Captured>;
 
 async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitError> {
     let mut wanted: BTreeMap<usize, BTreeMap<&[u8], &Captured>> = BTreeMap::new();
-    for left in left(branch) {
-        wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row);
+    let (mut before, mut bytes, mut seen) = (Before::new(), 0, BTreeSet::new());
+    // If nothing else has written, the first statement on a row saw its before image.
+    let all_returned = branch.uncaptured.is_empty() && branch.unexplained.is_empty();
+    for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
+        match left.old.filter(|_| all_returned && branch.tables[left.table].alone) {
+            Some(old) => before.extend(old.map(|old| ((left.table, old.key.bytes.clone()), old.clone()))),
+            None => drop(wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row)),
+        }
     }
-    let (mut before, mut bytes) = (Before::new(), 0);
     for (table, rows) in wanted {
         let rows: Vec<&Captured> = rows.into_values().collect();
         for rows in rows.chunks(READ_AT_ONCE) {
@@ -138,4 +144,6 @@ struct Left<'a> {
     row: &'a Captured,
     gone: bool,
     new: bool,
+    /// The row before the statement, if the server returned it. `Some(None)`: it did not exist.
+    old: Option<Option<&'a Captured>>,
 }

@@ -15,5 +15,6 @@ pub mod portals;
 mod restorable;
 pub mod rows;
 pub mod search;
+mod uncounted;
 pub mod write;
 pub mod write_set;

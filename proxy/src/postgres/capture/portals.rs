@@ -74,7 +74,7 @@ impl Session {
             ReplyAction::Capture { write: self.writes.running.len(), most, reads: locking.tables.len() };
         self.pipeline.execute_some(&own.name, most, capture);
         let (statement, entries) = (portal.prepared.clone(), own.entries.clone());
-        self.writes.running.push(Running { statement, portal: name.to_vec(), entries });
+        self.writes.running.push(Running { statement, portal: name.to_vec(), entries, uncounted: false });
         Ok(true)
     }
 }

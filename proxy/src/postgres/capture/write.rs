@@ -1,7 +1,10 @@
 //! Runs a write or locking read with extra result columns: the named table, each row's table or partition,
 //! the row, and its old version if the server provides it.
 
-use super::counters::{Counters, Counts, disproved, uncounted};
+use super::{
+    counters::{Counters, Counts, disproved, uncounted},
+    uncounted::{Rows, names_target},
+};
 use crate::{
     backend::Entry,
     postgres::{
@@ -52,6 +55,8 @@ pub struct Running {
     pub portal: Vec<u8>,
     /// The tables for which only keys are returned.
     pub entries: Vec<Option<Arc<Entry>>>,
+    /// It runs without the row counters.
+    pub uncounted: bool,
 }
 
 /// A write or locking read with the proxy's extra columns.
@@ -68,6 +73,8 @@ pub struct Rewritten {
     reads: usize,
     /// It came in a simple Query.
     simple: bool,
+    /// It is expected to need no row counters.
+    uncounted: bool,
 }
 
 impl Running {
@@ -140,7 +147,8 @@ impl Session {
         };
         let simple = asked == Asked::Query;
         let (prepared, bind) = (prepared.clone(), Bind { results, ..bind.clone() });
-        let write = Rewritten { prepared, bind, sql, entries, most, reads, simple };
+        let uncounted = self.needs_no_counters(&prepared).await;
+        let write = Rewritten { prepared, bind, sql, entries, most, reads, simple, uncounted };
         match write.prepared.class() {
             Class::Locking(Some(locking)) if locking.skips => Box::pin(self.skip_locked(&write)).await?,
             _ => self.queue_write(&write, None),
@@ -150,10 +158,12 @@ impl Session {
 
     /// Queues the messages of a rewritten statement, after a savepoint if one is named.
     pub fn queue_write(&mut self, write: &Rewritten, savepoint: Option<&str>) {
-        let Rewritten { prepared, bind, sql, entries, most, reads, simple } = write;
-        let (simple, reads) = (*simple, *reads);
+        let Rewritten { prepared, bind, sql, entries, most, reads, simple, uncounted } = write;
+        let (simple, reads, uncounted) = (*simple, *reads, *uncounted);
         let calls = matches!(prepared.class(), Class::Locking(_)) && prepared.calls();
-        if self.binding.is_bound() || calls || reads == 0 && !self.returns_all_changes(prepared, entries) {
+        let counted =
+            self.binding.is_bound() || calls || reads == 0 && !self.returns_all_changes(prepared, entries);
+        if counted && !uncounted {
             self.begin_counting();
         }
         if calls {
@@ -216,8 +226,11 @@ impl Session {
         if !kept && !simple {
             self.pipeline.close(b'S', &name);
         }
+        if let (true, Class::Write(write)) = (uncounted, prepared.class()) {
+            self.queue_target(&prepared.text[write.table.clone()]);
+        }
         let (statement, entries) = (prepared.clone(), entries.clone());
-        self.writes.running.push(Running { statement, portal: bind.portal.clone(), entries });
+        self.writes.running.push(Running { statement, portal: bind.portal.clone(), entries, uncounted });
     }
 
     /// Processes the result of a pipeline run: errors, captured rows and counters.
@@ -248,6 +261,7 @@ impl Session {
         self.statements.answered(error.is_some());
         let in_rewritten = writes.len() < self.writes.running.len();
         let begun = self.writes.counters.known();
+        let (targets, kept): (Vec<_>, Vec<_>) = kept.into_iter().partition(names_target);
         let mut kept = kept.into_iter();
         if error.is_some() {
             self.skip_locked.give_up();
@@ -268,7 +282,7 @@ impl Session {
                 None => {}
             }
         }
-        if let Err((at, failure)) = self.capture_rows(&writes, seen, overflow).await {
+        if let Err((at, failure)) = self.capture_rows(&writes, seen, overflow, targets).await {
             self.reply.bytes.truncate(at);
             self.reply.error(&failure);
             if error.is_some() {
@@ -375,7 +389,9 @@ impl Session {
         writes: &[(usize, usize, u64)],
         seen: Vec<CapturedRow>,
         mut overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
+        targets: Vec<Rows>,
     ) -> Result<(), (usize, ClientError)> {
+        let mut targets = targets.into_iter();
         let mut seen = seen.into_iter().peekable();
         let before = std::mem::take(&mut self.writes.counters.before);
         for (number, at, counted) in writes {
@@ -400,7 +416,8 @@ impl Session {
                 continue;
             }
             let Some(write) = running.write() else { continue };
-            let verb = (write.verb, write.assigned.clone());
+            let (verb, uncounted) = ((write.verb, write.assigned.clone()), running.uncounted);
+            let name = &statement.text[write.table.clone()];
             if let Some(overflow) = overflow.remove(number) {
                 self.record_overflow(verb.0, &overflow).await.map_err(|failure| (*at, failure))?;
             } else if rows.len() as u64 != *counted {
@@ -411,6 +428,17 @@ impl Session {
                 let (verb, assigned) = (verb.0, verb.1.as_slice());
                 self.record_keys(verb, assigned, &rows, &entries).await.map_err(|failure| (*at, failure))?;
                 continue;
+            }
+            if uncounted {
+                // Only an error, which undoes the write, comes between it and this result.
+                let Some(target) = targets.next() else { continue };
+                let confirmed = self.confirm_target(&statement, &target, !rows.is_empty()).await;
+                confirmed.map_err(|failure| (*at, failure))?;
+                if rows.is_empty() {
+                    continue;
+                }
+            } else if let Some(row) = rows.first() {
+                self.targets.written.insert(name.to_owned(), row.meant);
             }
             self.change(verb, rows).await.map_err(|failure| (*at, failure))?;
         }

@@ -22,7 +22,7 @@ use crate::{
     },
     postgres::{
         End, IDLE, Session,
-        capture::counters::{InternalQuery, PORTAL},
+        capture::counters::InternalQuery,
         held_reply::Held,
         pipeline::{Expected, ReplyAction},
         prepared::Prepared,
@@ -258,17 +258,8 @@ impl Session {
 
     /// Queues one of the proxy's own queries.
     pub fn queue_query(&mut self, query: InternalQuery, action: ReplyAction) {
-        for name in self.writes.counters.stale() {
-            self.pipeline.close(b'S', &name);
-        }
-        let (parse, bind) = self.writes.counters.ask(query);
         self.statements.names_in_use = true;
-        if let Some((name, sql)) = parse {
-            self.pipeline.parse(&name, sql, &[], ReplyAction::Drop);
-        }
-        self.pipeline.bind(&bind, ReplyAction::Drop);
-        self.pipeline.execute(PORTAL, action);
-        self.pipeline.close(b'P', PORTAL);
+        self.writes.counters.queue(&mut self.pipeline, query, Vec::new(), action);
     }
 
     /// Executes a read's portal with a check.

@@ -5,7 +5,10 @@ use crate::{
     isolation::lock_wait,
     postgres::{End, Session, pipeline::ReplyAction, statements::ENCODING},
     txn::ClientError,
-    wire::postgres::{Bind, startup::Startup},
+    wire::{
+        postgres::{Bind, startup::Startup},
+        text::mentions,
+    },
 };
 use atone_undo_log::postgres::Locking;
 use quick_cache::unsync::Cache;
@@ -34,6 +37,10 @@ pub struct Targets {
     /// Shared with the other sessions of the database.
     pub shared: Arc<NameCache>,
     known: Cache<String, (Target, Instant)>,
+    /// The table that each name meant when the session last wrote it in a global transaction.
+    pub written: Cache<String, u32>,
+    /// That may be true only until the transaction ends.
+    written_expires: bool,
     /// The session has set `atone.lock_wait` at some time.
     pub sets_lock_wait: bool,
     /// Name resolution was changed, perhaps only until the transaction ends.
@@ -58,6 +65,8 @@ impl Targets {
             shared,
             context: NameContext::from(startup),
             known: Cache::new(NAMES),
+            written: Cache::new(NAMES),
+            written_expires: false,
             sets_lock_wait: false,
             moved: false,
             speculative: None,
@@ -73,10 +82,17 @@ impl Targets {
         self.known.clear();
         self.moved = true;
         self.context.record(text);
+        if !mentions(text, b"atone.xid") || mentions(text, b"search_path") || mentions(text, b"role") {
+            self.written.clear();
+            self.written_expires = true;
+        }
     }
 
     /// The transaction has ended, which reverts its local settings.
     pub fn ended(&mut self) {
+        if std::mem::take(&mut self.written_expires) {
+            self.written.clear();
+        }
         if std::mem::take(&mut self.moved) {
             self.known.clear();
             self.context.ended();

@@ -1,0 +1,91 @@
+//! Recognizes a self-contained write: it names one table, that table's columns, and built-in functions and types.
+
+use super::analyze::Tokens;
+use crate::token::Kind;
+use std::{collections::BTreeSet, ops::Range};
+
+/// With more distinct names a statement is not examined.
+const MOST_NAMES: usize = 400;
+
+/// Words through which a statement reaches other tables, cursors, types or operators.
+const REACHING: [&str; 7] = ["select", "table", "from", "using", "current", "cast", "operator"];
+
+/// Keywords of plain writes, and the built-in types.
+const KEYWORDS: &str = "all and any array as between case conflict current_date current_timestamp default distinct do else \
+    end escape excluded false ilike in insert into is like localtimestamp not nothing null on only or overriding \
+    precision returning set system then true update value values varying when where with without zone";
+const TYPES: &str = "bigint bool boolean bytea char character date decimal double float float4 float8 inet int int2 int4 \
+    int8 integer interval json jsonb numeric real smallint text time timestamp timestamptz uuid varchar";
+
+impl Tokens<'_> {
+    /// The names that must be columns of `table` for the write to be self-contained. None if it is not, anyway. The
+    /// caller checks the function calls.
+    pub(super) fn column_names(&self, table: &Range<usize>, reference: &Range<usize>) -> Option<Vec<String>> {
+        let own = (0..self.tokens.len())
+            .find(|at| self.tokens[*at].span() == *reference)
+            .and_then(|at| self.name(at));
+        let mut names = BTreeSet::new();
+        for (at, token) in self.tokens.iter().enumerate().filter(|(_, token)| token.start >= table.end) {
+            if !matches!(token.kind, Kind::Word | Kind::Quoted) {
+                continue;
+            }
+            let name = self.name(at)?;
+            let (is_word, qualified) = (token.kind == Kind::Word, self.is_punct(at - 1, b'.'));
+            let among = |words: &str| is_word && !qualified && words.split(' ').any(|word| word == name);
+            let before_string = self.tokens.get(at + 1).is_some_and(|next| next.kind == Kind::String);
+            let is_type = self.is_punct(at - 1, b':') || before_string && !among(KEYWORDS);
+            if is_word && REACHING.contains(&&*name) || is_type && !among(TYPES) || names.len() > MOST_NAMES {
+                return None;
+            }
+            let is_table = own.as_ref() == Some(&name) && !qualified;
+            if !(is_table || among(KEYWORDS) || among(TYPES) || self.is_punct(at + 1, b'(')) {
+                names.insert(name);
+            }
+        }
+        Some(names.into_iter().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::postgres::{Class, classify};
+
+    fn names(sql: &str) -> Option<String> {
+        let Class::Write(write) = classify(sql.as_bytes(), true) else { panic!("not a write: {sql}") };
+        write.contained.map(|names| names.join(" "))
+    }
+
+    #[test]
+    fn a_self_contained_write_lists_what_must_be_columns() {
+        for (sql, expected) in [
+            ("UPDATE s.t SET v = v + 1 WHERE id = $1", "id v"),
+            (
+                "UPDATE t x SET \"V\" = lower('a'::text) WHERE x.id IN (1, 2) AND x.f > date '2020-01-01'",
+                "V f id",
+            ),
+            ("DELETE FROM t WHERE t.name LIKE 'a%' RETURNING *", "name"),
+            ("INSERT INTO t (a, b) VALUES (1, DEFAULT) ON CONFLICT (a) DO UPDATE SET b = excluded.b", "a b"),
+            ("UPDATE t SET v = t.text", "text v"),
+        ] {
+            assert_eq!(names(sql).as_deref(), Some(expected), "{sql}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_reaches_further_is_not_self_contained() {
+        for sql in [
+            "UPDATE t SET v = f(1)",
+            "UPDATE t SET v = (SELECT 1)",
+            "UPDATE t SET v = 1 FROM v",
+            "DELETE FROM t USING v",
+            "INSERT INTO t TABLE v",
+            "WITH v AS (VALUES (1)) UPDATE t SET v = 1",
+            "UPDATE t SET v = 1::v",
+            "UPDATE t SET v = v '1'",
+            "UPDATE t SET v = CAST(1 AS v)",
+            "DELETE FROM t WHERE CURRENT OF v",
+        ] {
+            assert_eq!(names(sql), None, "{sql}");
+        }
+    }
+}
