@@ -28,6 +28,7 @@ mod split;
 mod temporary;
 #[cfg(test)]
 mod tests;
+mod write;
 
 pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
