@@ -4,6 +4,7 @@ mod access;
 mod activity;
 mod audit;
 mod branches;
+mod callbacks;
 mod cluster;
 mod console;
 mod filter;
@@ -126,7 +127,11 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
             StatusCode::SERVICE_UNAVAILABLE,
             format!("this node is not the leader; try '{leader}'"),
         ),
-        answer @ (Answer::Done | Answer::Registered(_) | Answer::ReadChecked { .. } | Answer::Status(..)) => {
+        answer @ (Answer::Done
+        | Answer::Registered(_)
+        | Answer::ReadChecked { .. }
+        | Answer::Policy(_)
+        | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }
     }
@@ -142,6 +147,10 @@ pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
         .route("/v1/transactions/{xid}/rollback", post(transactions::rollback))
         .route("/v1/transactions/{xid}/branches/{branch}/rows", get(branches::rows))
         .route("/v1/transactions/{xid}/branches/{branch}/resolve", post(branches::resolve))
+        .route("/v1/transactions/{xid}/branches", post(callbacks::tcc))
+        .route("/v1/sagas", post(callbacks::saga))
+        .route("/v1/messages", get(callbacks::messages))
+        .route("/v1/messages/retry", post(callbacks::retry))
         .route("/v1/locks", get(transactions::locks))
         .route("/v1/waits", get(activity::waits))
         .route("/v1/sessions", get(activity::sessions))

@@ -6,6 +6,7 @@ mod cluster;
 mod doctor;
 mod files;
 mod http;
+mod messages;
 mod rows;
 mod table;
 mod token;
@@ -92,6 +93,9 @@ enum Command {
     /// List and end the proxies' client sessions.
     #[command(subcommand)]
     Sessions(activity::Sessions),
+    /// List and retry undelivered messages.
+    #[command(subcommand)]
+    Messages(messages::Messages),
     /// Watch rates, the oldest transactions, the hottest rows and blocked rollbacks.
     Top {
         /// The time between updates, such as 500ms or 5s.
@@ -242,7 +246,7 @@ impl Who {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct How {
-    /// Retry the undo after you have fixed the rows. The branch is blocked again if they still differ.
+    /// Retry the undo or the call after you have fixed its cause. The branch is blocked again if it still fails.
     #[arg(long)]
     retry: bool,
     /// Write the before images to all rows of the branch, OVERWRITING any later changes. Atomic: if a
@@ -257,11 +261,14 @@ struct How {
     /// while a proxy serves that database.
     #[arg(long)]
     gone: bool,
+    /// Stop calling the target of a TCC branch or a saga step. Any repair is then manual.
+    #[arg(long)]
+    give_up: bool,
 }
 
 impl How {
     fn word(&self) -> &'static str {
-        match (self.retry, self.restore, self.gone) {
+        match (self.retry, self.restore, self.gone || self.give_up) {
             (true, ..) => "retry",
             (false, true, _) => "restore",
             (false, false, true) => "gone",
@@ -392,6 +399,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             let page = path(xid, &format!("branches/{}/resolve", http::segment(branch)));
             (server.post(&page, &body)?, table::resolved)
         }
+        Command::Messages(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
         Command::Sessions(command) => command.run(&server)?,
     };

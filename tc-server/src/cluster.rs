@@ -15,6 +15,7 @@ use crate::raft::{
     Acknowledged, Directory, Identity, LoadedNode, Member, Node, NodeError, Options, PeerError, PeerMessage,
     PeerRequest,
 };
+use crate::targets::Targets;
 use futures_util::future::join_all;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -106,6 +107,11 @@ impl Cluster {
     /// Sends each transaction that finishes while this node leads to `queue`.
     pub fn export_to(&self, queue: mpsc::Sender<Finished>) {
         self.inbox.export_to(queue);
+    }
+
+    /// Sets the targets, before the node starts.
+    pub fn set_targets(&self, targets: Targets) {
+        self.inbox.set_targets(targets);
     }
 
     /// Waits until this node leads.
@@ -207,6 +213,8 @@ impl Cluster {
             while_leading(&spawner, "conclude", &leader, async move { driven.propose_reports().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
+            let driven = Arc::clone(&leader);
+            while_leading(&spawner, "targets", &leader, async move { driven.call_targets().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "observe", &leader, async move { driven.observe().await });
             let driven = Arc::clone(&leader);

@@ -30,6 +30,9 @@ pub struct Config {
     pub insecure: bool,
     /// The export of traces. It is off without this section.
     pub otlp: Option<Otlp>,
+    /// The services and brokers that it may call. All nodes need the same ones.
+    #[serde(rename = "target")]
+    pub targets: Vec<TargetConfig>,
     /// The coordinator is embedded in a proxy, its only gRPC client, which connects over loopback without
     /// TLS. Not a configuration key.
     #[serde(skip)]
@@ -53,6 +56,43 @@ pub struct Otlp {
     pub sample_ratio: f64,
 }
 
+/// A `[[target]]` section.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TargetConfig {
+    /// The name that applications use.
+    pub name: String,
+    /// An HTTP or AMQP URL.
+    pub url: String,
+    /// AMQP: the exchange.
+    pub exchange: Option<String>,
+    /// AMQP: the routing key. The default is the message's key.
+    pub routing_key: Option<String>,
+    /// The most attempts of one call. The default is no limit.
+    pub max_attempts: Option<u32>,
+    /// The limit for one attempt.
+    #[serde(default = "default_target_timeout")]
+    pub timeout_ms: u64,
+    /// A file with the key that signs HTTP calls, or with the AMQP password.
+    pub secret_file: Option<PathBuf>,
+    /// An environment variable that holds it.
+    pub secret_env: Option<String>,
+    /// The tenant that may use it.
+    #[serde(default)]
+    pub tenant: String,
+}
+
+// Not derived, because the URL may hold a password.
+impl std::fmt::Debug for TargetConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TargetConfig").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+fn default_target_timeout() -> u64 {
+    5_000
+}
+
 fn default_service_name() -> String {
     "atone".to_owned()
 }
@@ -74,6 +114,7 @@ impl Default for Config {
             tokens_file: None,
             insecure: false,
             otlp: None,
+            targets: Vec::new(),
             embedded: false,
             snapshot_after: 16 << 20,
         }
@@ -93,7 +134,7 @@ pub enum ConfigError {
     },
     /// The file is invalid.
     #[error("{}: {why}valid keys: node_id, listen, advertise, join, http, data_dir, tokens_file, insecure, \
-         [tls] and [otlp]", path.display())]
+         [tls], [otlp] and [[target]]", path.display())]
     Parse {
         /// The file.
         path: PathBuf,

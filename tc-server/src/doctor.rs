@@ -46,6 +46,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     if let Some(Err(why)) = config.otlp.as_ref().map(Exporter::new) {
         found.push(Err(format!("[{}otlp] {why}", config.prefix())));
     }
+    found.extend(crate::targets::Targets::new(&config.targets).err().map(Err));
     let blocked =
         http.as_ref().ok().filter(|_| in_use).and_then(|(at, _)| count_blocked(*at, config.tls.is_some()));
     found.extend(blocked.map(blocked_rollbacks));

@@ -4,6 +4,7 @@
 //! without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
 
 mod activity;
+mod callbacks;
 mod checks;
 mod commit;
 mod database_deadlock;
@@ -13,6 +14,7 @@ mod inspect;
 mod jobs;
 mod memory;
 mod origins;
+mod outboxes;
 mod proxies;
 mod reads;
 mod requests;
@@ -27,6 +29,7 @@ mod wait;
 mod waiters;
 
 pub use activity::{Actor, Finished, Sample, Wait, WaitKind};
+pub use callbacks::Saga;
 pub use memory::{ProxyInfo, Waiting};
 pub use origins::Record;
 pub use proxies::{SessionId, TaskTarget};
@@ -38,6 +41,7 @@ use crate::clock::Clock;
 use crate::raft::Environment;
 use crate::raft::{Node, Proposer};
 use crate::state::{Effects, State};
+use crate::targets::Targets;
 use atone_protocol::client::LogPosition;
 use memory::Memory;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -50,6 +54,7 @@ pub struct Inbox {
     effects: Mutex<Effects>,
     wake: Notify,
     exporter: OnceLock<mpsc::Sender<Finished>>,
+    targets: OnceLock<Targets>,
 }
 
 impl Inbox {
@@ -62,6 +67,15 @@ impl Inbox {
     /// Sets the queue for finished transactions, once.
     pub fn export_to(&self, queue: mpsc::Sender<Finished>) {
         let _ = self.exporter.set(queue);
+    }
+
+    /// Sets the targets, once.
+    pub fn set_targets(&self, targets: Targets) {
+        let _ = self.targets.set(targets);
+    }
+
+    fn targets(&self) -> &Targets {
+        self.targets.get_or_init(Targets::default)
     }
 
     fn take(&self) -> Effects {
@@ -80,6 +94,8 @@ pub struct Leader {
     activity: Mutex<activity::Activity>,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,
+    /// Signalled when calls to targets are due.
+    due: Notify,
     clock: Arc<Clock>,
     /// Random id of this run. Undo counts of different runs cannot be compared.
     run: u64,
@@ -110,6 +126,7 @@ impl Leader {
             memory,
             activity: Mutex::default(),
             reported,
+            due: Notify::new(),
             clock,
             run,
             since,

@@ -5,6 +5,7 @@
 //! * `state` is the replicated state, a pure function of the log.
 //! * `raft` orders the log and makes it durable on all nodes.
 //! * `leader` is the leader's memory: the lock queue, deadlock detection and phase-two scheduling.
+//! * `targets` calls the services and brokers of TCC branches, sagas and messages for it.
 //! * `cluster` runs this node, and creates a leader whenever it is elected.
 //! * `service` (gRPC, for proxies) and `admin` (HTTP, for operators) handle requests.
 //!
@@ -26,6 +27,7 @@ mod security;
 mod server;
 mod service;
 pub mod state;
+mod targets;
 mod tokens;
 mod traces;
 
@@ -40,6 +42,6 @@ pub mod parts {
     pub use crate::raft::{Disk, Peers, Writer};
 }
 
-pub use config::{Config, ConfigError, Otlp};
+pub use config::{Config, ConfigError, Otlp, TargetConfig};
 pub use security::SecurityError;
 pub use server::{Running, StartError, start};

@@ -28,6 +28,8 @@ pub struct NodeMetrics {
     pub lock_waits: Latency,
     /// Finished transactions whose trace did not reach the collector.
     pub traces_dropped: Counter,
+    /// Calls to targets that succeeded, and that failed.
+    pub calls: [Counter; 2],
     committed: Latency,
     rolled_back: Latency,
     retries: [Counter; RETRY_REASONS.len()],
@@ -76,6 +78,14 @@ impl NodeMetrics {
             "atone_traces_dropped_total",
             "Transactions whose trace did not reach the collector",
             self.traces_dropped.get(),
+        );
+        scrape.counters(
+            "atone_target_calls_total",
+            "Calls to targets for TCC branches, saga steps and messages, by outcome",
+            ["ok", "failed"]
+                .iter()
+                .zip(&self.calls)
+                .map(|(outcome, count)| (labels(&[("outcome", outcome)]), count.get())),
         );
         let retries = RETRY_REASONS.iter().zip(&self.retries);
         scrape.counters(

@@ -11,6 +11,7 @@ use crate::raft::Environment;
 use crate::raft::{LoadedNode, MAX_PEER_MESSAGE, NodeError};
 use crate::security::{Security, SecurityError};
 use crate::service::{ApiHandler, PeerService, Service};
+use crate::targets::Targets;
 use crate::traces::Exporter;
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
@@ -46,6 +47,9 @@ pub enum StartError {
     /// The settings for traces are invalid.
     #[error("{0}")]
     Traces(String),
+    /// The settings of a target are invalid.
+    #[error("{0}")]
+    Target(String),
     /// The Raft node cannot start.
     #[error(transparent)]
     Node(#[from] NodeError),
@@ -70,8 +74,10 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
     let security = Security::new(&config, grpc, http)?;
     let exporter = config.otlp.as_ref().map(Exporter::new).transpose();
     let exporter = exporter.map_err(|why| StartError::Traces(format!("[{}otlp] {why}", config.prefix())))?;
+    let targets = Targets::new(&config.targets).map_err(StartError::Target)?;
     let addresses = addresses(&config, grpc, http);
     let cluster = Arc::new(Cluster::open(&config, addresses, Environment::real(security.of_peers(&config)))?);
+    cluster.set_targets(targets);
     let (drain, spawner) = drain();
     let admin = Arc::new(AdminState {
         cluster: Arc::clone(&cluster),

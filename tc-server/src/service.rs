@@ -259,6 +259,7 @@ impl Session {
             Ok(FromProxy::Sessions(request, list)) => {
                 leader.report_sessions(self.connected.id, request, list)
             }
+            Ok(FromProxy::Outbox(list)) => leader.report_outbox(self.connected.id, list),
             Ok(FromProxy::GiveUp(request)) => {
                 if let Some(handle) = self.handles.remove(&request) {
                     handle.abort();

@@ -5,6 +5,7 @@
 //! reports and tasks are in the leader's memory, not here. Rows never reach the coordinator.
 
 mod apply;
+mod callbacks;
 mod entry;
 mod fences;
 mod key;
@@ -17,6 +18,7 @@ mod transaction;
 mod undo_counts;
 mod view;
 
+pub use callbacks::{Callback, Kind, SagaId, Step, StoredKinds};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
@@ -79,6 +81,9 @@ pub struct State {
     forgotten: Millis,
     /// The highest node id ever assigned.
     nodes: u64,
+    /// Sagas by tenant and id. Derived from the transactions.
+    #[serde(skip_serializing)]
+    sagas: BTreeMap<(String, String), Xid>,
 }
 
 impl State {
@@ -128,7 +133,7 @@ impl State {
         self.totals
     }
 
-    /// A copy for a snapshot, without the derived lock table.
+    /// A copy for a snapshot, without what is derived.
     pub fn image(&self) -> Self {
         Self {
             format: self.format,
@@ -142,11 +147,13 @@ impl State {
             unfinished: self.unfinished.clone(),
             forgotten: self.forgotten,
             nodes: self.nodes,
+            sagas: BTreeMap::new(),
         }
     }
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        crc32fast::hash(&postcard::to_stdvec(&(self, self.additions(), self.origins())).unwrap_or_default())
+        let all = (self, self.additions(), self.origins(), self.kinds());
+        crc32fast::hash(&postcard::to_stdvec(&all).unwrap_or_default())
     }
 }

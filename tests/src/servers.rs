@@ -18,6 +18,7 @@ pub mod postgres;
 pub mod process;
 mod reaper;
 pub mod round_trips;
+pub mod target;
 pub mod temp_dir;
 
 pub use atone::{Coordinator, Proxy};

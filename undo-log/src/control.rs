@@ -16,6 +16,9 @@ impl Control {
     pub fn column_name(&self) -> &str {
         self.column.as_deref().unwrap_or(match self.function {
             Function::Commit | Function::Rollback => "status",
+            Function::Tcc => "token",
+            Function::Barrier => "barrier",
+            Function::Publish => "id",
             Function::Begin
             | Function::Create
             | Function::Xid
@@ -46,6 +49,12 @@ pub enum Function {
     Commit,
     /// `atone_rollback([xid])`
     Rollback,
+    /// `atone_tcc(target, confirm_path, cancel_path[, payload])`
+    Tcc,
+    /// `atone_barrier(token)`
+    Barrier,
+    /// `atone_publish(target, key, payload)`
+    Publish,
     /// `SET @atone_xid` or `SET atone.xid`: joins with a value, leaves without one.
     SetXid,
 }
@@ -62,9 +71,17 @@ impl Function {
             ("atone_leave", Self::Leave),
             ("atone_commit", Self::Commit),
             ("atone_rollback", Self::Rollback),
+            ("atone_tcc", Self::Tcc),
+            ("atone_barrier", Self::Barrier),
+            ("atone_publish", Self::Publish),
         ];
         let found = functions.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known.as_bytes()));
         found.map(|(_, function)| function)
+    }
+
+    /// Whether its arguments are stored or sent on, so that they must be read exactly.
+    pub fn carries_data(self) -> bool {
+        matches!(self, Self::Tcc | Self::Barrier | Self::Publish)
     }
 
     /// Whether it accepts this number of arguments.
@@ -72,7 +89,9 @@ impl Function {
         match self {
             Self::Begin | Self::Create => arguments <= 2,
             Self::Xid | Self::Leave => arguments == 0,
-            Self::Join | Self::JoinLocal | Self::SetXid => arguments == 1,
+            Self::Join | Self::JoinLocal | Self::SetXid | Self::Barrier => arguments == 1,
+            Self::Tcc => matches!(arguments, 3 | 4),
+            Self::Publish => arguments == 3,
             Self::Commit | Self::Rollback => arguments <= 1,
         }
     }

@@ -55,6 +55,15 @@ impl Coordinators {
         client.set_session_handler(Box::new(move |request| {
             sessions.answer(request, |resource| own.borrow().contains_key(resource))
         }));
+        let (coordinator, own) = (client.downgrade(), now.clone());
+        client.set_outbox_handler(Box::new(move |request| {
+            if let Some(coordinator) = coordinator() {
+                tasks::spawn(
+                    "outbox request",
+                    crate::relay::answer(own.borrow().clone(), coordinator, request),
+                );
+            }
+        }));
         // These three keep their queues across a restart.
         let drive =
             async move { while tasks::needs_restart("coordinator connection", driver.run()).await {} };

@@ -43,11 +43,12 @@ pub fn examine(config: &Config) -> Option<Vec<Result<String, String>>> {
 pub use atone_tc_server::doctor::blocked_rollbacks;
 
 fn settings(config: &Config) -> Option<Result<atone_tc_server::Config, String>> {
-    let wrong = |error: toml::de::Error| format!("[coordinator_otlp] {}", error.message());
-    config.coordinators.is_empty().then(|| translate(config).map_err(wrong))
+    config.coordinators.is_empty().then(|| translate(config))
 }
 
-fn translate(config: &Config) -> Result<atone_tc_server::Config, toml::de::Error> {
+fn translate(config: &Config) -> Result<atone_tc_server::Config, String> {
+    let wrong = |section| move |error: toml::de::Error| format!("{section} {}", error.message());
+    let targets: Result<_, _> = config.targets.0.iter().cloned().map(toml::Table::try_into).collect();
     Ok(atone_tc_server::Config {
         listen: "127.0.0.1:0".into(),
         http: config.coordinator_http.to_string(),
@@ -55,7 +56,13 @@ fn translate(config: &Config) -> Result<atone_tc_server::Config, toml::de::Error
         tls: config.coordinator_tls.clone(),
         tokens_file: config.coordinator_tokens_file.clone(),
         insecure: config.coordinator_insecure,
-        otlp: config.coordinator_otlp.clone().map(toml::Table::try_into).transpose()?,
+        otlp: config
+            .coordinator_otlp
+            .clone()
+            .map(toml::Table::try_into)
+            .transpose()
+            .map_err(wrong("[coordinator_otlp]"))?,
+        targets: targets.map_err(wrong("[[target]]"))?,
         embedded: true,
         ..atone_tc_server::Config::default()
     })

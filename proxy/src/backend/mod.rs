@@ -15,6 +15,7 @@ mod hold;
 mod lineage;
 mod load_turns;
 mod mysql;
+mod outbox;
 mod pool_limits;
 mod postgres;
 mod primary;
@@ -29,6 +30,7 @@ pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
 pub use hold::Hold;
 pub use mysql::{Login, MySql, Visibility};
+pub use outbox::{Due, Fate, Messaging};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
 pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict, rows_per_query};
@@ -72,6 +74,7 @@ pub struct Backend {
     metrics: DatabaseMetrics,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
+    messaging: Messaging,
     side: Side,
 }
 
@@ -91,15 +94,25 @@ impl Backend {
         };
         let opened = tasks::contain("database checks", Box::pin(opening)).await;
         let side = opened.unwrap_or_else(|| Err(BackendError::panicked(&config.name)))?;
-        Ok(Self {
+        let backend = Self {
             name: config.name.clone(),
             account,
             probe_requested: Notify::new(),
             activity: Activity::default(),
             metrics: DatabaseMetrics::default(),
             unverified: AtomicBool::new(false),
+            messaging: Messaging::new(config),
             side,
-        })
+        };
+        if let Err(error) = Box::pin(backend.create_messaging_tables()).await {
+            backend.close().await;
+            return Err(error);
+        }
+        Ok(backend)
+    }
+
+    pub fn messaging(&self) -> &Messaging {
+        &self.messaging
     }
 
     pub fn name(&self) -> &str {

@@ -6,7 +6,7 @@ use super::{
 };
 use atone_protocol::tls::{Peer, Tls as Certificate};
 use serde::Deserialize;
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU16, path::PathBuf, time::Duration};
 
 /// The service account has three pools, and a rollback uses more than one.
 const MIN_SERVICE_CONNECTIONS: usize = 8;
@@ -34,6 +34,15 @@ pub struct Database {
     /// Tables that are never locked or undone.
     #[serde(default)]
     exclude_tables: Vec<String>,
+    /// Enables `atone_publish`, and creates the table `atone.outbox`.
+    #[serde(default)]
+    pub outbox: bool,
+    /// Enables `atone_barrier`, and creates the table `atone.barrier`.
+    #[serde(default)]
+    pub barrier: bool,
+    /// How long barrier rows are kept.
+    #[serde(default = "default_barrier_retention")]
+    pub barrier_retention_days: NonZeroU16,
     /// Its sessions see only the global transactions of this tenant.
     pub tenant: Option<String>,
     /// PostgreSQL: roles whose tables' code may run with the rights of the service account.
@@ -89,6 +98,10 @@ pub struct Access {
     pub treat_as_local: Networks,
     /// Clients whose plaintext connections satisfy the server's TLS rules.
     pub treat_as_encrypted: Networks,
+}
+
+fn default_barrier_retention() -> NonZeroU16 {
+    const { NonZeroU16::new(30).unwrap() }
 }
 
 fn default_max_handshakes() -> usize {

@@ -53,6 +53,9 @@ pub struct Config {
     pub coordinator_insecure: bool,
     /// The embedded coordinator's `[otlp]` section, which it reads itself.
     pub coordinator_otlp: Option<toml::Table>,
+    /// The embedded coordinator's `[[target]]` sections, which it reads itself.
+    #[serde(default, rename = "target")]
+    pub targets: Targets,
     /// How long a COMMIT waits for global locks, in milliseconds; at most 3000.
     #[serde(default = "default_lock_wait")]
     pub lock_wait_timeout_ms: u64,
@@ -74,6 +77,18 @@ pub struct Config {
     /// The file that it was read from.
     #[serde(skip)]
     file: Option<PathBuf>,
+}
+
+/// The `[[target]]` sections.
+#[derive(Default, Deserialize, PartialEq)]
+#[serde(transparent)]
+pub struct Targets(pub Vec<toml::Table>);
+
+// Not derived, because a URL may hold a password.
+impl Debug for Targets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} targets", self.0.len())
+    }
 }
 
 /// The certificate that the proxy shows to clients. Without files, it generates one.
@@ -169,7 +184,8 @@ impl Config {
             ("[tls]", &self.tls, &new.tls),
             ("[[gateway]]", &self.gateways, &new.gateways),
         ];
-        keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key).collect()
+        let changed = keys.into_iter().filter(|(_, old, new)| differ(old, new)).map(|(key, ..)| key);
+        changed.chain((self.targets != new.targets).then_some("[[target]]")).collect()
     }
 
     fn check(&self) -> Result<(), String> {
@@ -184,6 +200,9 @@ impl Config {
             return Err(
                 "[coordinator_otlp]: only for the embedded coordinator; put [otlp] into each tc.toml".into(),
             );
+        }
+        if !self.targets.0.is_empty() && !self.coordinators.is_empty() {
+            return Err("[[target]]: only for the embedded coordinator; put it into each tc.toml".into());
         }
         if self.max_rows == 0 {
             return Err("max_rows: must be at least 1".into());

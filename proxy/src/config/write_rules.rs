@@ -48,7 +48,8 @@ impl WriteRules {
 
     /// Whether `schema.table` is never locked or undone.
     pub fn excludes(&self, table: &str) -> bool {
-        !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))
+        matches!(table, "atone.outbox" | "atone.barrier")
+            || !table.starts_with("atone.") && self.excluded.iter().any(|listed| Self::names(listed, table))
     }
 
     /// Whether an entry of `exclude_tables` means `schema.table`.

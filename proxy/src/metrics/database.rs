@@ -68,7 +68,7 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
 ];
 
 /// Label values for the task kinds.
-const KINDS: [&str; 6] = ["resolve", "roll back", "restore", "keep", "forget", "look"];
+const KINDS: [&str; 7] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages"];
 
 fn kind(task: TaskKind) -> usize {
     match task {
@@ -78,6 +78,7 @@ fn kind(task: TaskKind) -> usize {
         TaskKind::Keep => 3,
         TaskKind::Forget => 4,
         TaskKind::Inspect { .. } => 5,
+        TaskKind::Release | TaskKind::Discard => 6,
     }
 }
 
@@ -95,6 +96,16 @@ impl UndoTableStats {
     pub const MAX_COUNTED: u64 = 10_000;
 }
 
+/// The messages of one target that are in one state.
+#[derive(Debug, Clone)]
+pub struct Backlog {
+    pub target: String,
+    pub state: String,
+    pub messages: u64,
+    /// The age of the oldest.
+    pub age: Duration,
+}
+
 #[derive(Debug, Default)]
 pub struct DatabaseMetrics {
     /// Time until the branch is registered, including the lock wait.
@@ -107,11 +118,16 @@ pub struct DatabaseMetrics {
     tasks: [Latency; KINDS.len()],
     again: [Counter; RETRY_REASONS.len()],
     undo: Mutex<Option<UndoTableStats>>,
+    backlog: Mutex<Vec<Backlog>>,
     /// The last probe failed.
     unreachable: AtomicBool,
 }
 
 impl DatabaseMetrics {
+    pub fn set_backlog(&self, backlog: Vec<Backlog>) {
+        *self.backlog.lock().unwrap_or_else(PoisonError::into_inner) = backlog;
+    }
+
     /// Records the result of a probe.
     pub fn reached(&self, reached: bool) {
         self.unreachable.store(!reached, Relaxed);
@@ -194,6 +210,29 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         "atone_proxy_undo_age_seconds",
         "Age of the oldest row in the undo table; 0 if it is empty",
         per_database(|metrics| Some(metrics.undo_table()?.age.as_secs())),
+    );
+    render_backlog(scrape, all);
+}
+
+fn render_backlog(scrape: &mut Scrape, all: &[(&str, &DatabaseMetrics)]) {
+    let series = |value: fn(&Backlog) -> u64| {
+        all.iter().flat_map(move |(database, metrics)| {
+            let backlog = metrics.backlog.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            // Applications can write these labels.
+            let plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+            backlog.into_iter().filter(move |one| plain(&one.target) && plain(&one.state)).map(move |one| {
+                (
+                    labels(&[("database", database), ("target", &one.target), ("state", &one.state)]),
+                    value(&one),
+                )
+            })
+        })
+    };
+    scrape.gauges("atone_proxy_outbox_messages", "Undelivered messages", series(|one| one.messages));
+    scrape.gauges(
+        "atone_proxy_outbox_age_seconds",
+        "Age of the oldest undelivered message",
+        series(|one| one.age.as_secs()),
     );
 }
 

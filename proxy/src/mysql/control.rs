@@ -3,8 +3,9 @@
 use super::{Command, End, QueryResult, Session};
 use crate::{
     txn::{
-        Binding, ClientError,
+        Binding, ClientError, ErrorKind,
         control::{self, ALREADY_WRITTEN, ControlError, ControlSession},
+        messaging::NOT_UTF8,
     },
     wire::mysql::{command, packet, params::Param},
 };
@@ -27,8 +28,7 @@ pub enum Reply<'a> {
 
 /// Parses a control statement. `None`: the SQL contains none. One among other statements is an error, since
 /// it would go unnoticed.
-pub fn read(text: &[u8]) -> Option<Result<Control, Unsupported>> {
-    let mode = SqlMode::default();
+pub fn read(text: &[u8], mode: SqlMode) -> Option<Result<Control, Unsupported>> {
     let parts = split(text, mode).ok()?;
     let ours = |part: &[u8]| match classify(part, mode) {
         Class::Control(control) => Some(Ok(control)),
@@ -81,6 +81,10 @@ impl Session {
             Ok(control) => control,
             Err(what) => return self.fail(&ClientError::misuse(what.to_string())).await,
         };
+        let garbled = |param: &Param| matches!(param, Param::Text(bytes) | Param::Blob(bytes) if str::from_utf8(bytes).is_err());
+        if control.function.carries_data() && params.iter().any(garbled) {
+            return self.fail(&ClientError::misuse(NOT_UTF8)).await;
+        }
         let arguments: Vec<Option<String>> = control.arguments.iter().map(|a| value(a, params)).collect();
         let done = control::execute(self, control.function, &arguments).await;
         match (done, reply) {
@@ -149,6 +153,33 @@ impl ControlSession for Session {
         let account = self.settings().await.map_err(ControlError::End)?.account.clone();
         control::confirm_primary(&self.resource, self.server.identity.as_deref().unwrap_or_default()).await?;
         Ok(self.frontend.mysql.allow_undo(&account).await.map_err(|error| ClientError::backend(&error))?)
+    }
+
+    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
+        let account = self.account().await.map_err(ControlError::End)?;
+        self.frontend
+            .mysql
+            .allow_insert(&account, table)
+            .await
+            .map_err(|error| ClientError::backend(&error))?;
+        self.transaction_start.forget();
+        match self.server.query_one(sql).await.map_err(|error| ControlError::End(error.into()))? {
+            QueryResult::Ok(ok, _) => {
+                self.state.status = ok.status;
+                self.joining.written |= self.binding.joined().is_none() && self.state.in_transaction();
+                Ok(ok.affected == 1)
+            }
+            QueryResult::Error(error) => {
+                self.check_local_transaction(error.code).await.map_err(ControlError::End)?;
+                let kind = match error.code {
+                    1205 => ErrorKind::LockTimeout,
+                    1213 => ErrorKind::Deadlock,
+                    code => ErrorKind::Server(code),
+                };
+                Err(ClientError::new(kind, format!("cannot insert into {table}: {}", error.message())).into())
+            }
+            QueryResult::Rows(_) | QueryResult::TooMany => Err(ControlError::End(End::Done)),
+        }
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {

@@ -330,7 +330,7 @@ impl Session {
                     if let Err(failure) = self.inspect_settings(&text) {
                         return self.fail(&failure).await;
                     }
-                    if let Some(control) = control::read(&text) {
+                    if let Some(control) = control::read(&text, self.settings.mode()) {
                         return self.control(control, &[], control::Reply::Text(&command)).await;
                     }
                     if scan::names_schema(&text) {
@@ -407,7 +407,7 @@ impl Session {
                 self.statements.refused();
                 return self.fail(&failure).await;
             }
-            control = control::read(&text);
+            control = control::read(&text, self.settings.mode());
             let refusal = match &control {
                 Some(Err(what)) => Some(ClientError::unsupported(what)),
                 None if scan::names_schema(&text) => Some(ClientError::reserved_schema()),

@@ -160,6 +160,14 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         TaskKind::Inspect { rows, all } => inspect::inspect(backend, signer, (rows, all))
             .await
             .map(|(inspection, primary)| (TaskOutcome::Inspection(Box::new(inspection)), primary)),
+        TaskKind::Release | TaskKind::Discard => {
+            let fate = if task.kind == TaskKind::Release {
+                crate::backend::Fate::Deliver
+            } else {
+                crate::backend::Fate::Discard
+            };
+            backend.settle_messages(&xid.to_string(), fate).await.map(|primary| (TaskOutcome::Done, primary))
+        }
         TaskKind::Forget => {
             forget::forget(backend, &[(xid, branch)]).await.map(|primary| (TaskOutcome::Done, primary))
         }

@@ -4,10 +4,14 @@
 use super::{End, Session, prepared::Prepared};
 use crate::{
     txn::{
-        Binding, ClientError,
+        Binding, ClientError, ErrorKind,
         control::{self, ALREADY_WRITTEN, ControlError, ControlSession, WRITTEN},
+        messaging::NOT_UTF8,
     },
-    wire::postgres::{Bind, build},
+    wire::{
+        postgres::{Bind, build},
+        text::fields,
+    },
 };
 use atone_undo_log::{
     control::{Argument, Control, Function},
@@ -67,6 +71,11 @@ impl Session {
         if control.function == Function::SetXid && !self.state.block && self.has_written() {
             // The SET runs on the server with its own Sync, which would commit the writes.
             return self.refuse(&ClientError::misuse(WRITTEN)).await;
+        }
+        if control.function.carries_data()
+            && bind.values.iter().flatten().any(|value| str::from_utf8(value).is_err())
+        {
+            return self.refuse(&ClientError::misuse(NOT_UTF8)).await;
         }
         match control::execute(self, control.function, &arguments).await {
             Err(ControlError::End(end)) => Err(end),
@@ -164,6 +173,47 @@ impl ControlSession for Session {
                 Box::pin(self.resource.backend.name_of_server(&self.server.reported_identity)).await;
         }
         Ok(control::confirm_primary(&self.resource, &self.server.identity).await?)
+    }
+
+    async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
+        if let Err(why) = &self.settings.fit {
+            return Err(ClientError::misuse(format!("{why} cannot use {table}")).into());
+        }
+        // The insert has its own Sync, which would commit the earlier statements of an implicit transaction.
+        if !self.state.block
+            && let Err(error) = self.check_unwritten().await
+        {
+            let why = "cannot publish after a write in an implicit transaction; send BEGIN first";
+            return Err(if let ControlError::End(_) = error {
+                error
+            } else {
+                ClientError::misuse(why).into()
+            });
+        }
+        self.send().await.map_err(ControlError::End)?;
+        if self.state.skipping {
+            return Err(ClientError::misuse("an earlier statement has failed").into());
+        }
+        let ran = self.query_alone(sql).await.map_err(ControlError::End)?;
+        let Some((error, _)) = ran.error else {
+            if self.state.block && self.binding.joined().is_none() {
+                self.joining.wrote(0);
+            }
+            return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
+        };
+        let field =
+            |code: u8| fields(error.body()).find_map(|field| field.strip_prefix(&[code])).unwrap_or_default();
+        let kind = match field(b'C') {
+            b"40001" => ErrorKind::Retry,
+            b"40P01" => ErrorKind::Deadlock,
+            b"55P03" => ErrorKind::LockTimeout,
+            _ => ErrorKind::InvalidState,
+        };
+        Err(ClientError::new(
+            kind,
+            format!("cannot insert into {table}: {}", String::from_utf8_lossy(field(b'M'))),
+        )
+        .into())
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {

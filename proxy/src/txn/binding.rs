@@ -8,7 +8,14 @@ use crate::{
     resource::Resource,
 };
 use atone_protocol::{TxStatus, Xid};
-use std::{hash::Hash, sync::Arc, time::Duration};
+use std::{
+    hash::Hash,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 /// How often an idle local transaction asks the coordinator whether its global transaction is still active.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,6 +29,8 @@ pub struct Binding {
     bound: Option<Bound>,
     /// The xid of the open local transaction's tags, while it has only read and the session is not bound.
     tag: Option<Xid>,
+    /// The open local transaction has published a message.
+    published: AtomicBool,
 }
 
 /// How long a binding lasts.
@@ -49,7 +58,7 @@ struct Bound {
 impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
         let activity = Activity::new(resource.backend.name(), connection);
-        Self { resource, connection, activity, bound: None, tag: None }
+        Self { resource, connection, activity, bound: None, tag: None, published: AtomicBool::new(false) }
     }
 
     /// What operators see of the session.
@@ -57,8 +66,17 @@ impl Binding {
         &self.activity
     }
 
-    /// Shows operators what the session does next.
+    /// Has the relay woken when the local transaction ends.
+    pub(super) fn note_published(&mut self) {
+        *self.published.get_mut() = true;
+    }
+
+    /// Shows operators, and the relay, what the session does next.
     pub fn show(&self, phase: Phase) {
+        if self.published.load(Relaxed) && phase == Phase::idle(false) {
+            self.published.store(false, Relaxed);
+            self.resource.backend.messaging().changed.notify_one();
+        }
         self.activity.set_phase(phase, self.joined());
     }
 

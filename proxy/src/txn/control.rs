@@ -1,6 +1,6 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
-use super::{Binding, ClientError, Scope};
+use super::{Binding, ClientError, Scope, messaging};
 use crate::{ids, resource::Resource};
 use atone_protocol::{CallError, Refusal, TxStatus, Xid};
 use atone_undo_log::control::Function;
@@ -54,6 +54,13 @@ pub trait ControlSession {
     /// Checks that the session may enter a global transaction now.
     fn prepare_to_enter(&mut self) -> impl Future<Output = Result<(), ControlError<Self::End>>> + Send;
 
+    /// Runs an INSERT into one of the proxy's tables, in the session's local transaction. Returns whether it added a row.
+    fn insert(
+        &mut self,
+        table: &'static str,
+        sql: &str,
+    ) -> impl Future<Output = Result<bool, ControlError<Self::End>>> + Send;
+
     /// Rolls back the open local transaction.
     fn discard_writes(&mut self) -> impl Future<Output = Result<(), Self::End>> + Send;
 }
@@ -75,6 +82,13 @@ pub async fn execute<S: ControlSession>(
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
         Function::JoinLocal => Some(join(session, argument(0), Scope::LocalTransaction).await?),
+        Function::Tcc => {
+            return Ok(Some(Box::pin(messaging::tcc(session, std::array::from_fn(argument))).await?));
+        }
+        Function::Barrier => return Box::pin(messaging::barrier(session, argument(0))).await.map(Some),
+        Function::Publish => {
+            return Box::pin(messaging::publish(session, std::array::from_fn(argument))).await.map(Some);
+        }
         Function::Leave => leave(session)?,
         Function::Commit | Function::Rollback => {
             let status = decide(session, argument(0), function == Function::Commit).await?;

@@ -6,6 +6,7 @@ mod branch;
 pub mod control;
 mod error;
 mod locks;
+pub mod messaging;
 mod outcome;
 mod phase_one;
 pub mod tag;

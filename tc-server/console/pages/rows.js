@@ -12,6 +12,12 @@ const CHOICES = [
   ["keep-current", "Keep current.", "Undo nothing, not even the branch's other rows. Any repair is then manual."],
 ];
 
+/** @type {[string, string, string][]} */
+const CALL_CHOICES = [
+  ["retry", "Retry.", "Call the target again, with a new count of attempts."],
+  ["gone", "Give up.", "Stop calling the target. Any repair is then manual."],
+];
+
 /** @param {Json} column @param {string} image */
 function value(column, image) {
   if (!(image in column)) return el("em", {}, "no row");
@@ -45,6 +51,16 @@ function rows({ error, trouble, rows, more, as_left }) {
  */
 export async function blockedBranch(tx, branch, inspections) {
   const path = (/** @type {string} */ last) => transactionPath(tx.xid, "branches", branch.branch, last);
+  if (branch.kind !== "at") {
+    const text = `Branch ${branch.sequence} on ${branch.resource} has used up its attempts.`;
+    return el(
+      "section",
+      { class: "alarm" },
+      el("h2", {}, `Branch ${branch.sequence} on ${branch.resource} is blocked`),
+      el("p", {}, branch.reason),
+      el("div", { class: "buttons" }, button({ label: "Resolve", text, path: path("resolve"), choices: CALL_CHOICES })),
+    );
+  }
   const key = `${branch.branch} ${tx.timeline.length}`;
   if (mayOperate() && !inspections.has(key)) {
     inspections.set(key, await get(path("rows")).catch((error) => ({ error: messageOf(error) })));

@@ -11,6 +11,15 @@ import { blockedBranch } from "./rows.js";
 /** The most branches and locks that are drawn. */
 const LIMIT = 100;
 
+/** What a branch of each kind does before the decision, after a commit and after a rollback.
+ * @type {Record<string, string[]>} */
+const PHASES = {
+  at: ["locks held", "clean-up", "undo"],
+  tcc: ["reserved", "confirm", "cancel"],
+  saga: ["running", "done", "compensation"],
+  messages: ["held back", "release", "discard"],
+};
+
 /** @type {import("../dom.js").Column[]} */
 const LOCK = [
   ["Database", (lock) => lock.resource],
@@ -36,16 +45,20 @@ function chart(tx, branches) {
     return event ? since(event.at) : undefined;
   };
   const [end, decided] = [tx.duration_ms, when(["commit", "rollback"])];
-  const [kind, text] = tx.status === "committed" ? ["cleanup", "clean-up"] : ["undo", "undo"];
+  const committed = tx.status === "committed";
+  const kind = committed ? "cleanup" : "undo";
   /** @type {[string, Bar[]][]} */
-  const lanes = branches.map(({ branch, sequence, resource, started_at, registered_at }) => {
+  const lanes = branches.map(({ branch, kind: mode, sequence, resource, started_at, registered_at }) => {
+    const [held, onCommit, onRollback] = PHASES[mode];
+    const text = committed ? onCommit : onRollback;
     const [registered, done] = [since(registered_at), when(["branch_done", "failed"], branch) ?? end];
     const blocked = when(["blocked"], branch);
     /** @type {Bar[]} */
-    const bars = [{ from: registered, to: Math.min(decided ?? end, done), kind: "held", text: "locks held" }];
+    const bars = [{ from: registered, to: Math.min(decided ?? end, done), kind: "held", text: held }];
     if (decided !== undefined && decided <= done) bars.push({ from: decided, to: blocked ?? done, kind, text });
     if (blocked !== undefined) bars.push({ from: blocked, to: done, kind: "blocked", text: "blocked" });
-    bars.push({ from: since(started_at ?? registered_at), to: registered, kind: "local", text: "local transaction" });
+    if (mode === "at")
+      bars.push({ from: since(started_at ?? registered_at), to: registered, kind: "local", text: "local transaction" });
     return [`Branch ${sequence} on ${resource}`, bars];
   });
   /** @type {Bar[]} */
@@ -69,11 +82,15 @@ function branchCard(branch) {
     branch.status !== "blocked" && branch.reason && warning(branch.reason),
     facts([
       ["Id", el("code", {}, branch.branch)],
+      ["Kind", branch.kind !== "at" && branch.kind],
+      ["Call", branch.operation && `${branch.operation} ${branch[branch.operation]}`],
+      ["Attempts", branch.attempts],
+      ["Last error", branch.last_error],
       ["Account", branch.account],
       ["Client", branch.client],
       ["Proxy", branch.proxy],
       ["Connection", branch.connection],
-      ["Keys", branch.keys],
+      ["Keys", branch.kind === "at" && branch.keys],
       ["Trace", branch.traceparent?.split("-")[1]],
     ]),
     statements.length > 0 && el("pre", {}, statements.join("\n")),

@@ -8,6 +8,7 @@ mod connection;
 mod log_position;
 mod primaries;
 mod probe;
+mod targets;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::convert::{proxy_to_wire, request_to_wire};
@@ -126,6 +127,7 @@ struct Shared {
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
     sessions: OnceLock<SessionHandler>,
+    outbox: OnceLock<targets::OutboxHandler>,
     /// The databases' check of the current leader's log has passed.
     verified: AtomicBool,
     repeated: [AtomicU64; RETRY_REASONS.len()],
@@ -178,6 +180,7 @@ impl Client {
             log: Mutex::default(),
             verifier: OnceLock::new(),
             sessions: OnceLock::new(),
+            outbox: OnceLock::new(),
             verified: AtomicBool::new(false),
             repeated: Default::default(),
         });

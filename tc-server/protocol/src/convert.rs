@@ -5,6 +5,7 @@ use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, Resource,
     RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
+use crate::targets::Policy;
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
 use std::time::Duration;
@@ -149,6 +150,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::Rollback { xid, reason, by, wait } => {
             Body::Rollback(wire::Rollback { xid: xid.to_string(), reason, by, wait_ms: ms(wait) })
         }
+        Request::Target(request) => Body::Target(request.into()),
         Request::StatusOf { xid } => Body::StatusOf(wire::StatusOf { xid: xid.to_string() }),
     }
 }
@@ -178,6 +180,7 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             let sessions = sessions.into_iter().map(Into::into).collect();
             (0, Body::SessionList(wire::SessionList { request, sessions }))
         }
+        FromProxy::Outbox(list) => (0, Body::OutboxList(list)),
         FromProxy::GiveUp(request) => (0, Body::GiveUp(wire::GiveUp { request })),
         FromProxy::Report { task, outcome, primary } => {
             let outcome = Some(outcome_to_wire(outcome));
@@ -233,6 +236,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         }
         Body::Details(details) => return activity::details(details).map(FromProxy::Details),
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
+        Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
         Body::TaskReport(r) => {
@@ -291,6 +295,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             by: r.by,
             wait: Duration::from_millis(r.wait_ms),
         },
+        Body::Target(request) => Request::Target(targets::request(request)?),
         Body::StatusOf(s) => Request::StatusOf { xid: xid(&s.xid)? },
     };
     Ok(FromProxy::Request(message.id, request))
@@ -307,6 +312,9 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         Answer::Done => answer::Body::Done(wire::Done {}),
         Answer::ReadChecked { mark, again } => {
             answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
+        }
+        Answer::Policy(Policy { max_attempts, timeout }) => {
+            answer::Body::Policy(wire::Policy { max_attempts, timeout_ms: ms(timeout) })
         }
         Answer::Unavailable(why) => refused(refusal::Body::Unavailable(why)),
         Answer::NotLeader(leader) => refused(refusal::Body::NotLeader(wire::NotLeader { leader })),
@@ -349,6 +357,10 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
             let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
             Answer::ReadChecked { mark, again: r.again }
         }
+        answer::Body::Policy(p) => Answer::Policy(Policy {
+            max_attempts: p.max_attempts,
+            timeout: Duration::from_millis(p.timeout_ms),
+        }),
         answer::Body::Refusal(r) => refusal_from_wire(r)?,
     })
 }
@@ -375,6 +387,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
+        ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
         ToProxy::Sessions(request) => coordinator_message::Body::SessionRequest(request.into()),
         ToProxy::DeadlockRequest(DeadlockRequest::QueryBindings { resource, sessions }) => {
             coordinator_message::Body::QueryBindings(wire::QueryBindings { resource, sessions })
@@ -410,6 +423,8 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
         TaskKind::Forget => wire::TaskKind::Forget,
         TaskKind::Restore => wire::TaskKind::Restore,
         TaskKind::Keep => wire::TaskKind::Keep,
+        TaskKind::Release => wire::TaskKind::Release,
+        TaskKind::Discard => wire::TaskKind::Discard,
         TaskKind::Inspect { .. } => wire::TaskKind::Inspect,
     };
     let (rows, all) = if let TaskKind::Inspect { rows, all } = task.kind { (rows, all) } else { (0, false) };
@@ -434,6 +449,8 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::Forget => TaskKind::Forget,
         wire::TaskKind::Restore => TaskKind::Restore,
         wire::TaskKind::Keep => TaskKind::Keep,
+        wire::TaskKind::Release => TaskKind::Release,
+        wire::TaskKind::Discard => TaskKind::Discard,
         wire::TaskKind::Inspect => TaskKind::Inspect { rows: task.rows, all: task.all },
     };
     Ok(Task {
@@ -448,5 +465,6 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 
 mod activity;
 mod inspection;
+mod targets;
 #[cfg(test)]
 mod tests;

@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod planted;
 pub mod socket;
 mod status;
+pub mod targets;
 pub mod tls;
 
 pub use client::{CallError, Client, ClientOptions, DeadlockRequests, Tasks};
@@ -51,7 +52,7 @@ pub const VERSION: u32 = 10;
 /// The first protocol version whose proxies sign and verify undo records.
 pub const SIGNED_UNDO: u32 = 10;
 
-/// The first protocol version whose proxies list and end their sessions.
+/// The first protocol version whose proxies answer requests for their sessions and messages.
 pub const SESSION_REQUESTS: u32 = 10;
 
 /// The oldest protocol version that coordinators accept. It covers the previous release, so that coordinators

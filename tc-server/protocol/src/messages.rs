@@ -1,6 +1,7 @@
 //! The messages between proxy and coordinator as domain types. `convert` encodes them.
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
+use crate::targets::{OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
@@ -155,6 +156,8 @@ pub enum ToProxy {
     DeadlockRequest(DeadlockRequest),
     /// An operator's request for client sessions.
     Sessions(SessionRequest),
+    /// An operator's request for undelivered messages.
+    Outbox(OutboxRequest),
 }
 
 impl From<Task> for ToProxy {
@@ -206,6 +209,8 @@ pub enum Request {
         /// How long to wait for its branches before answering "rolling back".
         wait: Duration,
     },
+    /// Concerns a TCC branch or a message.
+    Target(TargetRequest),
     /// Queries the status.
     StatusOf {
         /// The transaction.
@@ -214,7 +219,7 @@ pub enum Request {
 }
 
 /// A message from a proxy.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum FromProxy {
     /// The first message of a stream.
     Hello {
@@ -250,6 +255,8 @@ pub enum FromProxy {
     Details(Details),
     /// The reply to the [`SessionRequest`] with this id.
     Sessions(u64, Vec<SessionInfo>),
+    /// The reply to an [`OutboxRequest`].
+    Outbox(OutboxList),
     /// Cancels the request with this id.
     GiveUp(u64),
     /// The outcome of a task.
@@ -281,6 +288,8 @@ pub enum Answer {
         /// The rows may have been undone, so the read must be repeated.
         again: bool,
     },
+    /// How a target is called.
+    Policy(Policy),
     /// The outcome is unknown. Send the request again with the same ids.
     Unavailable(String),
     /// The leader's address; empty if there is no leader.
@@ -304,6 +313,10 @@ pub enum TaskKind {
     Restore,
     /// Runs the guard insert and marks the record undone without changing rows. Chosen by an operator.
     Keep,
+    /// Lets the messages of a committed transaction be delivered.
+    Release,
+    /// Deletes the messages of a transaction that is rolled back.
+    Discard,
     /// Reads the branch's rows for an operator. Sent once, and changes nothing.
     Inspect {
         /// The maximum number of rows to return.
@@ -333,7 +346,7 @@ pub struct Task {
 /// The outcome of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskOutcome {
-    /// `RollBack`, `Restore`, `Keep` or `Forget` is done.
+    /// `RollBack`, `Restore`, `Keep`, `Forget`, `Release` or `Discard` is done.
     Done,
     /// `Resolve`: the undo record exists, so the branch is locally committed.
     Committed,

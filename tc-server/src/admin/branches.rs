@@ -65,6 +65,10 @@ pub(super) async fn rows(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, why));
     }
+    if branch.kind != crate::state::Kind::At {
+        let why = format!("branch {id} is of the kind {}: it has no rows", branch.kind.as_str());
+        return Err(ApiError::new(StatusCode::CONFLICT, why));
+    }
     let limits = (u32::try_from(limit).unwrap_or(u32::MAX), all);
     let inspection = leader.inspect_rows((xid, id), TaskTarget::of(&tx, &branch), limits).await;
     let inspection = inspection.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;

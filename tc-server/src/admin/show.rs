@@ -2,7 +2,7 @@
 
 use crate::audit::time;
 use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
-use crate::state::{LockRow, Millis, Transaction};
+use crate::state::{Kind, LockRow, Millis, Transaction};
 use atone_protocol::Xid;
 use atone_protocol::activity::Origin;
 use serde_json::{Value, json};
@@ -42,6 +42,7 @@ pub(super) fn details(
         .map(|(id, branch)| {
             let mut line = json!({
                 "branch": id.to_string(),
+                "kind": branch.kind.as_str(),
                 "resource": branch.resource,
                 "sequence": branch.sequence,
                 "status": branch.status.as_str(),
@@ -54,6 +55,21 @@ pub(super) fn details(
             }
             if let Some(origin) = record.origin(*id, branch) {
                 add_origin(&mut line, origin);
+            }
+            match &branch.kind {
+                Kind::Tcc(callback) => {
+                    (line["confirm"], line["cancel"]) = (json!(callback.forward), json!(callback.backward))
+                }
+                Kind::Saga { callback, acted } => {
+                    (line["action"], line["compensate"]) =
+                        (json!(callback.forward), json!(callback.backward));
+                    line["acted"] = json!(acted);
+                }
+                Kind::At | Kind::Messages => {}
+            }
+            if let Some(attempts) = record.calls.get(id) {
+                line["operation"] = json!(attempts.operation.as_str());
+                (line["attempts"], line["last_error"]) = (json!(attempts.count), json!(attempts.error));
             }
             if let Some(lineage) = branch.lineage {
                 line["lineage"] = json!(lineage.to_string());

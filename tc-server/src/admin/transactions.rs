@@ -119,7 +119,8 @@ pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): Ra
             let mut last = None;
             for (xid, tx) in newest(state, wanted, before).take(SCAN_STEP) {
                 let record = origins.of(xid);
-                if wanted.is_none_or(|status| tx.status() == status) && filter.matches(xid, tx, record) {
+                let has = |status| tx.status() == status || status == TxStatus::Blocked && tx.is_blocked();
+                if wanted.is_none_or(has) && filter.matches(xid, tx, record) {
                     rows.push(show::summary(xid, tx, record, now));
                 }
                 if rows.len() == limit {

@@ -14,6 +14,7 @@ pub(super) fn add(server: &Server, transaction: &mut Value, rows: Option<u32>, a
     for branch in branches {
         let status = cell(&branch["status"]);
         let wanted = if rows.is_some() { open.contains(&status.as_str()) } else { status == "blocked" };
+        let wanted = wanted && branch["kind"].as_str().is_none_or(|kind| kind == "at");
         if !wanted {
             continue;
         }

@@ -83,7 +83,7 @@ pub(super) fn transaction(answer: &Value) -> String {
     if !answer["begun_by"].is_null() {
         text.push_str(&format!("{:<12} {}\n", "begun_by", session(&answer["begun_by"])));
     }
-    let branches = ["branch", "resource", "sequence", "status", "keys", "reason"];
+    let branches = ["branch", "resource", "sequence", "status", "keys", "kind", "reason"];
     text.push_str(&format!("\nbranches\n{}", table(&answer["branches"], &branches, "none")));
     for branch in answer["branches"].as_array().into_iter().flatten() {
         if !branch["proxy"].is_null() {
@@ -93,6 +93,13 @@ pub(super) fn transaction(answer: &Value) -> String {
             if branch["statement_count"].as_u64() > Some(statements.len() as u64) {
                 text.push_str(&format!("  ({} statements in all)\n", branch["statement_count"]));
             }
+        }
+        if let Some(operation) = branch["operation"].as_str() {
+            let (id, path, attempts) =
+                (cell(&branch["branch"]), cell(&branch[operation]), &branch["attempts"]);
+            let error = Some(cell(&branch["last_error"])).filter(|error| !error.is_empty());
+            let error = error.map(|error| format!(", last error: {error}")).unwrap_or_default();
+            text.push_str(&format!("\nbranch {id}: {operation} {path}, attempts: {attempts}{error}\n"));
         }
         if !branch["rows"].is_null() {
             text.push_str(&format!("\n{}", super::rows::shown(branch)));

@@ -6,6 +6,7 @@ use super::wait::{Connection, LockRequest, LockTable};
 use crate::state::{Effects, Lock, Millis, State, Totals, Transaction};
 use atone_protocol::Xid;
 use atone_protocol::activity::Details;
+use atone_protocol::targets::Operation;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -132,6 +133,16 @@ impl Leader {
     /// This lock comes last in the lock order.
     fn activity(&self) -> MutexGuard<'_, Activity> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record_attempt(
+        &self,
+        xid: Xid,
+        branch: atone_protocol::BranchId,
+        operation: Operation,
+        error: Option<&str>,
+    ) {
+        self.activity().origins.add_attempt(xid, branch, operation, error);
     }
 
     pub(super) fn show_wait(

@@ -4,7 +4,7 @@
 use super::Leader;
 use super::proxies::TaskTarget;
 use super::requests::{Watch, plain, unavailable};
-use crate::state::{Entry, Reply};
+use crate::state::{Entry, Kind, Reply};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid, failpoint};
 use std::sync::Arc;
@@ -125,7 +125,7 @@ impl Leader {
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx
                 .registered()
-                .filter(|(id, branch)| !is_committed(*id, &branch.resource))
+                .filter(|(id, branch)| branch.kind == Kind::At && !is_committed(*id, &branch.resource))
                 .map(|(id, branch)| {
                     let job = memory.jobs.table.get(&(xid, id));
                     let unreached = memory.proxies.unreached(&TaskTarget::of(tx, branch));

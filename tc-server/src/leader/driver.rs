@@ -34,6 +34,9 @@ impl Leader {
                 self.node.metrics.observe_finished(state, &effects);
                 self.export_finished(state, &effects);
                 absorb(state, memory, effects);
+                if !memory.calling.is_empty() {
+                    self.due.notify_one();
+                }
                 let late = memory.jobs.expire(Instant::now());
                 self.node.metrics.count_retries(RetryReason::NoReport, late.len());
                 for (session, task) in late {
@@ -177,9 +180,15 @@ fn handle_outcome(
         return;
     }
     let entry = match (job.kind, outcome) {
-        (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::Forget, TaskOutcome::Done) => {
-            Entry::Done { xid, branches: vec![branch] }
-        }
+        (
+            TaskKind::RollBack
+            | TaskKind::Restore
+            | TaskKind::Keep
+            | TaskKind::Forget
+            | TaskKind::Release
+            | TaskKind::Discard,
+            TaskOutcome::Done,
+        ) => Entry::Done { xid, branches: vec![branch] },
         (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::Blocked(reason)) => {
             tracing::warn!(%xid, %branch, resource, "rollback is blocked and needs an operator: {reason}");
             Entry::Blocked { xid, branch, reason }
@@ -204,6 +213,8 @@ fn handle_outcome(
             | TaskKind::Forget
             | TaskKind::Restore
             | TaskKind::Keep
+            | TaskKind::Release
+            | TaskKind::Discard
             | TaskKind::Inspect { .. }),
             outcome @ (TaskOutcome::Done
             | TaskOutcome::Committed

@@ -3,7 +3,7 @@
 //! The set of tasks follows from the state alone ([`wanted`]). This table only tracks their progress.
 
 use super::proxies::{SessionId, TaskTarget};
-use crate::state::{BranchStatus, Decision, Transaction};
+use crate::state::{BranchStatus, Decision, Kind, Transaction};
 use atone_protocol::{BranchId, TaskId, TaskKind, Xid};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -65,17 +65,21 @@ pub(super) fn wanted(
 ) -> BTreeMap<BranchId, (TaskKind, TaskTarget)> {
     let target = |b: &crate::state::Branch| TaskTarget::of(tx, b);
     let task = |kind: TaskKind| move |(id, b): (BranchId, &crate::state::Branch)| (id, (kind, target(b)));
+    let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
     match &tx.decision {
-        None if committing && tx.rollback_only.is_none() => tx
-            .registered()
+        None if committing && tx.rollback_only.is_none() => of(Kind::At)
             .filter(|(id, b)| !is_committed(*id, &b.resource))
             .map(task(TaskKind::Resolve))
             .collect(),
         None => BTreeMap::new(),
-        Some(Decision::Commit) => tx.registered().map(task(TaskKind::Forget)).collect(),
+        Some(Decision::Commit) => of(Kind::At)
+            .map(task(TaskKind::Forget))
+            .chain(of(Kind::Messages).map(task(TaskKind::Release)))
+            .collect(),
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
+            .chain(of(Kind::Messages).map(task(TaskKind::Discard)))
             .collect(),
     }
 }
@@ -94,7 +98,7 @@ fn undo(status: BranchStatus) -> Option<TaskKind> {
 fn newest_of_each_resource(tx: &Transaction) -> Vec<(BranchId, &crate::state::Branch)> {
     let mut newest: BTreeMap<&str, (BranchId, &crate::state::Branch)> = BTreeMap::new();
     for (id, branch) in &tx.branches {
-        let open = branch.status.is_open();
+        let open = branch.status.is_open() && branch.kind == Kind::At;
         let newer = newest.get(branch.resource.as_str()).is_none_or(|(_, b)| b.sequence < branch.sequence);
         if open && newer {
             newest.insert(&branch.resource, (*id, branch));
@@ -212,6 +216,11 @@ impl Jobs {
         job.backoff = (job.backoff * 2).min(BACKOFF_MAX);
         job.why = why;
         self.set(key, Phase::Backoff, Some(now + wait));
+    }
+
+    /// A random number from 0 to 1.
+    pub fn jitter(&mut self) -> f64 {
+        self.rng.random()
     }
 
     /// Requeues the jobs that are due. Returns those whose proxy did not report in time.

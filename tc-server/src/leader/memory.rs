@@ -3,6 +3,7 @@
 use super::checks::Checks;
 use super::inspect::Inspections;
 use super::jobs::{Jobs, Phase, wanted};
+use super::outboxes::OutboxRequests;
 use super::proxies::{Proxies, Session, SessionId, TaskTarget};
 use super::reads::Readers;
 use super::sessions::SessionRequests;
@@ -23,6 +24,9 @@ pub(super) struct Memory {
     pub jobs: Jobs,
     pub inspections: Inspections,
     pub session_requests: SessionRequests,
+    pub outbox_requests: OutboxRequests,
+    /// Transactions in which calls to targets have become due.
+    pub calling: BTreeSet<Xid>,
     /// Transactions with a pending commit request, and the number of such requests.
     pub committing: BTreeMap<Xid, usize>,
     /// Task outcomes to propose, each with its job. Bounded by the outstanding tasks.
@@ -86,6 +90,8 @@ impl Memory {
             jobs: Jobs::new(seed),
             inspections: Inspections::default(),
             session_requests: SessionRequests::default(),
+            outbox_requests: OutboxRequests::default(),
+            calling: BTreeSet::new(),
             committing: BTreeMap::new(),
             reports: Vec::new(),
             watchers: BTreeMap::new(),
@@ -96,6 +102,9 @@ impl Memory {
     pub fn refresh(&mut self, state: &State, xid: Xid) {
         let tasks = match state.transaction(xid) {
             Some(tx) => {
+                if !tx.steps().is_empty() {
+                    self.calling.insert(xid);
+                }
                 let committing = self.committing.contains_key(&xid);
                 wanted(tx, committing, |id, resource| self.proxies.is_committed(xid, id, resource))
             }
@@ -130,7 +139,10 @@ impl Memory {
         now: Instant,
     ) -> bool {
         // A signed branch without its key has just finished, and its job is about to be removed.
-        let Some(job) = self.jobs.table.get(&key).filter(|_| target.signed == undo_key.is_some()) else {
+        let keyless = |kind| matches!(kind, TaskKind::Release | TaskKind::Discard);
+        let Some(job) =
+            self.jobs.table.get(&key).filter(|job| keyless(job.kind) || target.signed == undo_key.is_some())
+        else {
             return false;
         };
         let Some(chosen) = self.proxies.choose(target, job.last) else { return false };

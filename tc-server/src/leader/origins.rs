@@ -5,6 +5,7 @@
 
 use crate::state::{Branch, Entry, Millis, State, Transaction};
 use atone_protocol::activity::Origin;
+use atone_protocol::targets::Operation;
 use atone_protocol::{BranchId, TxStatus, Xid};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,8 @@ pub struct Record {
     pub branches: Vec<BranchRun>,
     /// Its finished waits for global locks.
     pub waits: Vec<PastWait>,
+    /// The calls to the targets of its branches.
+    pub calls: BTreeMap<BranchId, Attempts>,
     /// It has been handed to the trace exporter.
     pub(super) exported: bool,
     bytes: usize,
@@ -41,6 +44,15 @@ pub struct BranchRun {
     pub origin: Arc<Origin>,
     pub started_at: Millis,
     pub ended_at: Millis,
+}
+
+/// The attempts at the latest operation of a branch.
+#[derive(Debug, Clone)]
+pub struct Attempts {
+    pub operation: Operation,
+    pub count: u32,
+    /// Why the last one that failed did so. Empty if none has.
+    pub error: String,
 }
 
 /// A finished wait for a global lock.
@@ -81,8 +93,14 @@ pub struct Origins {
 impl Origins {
     /// A transaction's record. It is empty if nothing is known.
     pub fn of(&self, xid: Xid) -> &Record {
-        static NONE: Record =
-            Record { begun_by: None, branches: Vec::new(), waits: Vec::new(), exported: false, bytes: 0 };
+        static NONE: Record = Record {
+            begun_by: None,
+            branches: Vec::new(),
+            waits: Vec::new(),
+            calls: BTreeMap::new(),
+            exported: false,
+            bytes: 0,
+        };
         self.records.get(&xid).unwrap_or(&NONE)
     }
 
@@ -115,6 +133,23 @@ impl Origins {
     pub(super) fn add_wait(&mut self, xid: Xid, wait: PastWait) {
         if self.of(xid).waits.len() < MAX_PER_TRANSACTION {
             self.grow(xid, wait.table.len() + wait.key.len()).waits.push(wait);
+        }
+    }
+
+    pub(super) fn add_attempt(
+        &mut self,
+        xid: Xid,
+        branch: BranchId,
+        operation: Operation,
+        error: Option<&str>,
+    ) {
+        let first = Attempts { operation, count: 0, error: String::new() };
+        if self.of(xid).calls.get(&branch).is_none_or(|known| known.operation != operation) {
+            self.grow(xid, 0).calls.insert(branch, first);
+        }
+        if let Some(attempts) = self.records.get_mut(&xid).and_then(|record| record.calls.get_mut(&branch)) {
+            attempts.count = attempts.count.saturating_add(1);
+            error.iter().for_each(|error| attempts.error = error.chars().take(256).collect());
         }
     }
 

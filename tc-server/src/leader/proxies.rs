@@ -50,7 +50,7 @@ pub struct TaskTarget {
     pub lineage: Option<Lineage>,
     /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
-    /// The undo record is signed, so an older proxy cannot read it.
+    /// The undo record is signed, or the branch stands for messages. An older proxy can handle neither.
     pub signed: bool,
 }
 
@@ -58,7 +58,12 @@ impl TaskTarget {
     /// The target for a branch of this transaction.
     pub fn of(tx: &Transaction, branch: &Branch) -> Self {
         let (resource, tenant) = (branch.resource.clone(), tx.tenant.clone());
-        Self { resource, lineage: branch.lineage, tenant, signed: branch.undo_key.is_some() }
+        Self {
+            resource,
+            lineage: branch.lineage,
+            tenant,
+            signed: branch.undo_key.is_some() || branch.kind == crate::state::Kind::Messages,
+        }
     }
 }
 

@@ -141,6 +141,7 @@ impl Leader {
             }
             Request::Commit { xid, by } => self.commit(xid, &by).await,
             Request::Rollback { xid, reason, by, wait } => self.rollback(xid, reason, &by, wait).await,
+            Request::Target(request) => self.answer_target("", request).await,
             Request::StatusOf { xid } => self.status_of(xid).await,
         }
     }

@@ -12,6 +12,7 @@ impl Leader {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
             Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, tenant).await,
+            Request::Target(request) => self.answer_target(tenant, request).await,
             request => self.explain_conflict(tenant, self.answer(request).await),
         }
     }
@@ -58,6 +59,7 @@ impl Leader {
 fn xid_of_request(request: &Request) -> Option<Xid> {
     match request {
         Request::Register(register) => Some(register.xid),
+        Request::Target(request) => request.xid(),
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
         Request::Begin { xid, .. }
@@ -79,6 +81,7 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::Hello { .. }
         | FromProxy::GiveUp(_)
         | FromProxy::Sessions(..)
+        | FromProxy::Outbox(_)
         | FromProxy::Primary(_)
         | FromProxy::Report { .. } => None,
     }

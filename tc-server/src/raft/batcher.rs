@@ -141,6 +141,9 @@ impl Batcher {
                 Entry::RegisterShared { keys, shared, .. }
                 | Entry::RegisterOn { keys, shared, .. }
                 | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
+                // A key takes about 32 bytes.
+                Entry::Enlist { kind, .. } => kind.bytes() / 32,
+                Entry::Saga { steps, .. } => steps.iter().map(|step| 1 + step.payload.len() / 32).sum(),
                 _ => 0,
             };
             (proposal.entries.len(), proposal.entries.iter().map(keys).sum())

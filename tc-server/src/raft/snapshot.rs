@@ -2,7 +2,7 @@
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
 use crate::raft::recover::REPLACE_NODE;
-use crate::state::{FORMAT, State, StateV1, StateV2, StateV3};
+use crate::state::{FORMAT, State, StateV1, StateV2, StateV3, StoredKinds};
 use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
-/// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records.
+/// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records and
+/// the kinds of branches.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -65,8 +66,11 @@ impl Image {
         let additions =
             self.state.additions().map(|additions| postcard::to_stdvec(&additions)).transpose()?;
         let (version, mut additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
-        let origins = self.state.origins();
-        if version == VERSION && !origins.is_empty() {
+        // Empty sections at the end are left out.
+        let (origins, kinds) = (self.state.origins(), self.state.kinds());
+        if kinds != StoredKinds::default() {
+            additions = postcard::to_extend(&(origins, kinds), additions)?;
+        } else if version == VERSION && !origins.is_empty() {
             additions = postcard::to_extend(&origins, additions)?;
         }
         // Compute the size first: a growing buffer would need twice the memory.
@@ -94,8 +98,12 @@ impl Image {
             4 => postcard::from_bytes(body),
             _ => {
                 postcard::take_from_bytes(body).and_then(|((mut image, additions), rest): ((Self, _), _)| {
-                    let origins = if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest)? };
+                    let (origins, rest) =
+                        if rest.is_empty() { (Vec::new(), rest) } else { postcard::take_from_bytes(rest)? };
                     image.state.add(additions, origins);
+                    if !rest.is_empty() {
+                        image.state.add_kinds(postcard::from_bytes(rest)?);
+                    }
                     Ok(image)
                 })
             }

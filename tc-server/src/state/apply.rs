@@ -82,6 +82,17 @@ impl State {
                 }
                 Reply::Done
             }
+            Entry::Enlist { xid, branch, resource, lineage, kind } => {
+                self.expire(xid, &mut effects);
+                self.enlist((xid, branch), (resource, lineage), kind)
+            }
+            Entry::Saga { xid, name, timeout_ms, tenant, id, steps } => {
+                self.begin_saga((xid, name, timeout_ms, tenant), id, steps, &mut effects)
+            }
+            Entry::Acted { xid, branch } => {
+                self.expire(xid, &mut effects);
+                self.acted(xid, branch, &mut effects)
+            }
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
@@ -90,7 +101,7 @@ impl State {
         (reply, effects)
     }
 
-    fn begin(&mut self, xid: Xid, name: String, timeout_ms: u64, tenant: String) -> Reply {
+    pub(super) fn begin(&mut self, xid: Xid, name: String, timeout_ms: u64, tenant: String) -> Reply {
         if let Some(tx) = self.transactions.get(&xid) {
             return match tx.decision {
                 _ if tx.tenant != tenant => Reply::Refused(Refusal::Unknown),
@@ -124,6 +135,7 @@ impl State {
             next_sequence: 1,
             timeline: Vec::new(),
             tenant,
+            saga: None,
         };
         tx.record_event(self.clock, EventKind::Begin, None, "");
         self.transactions.insert(xid, Arc::new(tx));
@@ -140,7 +152,11 @@ impl State {
         }
         while let Some((at, xid)) = self.next_to_forget(self.clock) {
             self.expiries.remove(&(at, xid));
-            let committed = self.transactions.remove(&xid).map(|tx| tx.decision == Some(Decision::Commit));
+            let tx = self.transactions.remove(&xid);
+            if let Some(Transaction { tenant, saga: Some(saga), .. }) = tx.as_deref() {
+                self.sagas.remove(&(tenant.clone(), saga.id.clone()));
+            }
+            let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
             effects.forgotten.push(xid);
             match committed.filter(|_| !past_horizon(xid, self.clock)) {
                 Some(committed) => drop(self.outcomes.insert(xid, committed)),

@@ -2,7 +2,7 @@
 //!
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
-use super::{Key, Keys, Millis};
+use super::{Callback, Key, Keys, Kind, Millis, SagaId};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -198,6 +198,41 @@ pub enum Entry {
         /// The session.
         origin: Arc<Origin>,
     },
+    /// Registers a branch that takes no locks.
+    Enlist {
+        /// The transaction.
+        xid: Xid,
+        /// The branch.
+        branch: BranchId,
+        /// The resource name.
+        resource: String,
+        /// The identity of the database, if it has one.
+        lineage: Option<Lineage>,
+        /// How it is finished.
+        kind: Kind,
+    },
+    /// Begins a transaction whose branches are the steps of a saga.
+    Saga {
+        /// The transaction.
+        xid: Xid,
+        /// A label for operators.
+        name: String,
+        /// How long its actions may take.
+        timeout_ms: u64,
+        /// The tenant that owns it.
+        tenant: String,
+        /// The client's id for it.
+        id: Option<SagaId>,
+        /// The steps, in order.
+        steps: Vec<Callback>,
+    },
+    /// The action of a saga step has succeeded.
+    Acted {
+        /// The transaction.
+        xid: Xid,
+        /// The step.
+        branch: BranchId,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.
@@ -248,7 +283,7 @@ pub enum Reply {
 pub struct Effects {
     /// Transactions decided by this entry.
     pub decided: Vec<Xid>,
-    /// Decided transactions in which a branch changed status.
+    /// Decided transactions and sagas in which a branch changed.
     pub moved: Vec<Xid>,
     /// Keys that were released or downgraded to shared, by resource.
     pub freed: Vec<(String, Keys)>,

@@ -72,6 +72,7 @@ impl State {
             lineage,
             undo_key,
             origin: None,
+            kind: super::Kind::At,
             sequence,
             status,
             reason,
@@ -104,6 +105,7 @@ impl State {
             lineage: None,
             undo_key: None,
             origin: None,
+            kind: super::Kind::At,
             sequence: 0,
             status: BranchStatus::Registered,
             reason: String::new(),
@@ -127,7 +129,8 @@ impl State {
     }
 }
 
-/// Releases the keys of `branch` that no other open branch of its transaction needs, and forgets its undo key.
+/// Releases the keys of `branch` that no other open branch of its transaction needs, and forgets its undo key
+/// and payload.
 pub(super) fn release(
     locks: &mut super::Locks,
     xid: Xid,
@@ -137,6 +140,7 @@ pub(super) fn release(
 ) {
     let Some(gone) = tx.branches.get_mut(&branch) else { return };
     gone.undo_key = None;
+    gone.kind.drop_payload();
     let resource = gone.resource.clone();
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
     let others: Vec<&Branch> = tx.branches.values().filter(|other| other.resource == resource).collect();

@@ -1,6 +1,6 @@
 //! Phase two: the decision, which never changes, and the completion of branches.
 
-use super::apply::finished;
+use super::apply::{finished, invalid};
 use super::phase_one::release;
 use super::{BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
 use atone_protocol::planted::{Bug, planted};
@@ -28,11 +28,15 @@ impl State {
             self.decide_rollback(xid, reason.clone(), "", effects);
             return Reply::Refused(Refusal::RollbackOnly { reason });
         }
+        if tx.branches.values().any(|b| b.kind.needs_action()) {
+            return invalid("the saga has steps left; it commits by itself after the last one");
+        }
         if !tx.registered().map(|(id, _)| id).eq(branches.iter().copied()) {
             return Reply::BranchesChanged;
         }
         let tx = Arc::make_mut(tx);
         tx.decision = Some(Decision::Commit);
+        tx.close_steps();
         tx.record_event(self.clock, EventKind::Commit, None, &decided_by("", by));
         self.deadlines.remove(&(tx.deadline_at, xid));
         self.totals.committed += 1;
@@ -101,7 +105,9 @@ impl State {
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         let rolling_back = matches!(tx.decision, Some(Decision::Rollback(_)));
         let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
-        if rolling_back && tx.branches.get(&branch).is_some_and(under_way) {
+        let may_block =
+            |b: &&super::Branch| rolling_back || tx.decision.is_some() && b.kind.callback().is_some();
+        if tx.branches.get(&branch).filter(may_block).is_some_and(under_way) {
             let tx = Arc::make_mut(tx);
             tx.record_event(self.clock, EventKind::Blocked, Some(branch), &reason);
             if let Some(branch) = tx.branches.get_mut(&branch) {
@@ -132,6 +138,7 @@ impl State {
         let tx = Arc::make_mut(tx);
         tx.record_event(self.clock, EventKind::Rollback, None, &decided_by(&reason, by));
         tx.decision = Some(Decision::Rollback(reason));
+        tx.close_steps();
         if planted(Bug::ReleaseAtRollbackDecision) {
             let branches: Vec<BranchId> = tx.branches.keys().copied().collect();
             branches.into_iter().for_each(|id| release(&mut self.locks, xid, tx, id, effects));

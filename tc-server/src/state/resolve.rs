@@ -23,6 +23,11 @@ impl State {
         if how == Resolution::Gone {
             return self.gone(xid, branch, by, reason, effects);
         }
+        if how != Resolution::Retry && now.kind != super::Kind::At {
+            return invalid(&format!(
+                "branch {branch} has no rows to restore or keep: use --retry or --give-up"
+            ));
+        }
         if now.status != BranchStatus::Blocked {
             return match is_repeated(tx, branch, how) {
                 true => self.status_reply(xid),
@@ -44,7 +49,7 @@ impl State {
         self.status_reply(xid)
     }
 
-    /// Finishes a branch whose database is permanently lost, without a task.
+    /// Finishes a branch without a task or a call, because its database is lost or its target keeps failing.
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
         let how = Resolution::Gone;
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };

@@ -103,6 +103,7 @@ impl From<StateV4> for State {
             unfinished,
             forgotten,
             nodes,
+            sagas: BTreeMap::new(),
         }
     }
 }
@@ -176,6 +177,7 @@ impl<B> TransactionOf<B> {
             next_sequence: self.next_sequence,
             timeline: self.timeline,
             tenant: String::new(),
+            saga: None,
         })
     }
 }
@@ -199,6 +201,7 @@ impl From<BranchV2> for Branch {
             lineage: None,
             undo_key: None,
             origin: None,
+            kind: super::Kind::At,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,
@@ -270,6 +273,7 @@ impl From<StateV1> for State {
             lineage: None,
             undo_key: None,
             origin: None,
+            kind: super::Kind::At,
             sequence: old.sequence,
             status: old.status,
             reason: old.reason,

@@ -1,6 +1,6 @@
 //! A global transaction and its branches. Only `State::apply` changes them.
 
-use super::{Key, Keys, MAX_EVENTS, Millis};
+use super::{Key, Keys, Kind, MAX_EVENTS, Millis, SagaId};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, TxStatus, UndoKey};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,9 @@ pub struct Transaction {
     pub timeline: Vec<Event>,
     /// The owning tenant, or empty. Other tenants cannot see the transaction.
     pub tenant: String,
+    /// The id of its saga. Snapshots store it in [`super::StoredKinds`].
+    #[serde(skip)]
+    pub saga: Option<Arc<SagaId>>,
 }
 
 /// The outcome decided for a transaction.
@@ -41,7 +44,7 @@ pub enum Decision {
     Rollback(String),
 }
 
-/// One attempt at a local transaction.
+/// One attempt at a local transaction, or a branch of another [`Kind`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Branch {
     /// The resource name; empty for a branch that failed before it was registered.
@@ -54,6 +57,9 @@ pub struct Branch {
     /// The session that ran it, if its transaction was slow or blocked. Snapshots store it in [`super::LoggedOrigins`].
     #[serde(skip)]
     pub origin: Option<Arc<Origin>>,
+    /// How it is finished. Snapshots store it in [`super::StoredKinds`].
+    #[serde(skip)]
+    pub kind: Kind,
     /// Its order in the transaction. Branches are undone newest first.
     pub sequence: u64,
     /// Its status.
@@ -148,6 +154,7 @@ pub enum EventKind {
     Retry,
     Finished,
     Resolve,
+    Acted,
 }
 
 impl EventKind {
@@ -164,6 +171,7 @@ impl EventKind {
             Self::Retry => "retry",
             Self::Finished => "finished",
             Self::Resolve => "resolve",
+            Self::Acted => "acted",
         }
     }
 }
@@ -180,7 +188,8 @@ impl Transaction {
         }
     }
 
-    fn is_blocked(&self) -> bool {
+    /// Whether a branch waits for an operator. After a commit, only a confirm can.
+    pub fn is_blocked(&self) -> bool {
         self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }
 

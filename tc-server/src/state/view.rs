@@ -91,9 +91,9 @@ impl State {
         self.unfinished.iter().filter_map(|xid| Some((*xid, self.transaction(*xid)?)))
     }
 
-    /// The blocked rollbacks, oldest first.
+    /// The blocked rollbacks, and the commits with a blocked confirm, oldest first.
     pub fn blocked_rollbacks(&self) -> impl Iterator<Item = (Xid, &super::Transaction)> {
-        self.unfinished().filter(|(_, tx)| tx.status() == TxStatus::Blocked)
+        self.unfinished().filter(|(_, tx)| tx.is_blocked())
     }
 
     /// The locks of one transaction, in order.

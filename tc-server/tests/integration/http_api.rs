@@ -73,7 +73,7 @@ async fn branches_locks_and_the_timeline_are_shown() {
     proxy.client.register(register(xid, b, &[41, 42], Duration::ZERO)).await.unwrap();
     let (code, page) = get(&running, &format!("/v1/transactions/{xid}")).await;
     assert_eq!(code, 200);
-    let shown = json!({ "branch": b.to_string(), "resource": "orders", "sequence": 1, "status": "registered",
+    let shown = json!({ "branch": b.to_string(), "kind": "at", "resource": "orders", "sequence": 1, "status": "registered",
         "reason": "", "keys": 2, "registered_at": page["timeline"][1]["at"] });
     assert_eq!(page["branches"], json!([shown]));
     let lock = |key: &str| json!({ "resource": "orders", "table": "shop.item", "index": "PRIMARY", "key": key, "mode": "exclusive" });

@@ -5,7 +5,7 @@
 
 use atone_protocol::{BranchId, Lineage, LockKey, UndoKey, Xid};
 use atone_tc_server::raft::{Image, LogError, Record, Recovered, Segments};
-use atone_tc_server::state::{Command, Entry, Resolution, State};
+use atone_tc_server::state::{Callback, Command, Entry, Kind, Resolution, SagaId, State};
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Vote};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -374,6 +374,35 @@ fn origins_in_version_5_are_read_for_ever() {
     assert_eq!(read.transaction(xid).unwrap().branches[&branch].origin.as_ref().unwrap().account, "shop");
     let sample = golden("entry-v5-origin.hex", &postcard::to_stdvec(&entry).unwrap());
     assert_eq!(postcard::from_bytes::<Entry>(&sample).unwrap(), entry);
+}
+
+#[test]
+fn kinds_in_version_5_are_read_for_ever() {
+    let (xid, branch) = (Xid::new(T0, 99), BranchId::new(1));
+    let [target, forward, backward, name, tenant] = ["pay", "/a", "/b", "n", "t"].map(String::from);
+    let callback = Callback { target, forward, backward, payload: "{}".into() };
+    let enlist = |id, kind| Entry::Enlist {
+        xid,
+        branch: BranchId::new(id),
+        resource: "r".into(),
+        lineage: None,
+        kind,
+    };
+    let (id, steps) = (Some(SagaId { id: "s".into(), digest: [7; 16] }), vec![callback.clone(); 2]);
+    let entries = vec![
+        Entry::Saga { xid, name, timeout_ms: 600_000, tenant, id, steps },
+        Entry::Acted { xid, branch },
+        enlist(8, Kind::Tcc(callback.into())),
+        enlist(9, Kind::Messages),
+    ];
+    let sample = golden("entries-v5-kinds.hex", &postcard::to_stdvec(&entries).unwrap());
+    assert_eq!(postcard::from_bytes::<Vec<Entry>>(&sample).unwrap(), entries);
+    let image = image(&[signed(), Command { at: T0, entries }]);
+    let sample = golden("snapshot-v5-kinds.hex", &image.encode().unwrap());
+    is_read(&sample, &image);
+    let read = Image::decode(&sample).unwrap().state;
+    assert_eq!(read.transaction(xid), image.state.transaction(xid));
+    assert_eq!(read.saga("t", "s").map(|(xid, _)| xid), Some(xid));
 }
 
 #[test]

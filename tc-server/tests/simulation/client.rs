@@ -105,7 +105,7 @@ impl CoordinatorClient {
                             break;
                         }
                     }
-                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_)) => {}
+                    Some(ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Outbox(_)) => {}
                     None => break,
                 },
                 () = sleep(Duration::from_millis(200)) => {

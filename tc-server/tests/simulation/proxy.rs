@@ -353,7 +353,7 @@ impl Proxy {
                 self.databases[database].forget(self.number, of).await.map(|epoch| (TaskOutcome::Done, epoch))
             }
             TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep => self.undo(of, database, task.id).await,
-            TaskKind::Inspect { .. } => return,
+            TaskKind::Inspect { .. } | TaskKind::Release | TaskKind::Discard => return,
         };
         let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
         self.report(of, task.id, outcome, epoch);

@@ -159,7 +159,7 @@ pub fn classify(sql: &[u8], standard: bool) -> Class {
         Err(error) => unsupported(error.to_string()),
         Ok(all) => {
             let end = all.iter().rposition(|t| !t.is_punct(sql, b';')).map_or(0, |p| p + 1);
-            Tokens { sql, tokens: &all[..end] }.classify()
+            Tokens { sql, tokens: &all[..end] }.classify_with(standard)
         }
     }
 }
@@ -200,7 +200,7 @@ impl Tokens<'_> {
         Some(name)
     }
 
-    fn classify(&self) -> Class {
+    pub fn classify(&self) -> Class {
         if self.tokens.iter().any(|t| t.is_punct(self.sql, b';')) {
             return unsupported("a multi-statement query");
         }

@@ -1,7 +1,7 @@
 //! Parses control statements: `SELECT atone_begin(…)` and the other functions, and `SET atone.xid = …`. Only
 //! the plain forms are accepted. Any other use is refused, so that a mistyped call never passes silently.
 
-use super::analyze::Tokens;
+use super::analyze::{Class, Tokens};
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
@@ -9,6 +9,19 @@ use crate::{
 };
 
 impl Tokens<'_> {
+    /// Classifies the statement. Arguments are read as standard strings, so one that would differ is refused.
+    pub fn classify_with(&self, standard_strings: bool) -> Class {
+        let differs = |t: &Token| t.text(self.sql).starts_with(b"'") && t.text(self.sql).contains(&b'\\');
+        match self.classify() {
+            Class::Control(_) if !standard_strings && self.tokens.iter().any(differs) => {
+                Class::Unsupported(Unsupported::control(
+                    "a backslash in the argument of an atone function without standard_conforming_strings",
+                ))
+            }
+            class => class,
+        }
+    }
+
     pub fn control(&self) -> Option<Result<Control, Unsupported>> {
         let named = |at: usize| {
             self.name(at).filter(|n| *n == n.to_ascii_lowercase() && Function::named(n.as_bytes()).is_some())
@@ -48,16 +61,13 @@ impl Tokens<'_> {
     fn literal(&self, token: &Token) -> Option<Argument> {
         let text = std::str::from_utf8(token.text(self.sql)).ok()?;
         match token.kind {
-            Kind::String if text.starts_with('\'') => {
-                let inner = text.get(1..text.len() - 1)?;
-                (!inner.contains(['\\', '\''])).then(|| Argument::Text(inner.to_owned()))
-            }
+            Kind::String => string(text).map(Argument::Text),
             Kind::Number => Some(Argument::Text(text.to_owned())),
             Kind::Param => text.get(1..)?.parse::<usize>().ok()?.checked_sub(1).map(Argument::Param),
             Kind::Word if ["NULL", "DEFAULT"].iter().any(|w| token.is_word(self.sql, w)) => {
                 Some(Argument::Null)
             }
-            Kind::Word | Kind::Quoted | Kind::String | Kind::Variable | Kind::Punct => None,
+            Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
         }
     }
 
@@ -115,4 +125,25 @@ impl Tokens<'_> {
         };
         Ok(Control { function: known, arguments, column })
     }
+}
+
+/// The content of `'…'`, or of `E'…'` with the escapes that drivers write.
+fn string(literal: &str) -> Option<String> {
+    let escaped = literal.strip_prefix(['E', 'e']);
+    let mut inner = escaped.unwrap_or(literal).strip_prefix('\'')?.strip_suffix('\'')?.chars();
+    let mut text = String::new();
+    while let Some(c) = inner.next() {
+        text.push(match c {
+            '\'' => inner.next().filter(|next| *next == '\'')?,
+            '\\' if escaped.is_some() => match inner.next()? {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                same @ ('\\' | '\'') => same,
+                _ => return None,
+            },
+            c => c,
+        });
+    }
+    Some(text)
 }

@@ -11,6 +11,7 @@ mod foreign_keys;
 mod grants;
 mod inspect;
 mod orphans;
+mod outbox;
 mod privileges;
 mod reads;
 mod requirements;
@@ -33,6 +34,7 @@ use atone_undo_log::mysql::analyze::Names;
 use catalog::Catalog;
 use connect::{Connector, close_quietly, connected};
 use mysql_async::{Conn, Pool, prelude::Queryable};
+pub(super) use outbox::SYNTAX;
 pub use reads::Visibility;
 use requirements::ServerSettings;
 use server::Pools;
@@ -251,12 +253,17 @@ impl MySql {
 
     /// Lets an application's account insert undo records.
     pub async fn allow_undo(&self, account: &str) -> Result<(), BackendError> {
-        if self.grants.known(account) {
+        self.allow_insert(account, super::UNDO_LOG).await
+    }
+
+    /// Lets an application's account insert into one of the proxy's tables.
+    pub async fn allow_insert(&self, account: &str, table: &'static str) -> Result<(), BackendError> {
+        if self.grants.known(account, table) {
             return Ok(());
         }
         let (mut conn, _) = self.connection().await?;
         self.grants
-            .give(&mut conn, account)
+            .give(&mut conn, account, table)
             .await
             .map_err(|what| BackendError::misconfigured(&self.name, what))
     }

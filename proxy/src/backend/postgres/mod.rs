@@ -16,6 +16,7 @@ mod identity;
 mod index_values;
 mod inspect;
 mod keys;
+mod outbox;
 mod owners;
 mod pool;
 mod references;
@@ -33,6 +34,7 @@ mod version;
 
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
+pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
 pub use tx::rows_per_query;
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};

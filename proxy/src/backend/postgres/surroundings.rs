@@ -46,6 +46,11 @@ impl Publications {
         read.map_err(|error| BackendError::database(name, error))
     }
 
+    /// The same check then applies to one more table.
+    pub fn before_new_table(self) -> Self {
+        Self { created: false, ..self }
+    }
+
     /// Fails if creating the schema would stop a subscriber, unless the operator has `allowed` that.
     pub fn check(&self, name: &str, allowed: bool) -> Result<(), BackendError> {
         let Some(names) = self.names.as_ref().filter(|_| !self.created && !allowed) else { return Ok(()) };

@@ -166,7 +166,7 @@ impl Session {
                 return Ok(Inspection::Several(text.clone(), parts));
             }
             // The proxy itself executes the first kind and refuses the second.
-            if control::read(text).is_some() || names_schema(text) {
+            if control::read(text, self.settings.mode()).is_some() || names_schema(text) {
                 return Ok(Inspection::Other);
             }
         }

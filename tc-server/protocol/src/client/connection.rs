@@ -400,6 +400,10 @@ async fn read(
                     answer_sessions(&request.into(), shared, frames);
                     Ok(())
                 }
+                Some(coordinator_message::Body::OutboxRequest(request)) => {
+                    shared.outbox.get().inspect(|handler| handler(request.into()));
+                    Ok(())
+                }
                 None => Ok(()),
             };
             if let Err(error) = handled {

@@ -100,7 +100,7 @@ fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
     if first.kind != Kind::Word {
         return unsupported("a statement that does not begin with a keyword");
     }
-    if let Some(control) = control::control(sql, tokens) {
+    if let Some(control) = control::control(sql, mode, tokens) {
         return control.map_or_else(Class::Unsupported, Class::Control);
     }
     let verb = String::from_utf8_lossy(first.text(sql)).to_ascii_uppercase();

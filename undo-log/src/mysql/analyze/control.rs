@@ -7,11 +7,12 @@ use super::names;
 use crate::{
     Unsupported,
     control::{Argument, Control, Function},
+    mysql::sql::{SqlMode, content},
     token::{Kind, Token},
 };
 
 /// None if it is not a control statement.
-pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Unsupported>> {
+pub(super) fn control(sql: &[u8], mode: SqlMode, tokens: &[Token]) -> Option<Result<Control, Unsupported>> {
     let ours = |t: &Token| {
         let text = t.text(sql);
         match t.kind {
@@ -34,7 +35,7 @@ pub(super) fn control(sql: &[u8], tokens: &[Token]) -> Option<Result<Control, Un
         return (anywhere || into).then(|| Err(Unsupported::control(what)));
     }
     let followed = tokens.get(at + 1).is_some_and(|t| t.is_punct(sql, b'('));
-    followed.then(|| function(sql, tokens, at))
+    followed.then(|| function(sql, mode, tokens, at))
 }
 
 /// `@atone_xid`, in any quotes.
@@ -58,7 +59,7 @@ fn set(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> 
     Ok(Control { function: Function::SetXid, arguments: vec![argument], column: None })
 }
 
-fn function(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
+fn function(sql: &[u8], mode: SqlMode, tokens: &[Token], at: usize) -> Result<Control, Unsupported> {
     let function = names::name(sql, &tokens[at]).unwrap_or_default().to_ascii_lowercase();
     let wrong = || {
         Unsupported::control(format!(
@@ -69,16 +70,19 @@ fn function(sql: &[u8], tokens: &[Token], at: usize) -> Result<Control, Unsuppor
         return Err(wrong());
     }
     let close = tokens.iter().position(|t| t.is_punct(sql, b')')).ok_or_else(wrong)?;
+    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
     let mut arguments = Vec::new();
     let mut params = 0;
     for (place, token) in tokens[at + 2..close].iter().enumerate() {
-        if place % 2 == 0 {
+        if place % 2 == 0 && token.kind == Kind::String && known.carries_data() {
+            let text = content(token.text(sql), mode).and_then(|bytes| String::from_utf8(bytes).ok());
+            arguments.push(Argument::Text(text.ok_or_else(wrong)?));
+        } else if place % 2 == 0 {
             arguments.push(argument(sql, token, &mut params).ok_or_else(wrong)?);
         } else if !token.is_punct(sql, b',') {
             return Err(wrong());
         }
     }
-    let known = Function::named(function.as_bytes()).ok_or_else(wrong)?;
     let commas_right = close == at + 2 || (close - at - 2) % 2 == 1;
     if !commas_right || !known.accepts(arguments.len()) {
         return Err(Unsupported::control(format!("{function}() with {} arguments", arguments.len())));
@@ -129,7 +133,6 @@ fn string(text: &[u8]) -> Option<String> {
 mod tests {
     use super::super::{Class, classify};
     use super::*;
-    use crate::mysql::sql::SqlMode;
 
     fn read(sql: &str) -> Class {
         classify(sql.as_bytes(), SqlMode::default())

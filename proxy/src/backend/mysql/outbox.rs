@@ -1,0 +1,63 @@
+//! The outbox and barrier tables on MySQL. Their texts are binary, so that no collation makes two of them equal.
+
+use super::MySql;
+use crate::backend::{BackendError, outbox::Syntax};
+use mysql_async::{Row, Value, prelude::Queryable};
+use std::sync::Arc;
+
+pub(in crate::backend) const SYNTAX: Syntax = Syntax {
+    now: "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))",
+    hex: ("X'", "'"),
+    insert: ("INSERT IGNORE INTO", ""),
+    delete_barriers: "DELETE atone.barrier FROM atone.barrier FORCE INDEX (PRIMARY)",
+    create_outbox: "CREATE TABLE IF NOT EXISTS atone.outbox (
+        id VARBINARY(26) NOT NULL PRIMARY KEY,
+        xid VARBINARY(26) NOT NULL,
+        target VARBINARY(64) NOT NULL,
+        message_key VARBINARY(255) NOT NULL,
+        payload MEDIUMBLOB NOT NULL,
+        state VARBINARY(8) NOT NULL,
+        created_at BIGINT NOT NULL,
+        attempts INT NOT NULL DEFAULT 0,
+        next_at BIGINT NOT NULL DEFAULT 0,
+        last_error VARBINARY(255) NOT NULL DEFAULT '',
+        KEY due (state, target, created_at),
+        KEY in_order (target, message_key, created_at),
+        KEY of_xid (xid)
+    ) ENGINE = InnoDB",
+    create_barrier: "CREATE TABLE IF NOT EXISTS atone.barrier (
+        token VARBINARY(128) NOT NULL PRIMARY KEY,
+        created_at BIGINT NOT NULL,
+        KEY age (created_at)
+    ) ENGINE = InnoDB",
+};
+
+impl MySql {
+    pub(in crate::backend) async fn select_text(
+        &self,
+        sql: &str,
+    ) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
+        self.in_time(async {
+            let (mut conn, primary) = self.query_connection().await?;
+            let rows: Vec<Row> = conn.query(sql).await.map_err(|error| self.wrap(error))?;
+            let text = |value| match value {
+                Some(Value::Bytes(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+                _ => String::new(),
+            };
+            Ok((
+                rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(text).collect()).collect(),
+                primary,
+            ))
+        })
+        .await
+    }
+
+    pub(in crate::backend) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
+        self.in_time(async {
+            let (mut conn, _) = self.query_connection().await?;
+            conn.query_drop(sql).await.map_err(|error| self.wrap(error))?;
+            Ok(conn.affected_rows())
+        })
+        .await
+    }
+}

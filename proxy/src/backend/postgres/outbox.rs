@@ -1,0 +1,80 @@
+//! The outbox and barrier tables on PostgreSQL.
+
+use super::{Postgres, Publications};
+use crate::backend::{BackendError, outbox::Syntax};
+use std::{sync::Arc, time::Duration};
+use tokio_postgres::SimpleQueryMessage;
+
+/// A dead host never replies.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(in crate::backend) const SYNTAX: Syntax = Syntax {
+    now: "(EXTRACT(epoch FROM pg_catalog.statement_timestamp()) * 1000000)::pg_catalog.int8",
+    hex: ("pg_catalog.convert_from(pg_catalog.decode('", "', 'hex'), 'UTF8')"),
+    insert: ("INSERT INTO", " ON CONFLICT DO NOTHING RETURNING 1"),
+    delete_barriers: "DELETE FROM atone.barrier",
+    create_outbox: "CREATE TABLE atone.outbox ( \
+        id varchar(26) PRIMARY KEY, \
+        xid varchar(26) NOT NULL, \
+        target varchar(64) NOT NULL, \
+        message_key varchar(255) NOT NULL, \
+        payload text NOT NULL CHECK (octet_length(payload) <= 1048576), \
+        state varchar(8) NOT NULL, \
+        created_at bigint NOT NULL, \
+        attempts integer NOT NULL DEFAULT 0, \
+        next_at bigint NOT NULL DEFAULT 0, \
+        last_error varchar(255) NOT NULL DEFAULT ''); \
+        CREATE INDEX ON atone.outbox (state, target, created_at); \
+        CREATE INDEX ON atone.outbox (target, message_key, created_at); \
+        CREATE INDEX ON atone.outbox (xid); \
+        REVOKE ALL ON atone.outbox FROM PUBLIC; \
+        GRANT INSERT (id, xid, target, message_key, payload, state, created_at) ON atone.outbox TO PUBLIC",
+    create_barrier: "CREATE TABLE atone.barrier (token varchar(128) PRIMARY KEY, created_at bigint NOT NULL); \
+        CREATE INDEX ON atone.barrier (created_at); \
+        REVOKE ALL ON atone.barrier FROM PUBLIC; \
+        GRANT INSERT (token, created_at) ON atone.barrier TO PUBLIC",
+};
+
+impl Postgres {
+    async fn simple(&self, sql: &str) -> Result<(Vec<SimpleQueryMessage>, Arc<str>), BackendError> {
+        let (mut session, primary) = self.query_connection().await?;
+        let answer = tokio::time::timeout(TIMEOUT, session.ask().simple_query(sql)).await;
+        let answer = answer.map_err(|_| BackendError::Timeout(self.name.clone()))?;
+        Ok((session.finish(answer)?, primary))
+    }
+
+    pub(in crate::backend) async fn select_text(
+        &self,
+        sql: &str,
+    ) -> Result<(Vec<Vec<String>>, Arc<str>), BackendError> {
+        let (messages, primary) = self.simple(sql).await?;
+        let rows = messages.iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) => {
+                Some((0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect())
+            }
+            _ => None,
+        });
+        Ok((rows.collect(), primary))
+    }
+
+    pub(in crate::backend) async fn change(&self, sql: &str) -> Result<u64, BackendError> {
+        match self.simple(sql).await?.0.last() {
+            Some(SimpleQueryMessage::CommandComplete(rows)) => Ok(*rows),
+            _ => Ok(0),
+        }
+    }
+
+    /// Adds a table to the schema `atone`, unless that would stop a subscriber.
+    pub(in crate::backend) async fn create_table(
+        &self,
+        sql: &str,
+        allow_publication: bool,
+    ) -> Result<(), BackendError> {
+        let client = self.connector.connect().await?;
+        Publications::read(&client, &self.name)
+            .await?
+            .before_new_table()
+            .check(&self.name, allow_publication)?;
+        client.batch_execute(sql).await.map_err(|error| BackendError::database(&self.name, error))
+    }
+}

@@ -1,0 +1,120 @@
+//! `atone_tcc`, `atone_barrier` and `atone_publish`, for both protocols.
+
+use super::{
+    ClientError, ErrorKind,
+    control::{ControlError, ControlSession},
+};
+use crate::ids;
+use atone_protocol::{
+    CallError, Refusal, Xid,
+    targets::{MAX_KEY, MAX_TOKEN, Message, Operation, TargetRequest, Tcc, check_payload, reversed_token},
+};
+
+/// Why an argument that is not UTF-8 is refused.
+pub const NOT_UTF8: &str = "the arguments of this function must be UTF-8 text";
+
+fn invalid(why: impl Into<String>) -> ClientError {
+    ClientError::new(ErrorKind::InvalidValue, why)
+}
+
+fn required<'a>(argument: Option<&'a str>, name: &str) -> Result<&'a str, ClientError> {
+    argument.ok_or_else(|| invalid(format!("the {name} is NULL")))
+}
+
+fn failed(xid: Option<Xid>, error: &CallError) -> ClientError {
+    match (error, xid) {
+        (CallError::Refused(Refusal::Invalid(why)), _) => invalid(why),
+        (_, Some(xid)) => ClientError::call(xid, error),
+        (_, None) => ClientError::new(ErrorKind::Unavailable, error.to_string()),
+    }
+}
+
+/// Registers a TCC branch, and returns the barrier token for its try.
+pub(super) async fn tcc(
+    session: &mut impl ControlSession,
+    [target, confirm, cancel, payload]: [Option<&str>; 4],
+) -> Result<String, ClientError> {
+    let binding = session.binding();
+    let xid = binding.joined().ok_or_else(|| {
+        ClientError::misuse("atone_tcc needs a global transaction; begin or join one first")
+    })?;
+    let (branch, payload) = (ids::branch(), payload.unwrap_or_default().to_owned());
+    check_payload(payload.len()).map_err(invalid)?;
+    let tcc = Tcc {
+        xid,
+        branch,
+        target: required(target, "target")?.to_owned(),
+        confirm: required(confirm, "confirm path")?.to_owned(),
+        cancel: required(cancel, "cancel path")?.to_owned(),
+        payload,
+    };
+    let enlisted = binding.resource().coordinator.enlist(TargetRequest::Tcc(tcc)).await;
+    enlisted.map_err(|error| failed(Some(xid), &error))?;
+    Ok(Operation::Try.token(xid, branch))
+}
+
+/// Answers `run` if the local transaction is the first to pass with this token, and otherwise `skip`.
+pub(super) async fn barrier<S: ControlSession>(
+    session: &mut S,
+    token: Option<&str>,
+) -> Result<String, ControlError<S::End>> {
+    let backend = session.binding().resource().backend.clone();
+    let token = token.filter(|token| (1..=MAX_TOKEN).contains(&token.len()));
+    let token = token.ok_or_else(|| invalid(format!("a barrier token has 1 to {MAX_TOKEN} bytes")))?;
+    let misuse = if backend.messaging().barrier.is_none() {
+        Some("atone_barrier needs barrier = true in this database's configuration")
+    } else if !session.in_local_transaction() {
+        Some("atone_barrier must be in the local transaction that does the work; send BEGIN first")
+    } else {
+        // A global rollback would undo the work and leave the barrier row.
+        session.binding().joined().map(|_| "atone_barrier cannot be used in a global transaction")
+    };
+    if let Some(why) = misuse {
+        return Err(ClientError::misuse(why).into());
+    }
+    // If the try or action has not run, this takes its place: there is nothing to reverse, and it is skipped later.
+    let nothing_to_reverse = match reversed_token(token) {
+        Some(reversed) => session.insert("atone.barrier", &backend.barrier_insert(&reversed)).await?,
+        None => false,
+    };
+    let first = session.insert("atone.barrier", &backend.barrier_insert(token)).await?;
+    Ok(if first && !nothing_to_reverse { "run" } else { "skip" }.to_owned())
+}
+
+/// Inserts a message into the outbox, and returns its id.
+pub(super) async fn publish<S: ControlSession>(
+    session: &mut S,
+    [target, key, payload]: [Option<&str>; 3],
+) -> Result<String, ControlError<S::End>> {
+    let (resource, xid) = (session.binding().resource().clone(), session.binding().joined());
+    let (backend, coordinator) = (&resource.backend, &resource.coordinator);
+    if !backend.messaging().outbox {
+        return Err(ClientError::misuse(
+            "atone_publish needs outbox = true in this database's configuration",
+        )
+        .into());
+    }
+    let (target, key, payload) =
+        (required(target, "target")?, key.unwrap_or_default(), required(payload, "payload")?);
+    check_payload(payload.len()).map_err(invalid)?;
+    if key.len() > MAX_KEY {
+        return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
+    }
+    backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
+    if let Some(xid) = xid {
+        // The branch keeps the outcome at the coordinator until the outbox has learned it.
+        let branch = TargetRequest::Messages {
+            xid,
+            resource: backend.name().to_owned(),
+            lineage: Some(backend.lineage()),
+        };
+        coordinator.enlist(branch).await.map_err(|error| failed(Some(xid), &error))?;
+    }
+    let id = ids::xid().to_string();
+    let message = Message { id, target: target.to_owned(), key: key.to_owned(), payload: payload.to_owned() };
+    session.insert("atone.outbox", &backend.outbox_insert(&message, xid)).await?;
+    if xid.is_none() {
+        session.binding().note_published();
+    }
+    Ok(message.id)
+}

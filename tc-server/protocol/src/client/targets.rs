@@ -1,0 +1,52 @@
+//! The client's calls for TCC branches and messages.
+
+use super::{CallError, Client, Outgoing, TIMEOUT};
+use crate::convert::proxy_to_wire;
+use crate::messages::{Answer, FromProxy, Request};
+use crate::targets::{Message, OutboxList, OutboxRequest, Policy, TargetRequest};
+use std::time::Duration;
+
+/// Starts to handle an operator's request, and later calls [`Client::report_outbox`]. It must not block.
+pub type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
+
+impl Client {
+    /// Registers a TCC branch or a branch for messages.
+    pub async fn enlist(&self, branch: TargetRequest) -> Result<(), CallError> {
+        match self.call(Request::Target(branch), TIMEOUT).await? {
+            Answer::Registered(_) => Ok(()),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
+    /// How a target is called. An unknown one is refused.
+    pub async fn policy(&self, target: &str) -> Result<Policy, CallError> {
+        match self.call(Request::Target(TargetRequest::Policy(target.to_owned())), TIMEOUT).await? {
+            Answer::Policy(policy) => Ok(policy),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
+    /// Has the coordinator make one attempt to deliver a message. A refusal says why the attempt failed.
+    pub async fn deliver(&self, message: Message, budget: Duration) -> Result<(), CallError> {
+        match self.call(Request::Target(TargetRequest::Deliver(message)), budget).await? {
+            Answer::Done => Ok(()),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
+    /// A way to get the client back that does not keep its connection open.
+    pub fn downgrade(&self) -> impl Fn() -> Option<Self> + Send + Sync + use<> {
+        let (shared, queue) = (std::sync::Arc::downgrade(&self.shared), self.queue.downgrade());
+        move || Some(Self { shared: shared.upgrade()?, queue: queue.upgrade()? })
+    }
+
+    /// Sets what lists and retries messages.
+    pub fn set_outbox_handler(&self, handler: OutboxHandler) {
+        let _ = self.shared.outbox.set(handler);
+    }
+
+    /// Replies to an [`OutboxRequest`]. If the reply is dropped, the operator is told that this proxy is missing.
+    pub fn report_outbox(&self, list: OutboxList) {
+        let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Outbox(list))));
+    }
+}

@@ -1,0 +1,149 @@
+//! Requests that concern targets, the services and brokers named in the coordinator's configuration, and barrier
+//! tokens.
+
+use crate::{BranchId, Lineage, Xid};
+use std::time::Duration;
+
+/// The largest payload, in bytes.
+pub const MAX_PAYLOAD: usize = 1 << 20;
+/// The longest key of a message, in bytes.
+pub const MAX_KEY: usize = 255;
+/// The longest barrier token, in bytes.
+pub const MAX_TOKEN: usize = 128;
+/// The most messages that a proxy lists for one database.
+pub const MAX_LISTED: usize = 1_000;
+
+/// A proxy's request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TargetRequest {
+    /// Registers a TCC branch.
+    Tcc(Tcc),
+    /// Registers the branch that stands for a transaction's messages in one database.
+    Messages {
+        /// The transaction.
+        xid: Xid,
+        /// The resource name.
+        resource: String,
+        /// The identity of the database.
+        lineage: Option<Lineage>,
+    },
+    /// Asks for the [`Policy`] of the target with this name.
+    Policy(String),
+    /// Makes one attempt to deliver a message. A failure is answered as `Invalid`.
+    Deliver(Message),
+}
+
+impl TargetRequest {
+    /// The transaction that it changes.
+    pub fn xid(&self) -> Option<Xid> {
+        match self {
+            Self::Tcc(Tcc { xid, .. }) | Self::Messages { xid, .. } => Some(*xid),
+            Self::Policy(_) | Self::Deliver(_) => None,
+        }
+    }
+}
+
+/// A TCC branch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tcc {
+    /// The transaction.
+    pub xid: Xid,
+    /// The branch.
+    pub branch: BranchId,
+    /// The target's name.
+    pub target: String,
+    /// The path that is called on commit.
+    pub confirm: String,
+    /// The path that is called on rollback.
+    pub cancel: String,
+    /// The body of both calls.
+    pub payload: String,
+}
+
+/// A message from an outbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    /// Its id, which is the same in every attempt.
+    pub id: String,
+    /// The target's name.
+    pub target: String,
+    /// Messages with the same key are delivered in order. It may be empty.
+    pub key: String,
+    /// The body.
+    pub payload: String,
+}
+
+/// How a target is called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// `None`: no limit.
+    pub max_attempts: Option<u32>,
+    /// The limit for one attempt.
+    pub timeout: Duration,
+}
+
+/// The pause after this many failed attempts. `jitter` is a random number from 0 to 1.
+pub fn backoff(failures: u32, jitter: f64) -> Duration {
+    let full = Duration::from_millis(50 << failures.min(10)).min(Duration::from_secs(30));
+    full.mul_f64(0.5 + jitter / 2.0)
+}
+
+/// An operator's request for the undelivered messages of a proxy's databases.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct OutboxRequest {
+    /// The id to reply under.
+    pub id: u64,
+    /// Only messages for this target, unless it is empty.
+    pub target: String,
+    /// Only the message with this id, unless it is empty.
+    pub message: String,
+    /// Lists only messages that were given up, and delivers them again.
+    pub retry: bool,
+}
+
+pub use crate::wire::{OutboxEntry, OutboxList};
+
+/// What a service is asked to do for a branch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs)] // The steps of TCC and of a saga.
+pub enum Operation {
+    Try,
+    Confirm,
+    Cancel,
+    Action,
+    Compensate,
+}
+
+impl Operation {
+    /// The name used in tokens and headers.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Try => "try",
+            Self::Confirm => "confirm",
+            Self::Cancel => "cancel",
+            Self::Action => "action",
+            Self::Compensate => "compensate",
+        }
+    }
+
+    /// The barrier token for this operation of a branch.
+    pub fn token(self, xid: Xid, branch: BranchId) -> String {
+        format!("{xid}.{branch}.{}", self.as_str())
+    }
+}
+
+/// For the token of a cancel or a compensation, the token of the operation that it reverses.
+pub fn reversed_token(token: &str) -> Option<String> {
+    let [xid, branch, operation] = token.split('.').collect::<Vec<_>>()[..] else { return None };
+    let pairs = [(Operation::Cancel, Operation::Try), (Operation::Compensate, Operation::Action)];
+    let (_, reversed) = pairs.into_iter().find(|(reversing, _)| reversing.as_str() == operation)?;
+    Some(reversed.token(xid.parse().ok()?, branch.parse().ok()?))
+}
+
+/// Fails if a payload is too large.
+pub fn check_payload(bytes: usize) -> Result<(), String> {
+    match bytes > MAX_PAYLOAD {
+        true => Err(format!("a payload of {bytes} bytes exceeds the limit of {MAX_PAYLOAD}")),
+        false => Ok(()),
+    }
+}

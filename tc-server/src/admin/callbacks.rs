@@ -1,0 +1,172 @@
+//! Handlers for TCC branches, sagas and messages.
+
+use super::access::Principal;
+use super::audit::{audited, event};
+use super::transactions::{JsonResult, body, xid};
+use super::{ApiError, SharedAdmin, api_error, limit, parameters};
+use crate::clock::wall_ms;
+use crate::leader::{LeaderRef, Saga};
+use crate::state::{Callback, DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS};
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::targets::{Operation, OutboxEntry, OutboxRequest, TargetRequest, Tcc};
+use atone_protocol::tls::Peer;
+use atone_protocol::{BranchId, TxStatus, Xid};
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::{Path, RawQuery, State as Shared};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json, value::RawValue};
+use std::time::Duration;
+
+/// How long after its timeout a request waits for a saga's compensations.
+const COMPENSATION_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct BranchBody {
+    target: String,
+    confirm: String,
+    cancel: String,
+    payload: Option<Box<RawValue>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct SagaBody {
+    steps: Vec<StepBody>,
+    id: Option<String>,
+    name: Option<String>,
+    timeout_ms: Option<u64>,
+    wait: bool,
+    tenant: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StepBody {
+    target: String,
+    action: String,
+    #[serde(default)]
+    compensate: String,
+    payload: Option<Box<RawValue>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RetryBody {
+    id: String,
+    target: String,
+    by: String,
+    reason: String,
+}
+
+/// A string is sent as its content. Any other value is sent as written, so that its numbers are not rounded.
+fn payload(value: Option<Box<RawValue>>) -> String {
+    value.map_or_else(String::new, |raw| {
+        serde_json::from_str(raw.get()).unwrap_or_else(|_| raw.get().to_owned())
+    })
+}
+
+pub(super) async fn tcc(
+    Shared(admin): Shared<SharedAdmin>,
+    Path(text): Path<String>,
+    bytes: Bytes,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let leader = admin.leader()?;
+    let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
+    let BranchBody { target, confirm, cancel, payload: value } = body(&bytes)?;
+    let tenant = leader.node().read(|state| state.transaction(xid).map(|tx| tx.tenant.clone()));
+    let request = TargetRequest::Tcc(Tcc { xid, branch, target, confirm, cancel, payload: payload(value) });
+    match leader.answer_for(&tenant.unwrap_or_default(), Request::Target(request)).await {
+        Answer::Registered(_) => {
+            let token = Operation::Try.token(xid, branch);
+            let page = json!({ "xid": xid.to_string(), "branch": branch.to_string(), "barrier": token });
+            Ok((StatusCode::CREATED, Json(page)))
+        }
+        answer => Err(api_error(xid, answer, None)),
+    }
+}
+
+pub(super) async fn saga(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    bytes: Bytes,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let leader = admin.leader()?;
+    let SagaBody { steps, id, name, timeout_ms, wait, tenant } = body(&bytes)?;
+    let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
+    if !(1..=MAX_TIMEOUT_MS).contains(&timeout_ms) {
+        return Err(ApiError::bad(format!("timeout_ms {timeout_ms} is not between 1 and {MAX_TIMEOUT_MS}")));
+    }
+    let tenant = Peer::Anonymous.effective_tenant(&tenant).map_err(ApiError::bad)?;
+    let steps = steps.into_iter().map(|StepBody { target, action, compensate, payload: value }| Callback {
+        target,
+        forward: action,
+        backward: compensate,
+        payload: payload(value).into(),
+    });
+    let (new, name) = (Xid::new(wall_ms(), rand::random()), name.or_else(|| id.clone()).unwrap_or_default());
+    let saga = Saga { xid: new, name, timeout_ms, tenant, id, steps: steps.collect() };
+    let begin = async {
+        let xid = leader.begin_saga(saga).await.map_err(|answer| api_error(new, answer, None))?;
+        let xid =
+            xid.ok_or_else(|| ApiError::new(StatusCode::CONFLICT, "a saga with this id has other steps"))?;
+        Ok(xid)
+    };
+    let event = event("saga", new.to_string(), ("", ""), &principal)?;
+    let xid = audited(&admin.requests, event, begin, |xid| format!("running as {xid}")).await?;
+    if wait {
+        leader.settled(xid, Duration::from_millis(timeout_ms) + COMPENSATION_WAIT).await;
+    }
+    let (status, reason) =
+        leader.node().read(|state| state.status(xid)).ok_or_else(|| ApiError::unknown(xid))?;
+    let code = match status {
+        TxStatus::Committed => StatusCode::OK,
+        TxStatus::Active => StatusCode::ACCEPTED,
+        TxStatus::RollingBack | TxStatus::Blocked | TxStatus::RolledBack => StatusCode::CONFLICT,
+    };
+    Ok((code, Json(json!({ "xid": xid.to_string(), "status": status, "reason": reason }))))
+}
+
+pub(super) async fn messages(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+    let mut parameters = parameters(query, &["target", "limit"])?;
+    let request =
+        OutboxRequest { target: parameters.remove("target").unwrap_or_default(), ..Default::default() };
+    Ok(Json(outbox(&admin.leader()?, request, limit(&parameters, 100)?).await))
+}
+
+pub(super) async fn retry(
+    Shared(admin): Shared<SharedAdmin>,
+    principal: Principal,
+    bytes: Bytes,
+) -> JsonResult {
+    let leader = admin.leader()?;
+    let RetryBody { id, target, by, reason } = body(&bytes)?;
+    if id.is_empty() && target.is_empty() {
+        return Err(ApiError::bad("give the \"id\" of a message, or a \"target\""));
+    }
+    let what = format!("retry messages {:.64}", if id.is_empty() { &target } else { &id });
+    let event = event(&what, String::new(), (&by, &reason), &principal)?;
+    let act = async {
+        let page =
+            outbox(&leader, OutboxRequest { id: 0, target, message: id, retry: true }, usize::MAX).await;
+        match page["messages"] == json!([]) && page["missing"] == json!([]) {
+            true => Err(ApiError::new(StatusCode::NOT_FOUND, "no such message has been given up")),
+            false => Ok(page),
+        }
+    };
+    let count = |page: &Value| format!("{} messages", page["messages"].as_array().map_or(0, Vec::len));
+    Ok(Json(audited(&admin.audit, event, act, count).await?))
+}
+
+async fn outbox(leader: &LeaderRef, request: OutboxRequest, limit: usize) -> Value {
+    let list = leader.outboxes(request).await;
+    let line = |OutboxEntry { resource, id, xid, target, key, state, attempts, age_ms, error }| {
+        json!({
+            "id": id, "resource": resource, "xid": Some(xid).filter(|xid| !xid.is_empty()), "target": target,
+            "key": key, "state": state, "attempts": attempts, "age_ms": age_ms, "error": error,
+        })
+    };
+    json!({ "messages": list.entries.into_iter().take(limit).map(line).collect::<Vec<_>>(), "missing": list.missing })
+}

@@ -1,0 +1,69 @@
+//! Asks the proxies for the undelivered messages of their databases. The leader stores nothing about them.
+
+use super::Leader;
+use super::proxies::SessionId;
+use atone_protocol::SESSION_REQUESTS;
+use atone_protocol::messages::ToProxy;
+use atone_protocol::targets::{OutboxList, OutboxRequest};
+use futures_util::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// How long a proxy may take.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The requests that wait for a reply. Bounded by the HTTP requests in progress.
+#[derive(Default)]
+pub(super) struct OutboxRequests {
+    next: u64,
+    pending: BTreeMap<(SessionId, u64), oneshot::Sender<OutboxList>>,
+}
+
+impl Leader {
+    /// Merges the replies of all proxies, oldest message first.
+    pub async fn outboxes(&self, mut request: OutboxRequest) -> OutboxList {
+        let mut replies = Vec::new();
+        {
+            let memory = &mut *self.memory();
+            let requests = &mut memory.outbox_requests;
+            requests.pending.retain(|_, reply| !reply.is_closed());
+            requests.next += 1;
+            request.id = requests.next;
+            let proxies = memory.proxies.sessions.iter();
+            for (id, proxy) in
+                proxies.filter(|(_, p)| p.version >= SESSION_REQUESTS && !p.resources.is_empty())
+            {
+                let (reply, replied) = oneshot::channel();
+                if proxy.outbox.try_send(ToProxy::Outbox(request.clone())).is_ok() {
+                    requests.pending.insert((*id, request.id), reply);
+                }
+                let name = proxy.name.clone();
+                replies.push(async move { (name, tokio::time::timeout(TIMEOUT, replied).await) });
+            }
+        }
+        let mut all = OutboxList::default();
+        for (proxy, reply) in join_all(replies).await {
+            match reply {
+                Ok(Ok(mut list)) => {
+                    all.entries.append(&mut list.entries);
+                    all.missing.append(&mut list.missing);
+                }
+                Ok(Err(_)) | Err(_) => all.missing.push(format!("proxy {proxy} did not reply")),
+            }
+        }
+        // Several proxies may serve one database.
+        let mut seen = BTreeSet::new();
+        all.entries.retain(|entry| seen.insert((entry.resource.clone(), entry.id.clone())));
+        all.entries.sort_by_key(|entry| std::cmp::Reverse(entry.age_ms));
+        all
+    }
+
+    /// Handles a proxy's reply.
+    pub fn report_outbox(&self, proxy: SessionId, list: OutboxList) {
+        if let Some(reply) = self.memory().outbox_requests.pending.remove(&(proxy, list.request)) {
+            // Nobody listens after the timeout.
+            let _ = reply.send(list);
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Branches without an undo record: TCC branches, saga steps and messages.
+
+use super::apply::invalid;
+use super::{Branch, BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
+use atone_protocol::targets::{MAX_PAYLOAD, Operation};
+use atone_protocol::{BranchId, Lineage, Xid};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The most bytes of payload in one transaction. They are in memory on every node until their branch is done.
+const MAX_PAYLOADS: usize = 16 * MAX_PAYLOAD;
+
+/// How a branch is finished. Stored with postcard, so the order of the variants must not change.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub enum Kind {
+    /// A local transaction with an undo record.
+    #[default]
+    At,
+    /// The leader calls confirm or cancel.
+    Tcc(Box<Callback>),
+    /// The leader calls the action, and on rollback the compensation.
+    Saga {
+        /// The calls.
+        callback: Box<Callback>,
+        /// The action has succeeded.
+        acted: bool,
+    },
+    /// A proxy releases or discards the transaction's rows in the database's outbox.
+    Messages,
+}
+
+/// The two calls of a branch.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Callback {
+    /// The target's name.
+    pub target: String,
+    /// The path of the confirm or the action.
+    pub forward: String,
+    /// The path of the cancel or the compensation. Empty if a step has nothing to compensate.
+    pub backward: String,
+    /// The body of both. It is dropped when the branch is done.
+    pub payload: Arc<str>,
+}
+
+/// The id that a client gave its saga.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SagaId {
+    /// Unique within a tenant.
+    pub id: String,
+    /// A hash of the steps, which tells a repeated request from a reused id.
+    pub digest: [u8; 16],
+}
+
+/// What the leader does next for a transaction's callbacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Step {
+    /// Calls the target of a branch.
+    Call(BranchId, Operation),
+    /// Commits a saga whose actions have all succeeded.
+    Commit,
+}
+
+impl Kind {
+    /// The name used in JSON.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::At => "at",
+            Self::Tcc(_) => "tcc",
+            Self::Saga { .. } => "saga",
+            Self::Messages => "messages",
+        }
+    }
+
+    /// The calls, if the leader finishes the branch itself.
+    pub fn callback(&self) -> Option<&Callback> {
+        match self {
+            Self::Tcc(callback) | Self::Saga { callback, .. } => Some(callback),
+            Self::At | Self::Messages => None,
+        }
+    }
+
+    /// The size of its payload.
+    pub fn bytes(&self) -> usize {
+        self.callback().map_or(0, |callback| callback.payload.len())
+    }
+
+    pub(super) fn drop_payload(&mut self) {
+        if let Self::Tcc(callback) | Self::Saga { callback, .. } = self {
+            callback.payload = Arc::default();
+        }
+    }
+
+    pub(super) fn needs_action(&self) -> bool {
+        matches!(self, Self::Saga { acted: false, .. })
+    }
+}
+
+impl Transaction {
+    /// The steps of its saga, in order. Their ids count up from 1.
+    fn saga_steps(&self) -> impl DoubleEndedIterator<Item = (BranchId, &Branch)> {
+        self.branches.iter().filter(|(_, b)| matches!(b.kind, Kind::Saga { .. })).map(|(id, b)| (*id, b))
+    }
+
+    /// What is due now. TCC branches are independent of each other, and saga steps run one at a time.
+    pub fn steps(&self) -> Vec<Step> {
+        let tcc = |operation| {
+            let branches = self.registered().filter(|(_, b)| matches!(b.kind, Kind::Tcc(_)));
+            branches.map(move |(id, _)| Step::Call(id, operation))
+        };
+        match self.decision {
+            None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
+                Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],
+                // The commit of a rollback-only transaction rolls it back.
+                _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
+            },
+            Some(Decision::Commit) => tcc(Operation::Confirm).collect(),
+            Some(Decision::Rollback(_)) => {
+                let newest = self.saga_steps().rfind(|(_, b)| b.status.is_open());
+                let newest = newest.filter(|(_, b)| b.status == BranchStatus::Registered);
+                tcc(Operation::Cancel)
+                    .chain(newest.map(|(id, _)| Step::Call(id, Operation::Compensate)))
+                    .collect()
+            }
+        }
+    }
+
+    /// Finishes the saga steps that need no call after the decision. On rollback, the first step without a
+    /// successful action is still compensated, because its action may have run.
+    pub(super) fn close_steps(&mut self) {
+        let (committed, mut started) = (self.decision == Some(Decision::Commit), true);
+        for branch in self.branches.values_mut() {
+            let Kind::Saga { acted, callback } = &branch.kind else { continue };
+            let (acted, reversible) = (*acted, !callback.backward.is_empty());
+            if committed || !started || !reversible {
+                branch.status = if acted { BranchStatus::Done } else { BranchStatus::Failed };
+                branch.kind.drop_payload();
+            }
+            started = acted;
+        }
+    }
+}
+
+impl State {
+    /// The retained saga with this id.
+    pub fn saga(&self, tenant: &str, id: &str) -> Option<(Xid, &SagaId)> {
+        let xid = *self.sagas.get(&(tenant.to_owned(), id.to_owned()))?;
+        Some((xid, self.transaction(xid)?.saga.as_deref()?))
+    }
+
+    pub(super) fn enlist(
+        &mut self,
+        (xid, id): (Xid, BranchId),
+        (resource, lineage): (String, Option<Lineage>),
+        kind: Kind,
+    ) -> Reply {
+        let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
+        match tx.branches.get(&id) {
+            Some(known) if known.kind != kind && tx.decision.is_none() => {
+                return invalid("another branch has this id");
+            }
+            None if tx.branches.values().map(|b| b.kind.bytes()).sum::<usize>() + kind.bytes()
+                > MAX_PAYLOADS =>
+            {
+                return invalid("the payloads of the global transaction exceed the limit of 16 MiB");
+            }
+            Some(_) | None => {}
+        }
+        let reply = self.register(xid, id, (resource, lineage, None), Vec::new(), Vec::new());
+        if let (Reply::Registered(_), Some(branch)) = (&reply, self.branch_mut(xid, id)) {
+            branch.kind = kind;
+        }
+        reply
+    }
+
+    /// Begins a saga with all its steps. Nothing is done if its id is taken.
+    pub(super) fn begin_saga(
+        &mut self,
+        (xid, name, timeout_ms, tenant): (Xid, String, u64, String),
+        id: Option<SagaId>,
+        steps: Vec<Callback>,
+        effects: &mut Effects,
+    ) -> Reply {
+        let key = id.as_ref().map(|saga| (tenant.clone(), saga.id.clone()));
+        if self.transactions.contains_key(&xid)
+            || key.as_ref().is_some_and(|key| self.sagas.contains_key(key))
+        {
+            return Reply::Done;
+        }
+        let reply = self.begin(xid, name, timeout_ms, tenant);
+        let Some(tx) = self.transactions.get_mut(&xid) else { return reply };
+        Arc::make_mut(tx).saga = id.map(Arc::new);
+        self.sagas.extend(key.map(|key| (key, xid)));
+        for (number, callback) in (1..).zip(steps) {
+            let resource = callback.resource();
+            let kind = Kind::Saga { callback: Box::new(callback), acted: false };
+            self.enlist((xid, BranchId::new(number)), (resource, None), kind);
+        }
+        effects.moved.push(xid);
+        reply
+    }
+
+    pub(super) fn acted(&mut self, xid: Xid, id: BranchId, effects: &mut Effects) -> Reply {
+        let undecided = self.transactions.get_mut(&xid).filter(|tx| tx.decision.is_none());
+        let Some(tx) = undecided.map(Arc::make_mut) else { return Reply::Done };
+        if let Some(Branch { kind: Kind::Saga { acted: acted @ false, .. }, .. }) = tx.branches.get_mut(&id) {
+            *acted = true;
+            tx.record_event(self.clock, EventKind::Acted, Some(id), "");
+            effects.moved.push(xid);
+        }
+        Reply::Done
+    }
+
+    /// What version 5 stores after the origins.
+    pub fn kinds(&self) -> StoredKinds {
+        let mut stored = StoredKinds::default();
+        for (xid, tx) in &self.transactions {
+            let others = tx.branches.iter().filter(|(_, branch)| branch.kind != Kind::At);
+            stored.branches.extend(others.map(|(id, branch)| (*xid, *id, branch.kind.clone())));
+            stored.sagas.extend(tx.saga.clone().map(|saga| (*xid, saga)));
+        }
+        stored
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_kinds(&mut self, stored: StoredKinds) {
+        for (xid, id, kind) in stored.branches {
+            if let Some(branch) = self.branch_mut(xid, id) {
+                branch.kind = kind;
+            }
+        }
+        for (xid, saga) in stored.sagas {
+            if let Some(tx) = self.transactions.get_mut(&xid) {
+                self.sagas.insert((tx.tenant.clone(), saga.id.clone()), xid);
+                Arc::make_mut(tx).saga = Some(saga);
+            }
+        }
+    }
+}
+
+impl Callback {
+    /// What its branch shows in place of a database.
+    pub fn resource(&self) -> String {
+        format!("target:{}", self.target)
+    }
+}
+
+/// The kinds of the branches that are not AT, and the ids of sagas.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub struct StoredKinds {
+    branches: Vec<(Xid, BranchId, Kind)>,
+    sagas: Vec<(Xid, Arc<SagaId>)>,
+}

@@ -1,0 +1,109 @@
+//! Publishes to a RabbitMQ exchange. A message counts as delivered once the broker has routed and confirmed it.
+
+use super::{Call, Failure, Transport};
+use crate::config::TargetConfig;
+use futures_util::future::BoxFuture;
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::uri::AMQPUri;
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use std::sync::{Arc, PoisonError};
+use tokio::sync::{Mutex, Semaphore};
+
+/// The most concurrent publications to one target.
+const CALLS: usize = 64;
+/// AMQP's delivery mode for messages that survive a restart of the broker.
+const PERSISTENT: u8 = 2;
+
+pub(super) struct Amqp {
+    uri: AMQPUri,
+    exchange: String,
+    routing_key: Option<String>,
+    connection: Mutex<Option<Arc<Connection>>>,
+    /// A channel has one publication at a time, because a returned message does not say which one it was.
+    idle: std::sync::Mutex<Vec<Channel>>,
+    calls: Semaphore,
+}
+
+impl Amqp {
+    pub(super) fn new(config: &TargetConfig, password: Option<&str>) -> Result<Self, String> {
+        // The parser's message would show the password.
+        let mut uri: AMQPUri =
+            config.url.parse().map_err(|_| "url: expected amqp://user:password@host:port/vhost")?;
+        if let Some(password) = password {
+            password.clone_into(&mut uri.authority.userinfo.password);
+        }
+        let exchange = config
+            .exchange
+            .clone()
+            .ok_or("exchange: required for an amqp:// URL; \"\" is the default exchange")?;
+        if exchange.len().max(config.routing_key.as_ref().map_or(0, String::len)) > 255 {
+            return Err("exchange and routing_key: at most 255 bytes".into());
+        }
+        let (routing_key, calls) = (config.routing_key.clone(), Semaphore::new(CALLS));
+        Ok(Self { uri, exchange, routing_key, connection: Mutex::default(), idle: Default::default(), calls })
+    }
+
+    async fn channel(&self) -> lapin::Result<Channel> {
+        {
+            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            idle.retain(|channel| channel.status().connected());
+            if let Some(channel) = idle.pop() {
+                return Ok(channel);
+            }
+        }
+        let mut current = self.connection.lock().await;
+        let connection = match current.as_ref().filter(|connection| connection.status().connected()) {
+            Some(connection) => Arc::clone(connection),
+            None => {
+                let connecting = Connection::connect_uri(self.uri.clone(), ConnectionProperties::default());
+                Arc::clone(current.insert(Arc::new(connecting.await?)))
+            }
+        };
+        drop(current);
+        let channel = connection.create_channel().await?;
+        channel.confirm_select(ConfirmSelectOptions::default()).await?;
+        Ok(channel)
+    }
+
+    async fn publish(&self, call: Call) -> lapin::Result<Confirmation> {
+        let _permit = self.calls.acquire().await;
+        let channel = self.channel().await?;
+        let mut headers = FieldTable::default();
+        headers.insert("Atone-Key".into(), AMQPValue::LongString(call.key.as_str().into()));
+        let properties = BasicProperties::default()
+            .with_message_id(call.token.as_str().into())
+            .with_content_type(call.content_type().into())
+            .with_delivery_mode(PERSISTENT)
+            .with_headers(headers);
+        let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+        let (exchange, key) = (self.exchange.as_str(), self.routing_key.as_deref().unwrap_or(&call.key));
+        let sent =
+            channel.basic_publish(exchange.into(), key.into(), options, call.payload.as_bytes(), properties);
+        let confirmation = sent.await?.await?;
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(channel);
+        Ok(confirmation)
+    }
+}
+
+impl Transport for Amqp {
+    fn call(&self, call: Call) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let why = match self.publish(call).await {
+                Ok(Confirmation::Ack(None)) => return Ok(()),
+                Ok(Confirmation::Ack(Some(_))) => {
+                    "no queue is bound to the exchange for this routing key".to_owned()
+                }
+                Ok(Confirmation::Nack(_) | Confirmation::NotRequested) => {
+                    "the broker did not accept the message".to_owned()
+                }
+                Err(error) => error.to_string(),
+            };
+            Err(why.into())
+        })
+    }
+
+    fn has_paths(&self) -> bool {
+        false
+    }
+}
