@@ -10,8 +10,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
 
 const SOURCES: [&str; 3] = ["client/pom.xml", "client/Bench.java", "server/pom.xml"];
+/// On a busy machine Seata's server needs longer than the harness waits.
+const LONGEST_START: Duration = Duration::from_secs(300);
 
 /// The installed programs.
 pub struct Java {
@@ -67,7 +70,12 @@ impl Java {
         command.args(flushes.then_some("-Dstore.file.flushDiskMode=sync"));
         let mut process =
             Process::start("seata", command.arg("io.seata.server.ServerApplication"), &dir.join("log"))?;
-        process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok())?;
+        let begun = Instant::now();
+        while let Err(failure) = process.until("listening", || TcpStream::connect(("127.0.0.1", port)).ok()) {
+            if process.exit_status().is_some() || begun.elapsed() > LONGEST_START {
+                return Err(failure);
+            }
+        }
         Ok(SeataServer { process, port, _dir: dir })
     }
 
