@@ -210,6 +210,8 @@ async fn refused(server: &mut impl Server, row: &Row, reported: &ServerError) ->
         (Some(why), Ok(())) => Outcome::Refused(why.to_owned()),
         (Some(_), Err(error)) => Outcome::Absent(error.text),
         (None, Err(error)) if error == *reported => Outcome::Absent(error.text),
+        // MySQL's syntax error quotes the statement, which Atone may have rewritten.
+        (None, Err(error)) if error.code == "1064" && reported.code == "1064" => Outcome::Absent(error.text),
         (None, direct) => Outcome::Wrong(format!("{reported:?}, but directly {direct:?}")),
     }
 }
