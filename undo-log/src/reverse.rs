@@ -1,7 +1,10 @@
 //! Plans an undo: the dirty-write check, and the reverse statements in order.
 
+mod merged;
 #[cfg(test)]
 mod tests;
+
+pub use merged::merged;
 
 use crate::{
     mysql, postgres,

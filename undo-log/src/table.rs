@@ -43,6 +43,14 @@ pub struct Table {
     pub only: bool,
 }
 
+/// One write to many rows of a table that has a key.
+pub(crate) enum Many<'a> {
+    Insert(Vec<&'a Row>),
+    Delete(Vec<&'a Row>),
+    /// The rows as they must become, and the columns that change in any of them. No key changes.
+    Update(Vec<&'a Row>, Vec<usize>),
+}
+
 /// A stored column.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Column {

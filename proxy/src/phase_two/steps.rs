@@ -1,10 +1,10 @@
 //! Runs the steps of an undo in an order that unique and foreign keys allow.
 
 use super::restore::{Stop, Undo};
-use crate::backend::{Entry, Reference};
+use crate::backend::{Entry, Reference, rows_per_query};
 use atone_undo_log::{
     record::UndoRecord,
-    reverse::{Step, apart, first_images, recreated},
+    reverse::{Step, apart, first_images, merged, recreated},
     table::{Row, Table},
 };
 use std::{
@@ -12,6 +12,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+
+/// The most bytes of row values in a merged statement.
+const MERGED_BYTES: usize = 256 << 10;
 
 /// How steps are run. Each later strategy is used only when the earlier ones make no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +45,19 @@ impl Undo<'_> {
         while !pending.is_empty() {
             let (mut later, mut waiting, mut refusal) = (Vec::new(), BTreeSet::<usize>::new(), None);
             let count = pending.len();
-            for step in pending {
+            // `singly` counts the next steps that could not be merged.
+            let (mut rest, mut singly) = (pending.into_iter(), 0);
+            loop {
+                if singly == 0 && how == Strategy::Plain {
+                    let alike = alike(record, entries, rest.as_slice(), &waiting);
+                    singly = alike.len();
+                    if singly > 1 && self.take_merged(record, entries, &alike).await? {
+                        rest.nth(std::mem::take(&mut singly) - 1);
+                        continue;
+                    }
+                }
+                singly = singly.saturating_sub(1);
+                let Some(step) = rest.next() else { break };
                 if step.rows.iter().any(|row| waiting.contains(row)) {
                     waiting.extend(&step.rows);
                     later.push(step);
@@ -86,6 +101,30 @@ impl Undo<'_> {
             pending = later;
         }
         Ok(())
+    }
+
+    /// Runs these steps as one statement. Returns false if they must run one by one, and then nothing was changed.
+    async fn take_merged(
+        &mut self,
+        record: &UndoRecord,
+        entries: &[Arc<Entry>],
+        steps: &[&Step<'_>],
+    ) -> Result<bool, Stop> {
+        let (at, entry) = entry_of(record, entries, steps[0]);
+        let Some(step) = entry.table.as_ref().ok().and_then(|table| merged(table, steps)) else {
+            return Ok(false);
+        };
+        let quiet = entry.quiet.is_some() && entry.fires;
+        match self.tx.take(entry, &step, quiet).await {
+            Ok(()) => {
+                self.unchecked.extend(quiet.then_some(at));
+                Ok(true)
+            }
+            Err(error) if error.is_order_dependent() => Ok(false),
+            // MySQL's upsert also checks the columns that do not change.
+            Err(error) if entry.layout.is_none() && error.refusal().is_some() => Ok(false),
+            Err(error) => Err(Stop::Failed(error)),
+        }
     }
 
     /// PostgreSQL: deletes one row whose unique values must change, and leaves its INSERT in place of its UPDATE. Rows
@@ -158,13 +197,7 @@ impl Undo<'_> {
             return Ok(None);
         }
         let (Some(from), Ok(table)) = (step.from.as_deref(), &entry.table) else { return Ok(None) };
-        let differs =
-            |to: &Row, column: &String| table.column(column).is_some_and(|at| from.0.get(at) != to.0.get(at));
-        let fires = |r: &&Reference| match step.to.as_deref() {
-            None => r.on_delete,
-            Some(to) => r.on_update && r.columns.iter().any(|(_, mine)| differs(to, mine)),
-        };
-        for reference in entry.cascades.iter().filter(fires) {
+        for reference in entry.cascades.iter().filter(|reference| fires(table, reference, step)) {
             if !self.tx.has_child(entry, reference, from).await? {
                 continue;
             }
@@ -250,4 +283,43 @@ fn entry_of<'e>(record: &UndoRecord, entries: &'e [Arc<Entry>], step: &Step<'_>)
     let row = step.rows.last().and_then(|row| record.rows.get(*row));
     let at = row.map_or(0, |row| row.table as usize);
     (at, &entries[at])
+}
+
+/// Whether the step would cascade through this foreign key, if rows reference its row.
+fn fires(table: &Table, reference: &Reference, step: &Step<'_>) -> bool {
+    match (step.from.as_deref(), step.to.as_deref()) {
+        (None, _) => false,
+        (Some(_), None) => reference.on_delete,
+        (Some(from), Some(to)) => {
+            let differs =
+                |column: &String| table.column(column).is_some_and(|at| from.0.get(at) != to.0.get(at));
+            reference.on_update && reference.columns.iter().any(|(_, mine)| differs(mine))
+        }
+    }
+}
+
+/// The first steps, as far as they do the same to different rows of one table and fit into one statement. None of
+/// them is postponed or may cascade.
+fn alike<'s, 'r>(
+    record: &UndoRecord,
+    entries: &[Arc<Entry>],
+    steps: &'s [Cow<'_, Step<'r>>],
+    waiting: &BTreeSet<usize>,
+) -> Vec<&'s Step<'r>> {
+    let Some(first) = steps.first() else { return Vec::new() };
+    let (at, entry) = entry_of(record, entries, first);
+    let Ok(table) = &entry.table else { return Vec::new() };
+    let (mut rows, mut bytes) = (BTreeSet::new(), 0);
+    let fits = |step: &&Step<'r>| {
+        let &[row] = step.rows.as_slice() else { return false };
+        let image = step.to.as_deref().or(step.from.as_deref());
+        bytes += image.iter().flat_map(|row| &row.0).flatten().map(Vec::len).sum::<usize>();
+        record.rows[row].table as usize == at
+            && step.is_like(first)
+            && bytes <= MERGED_BYTES
+            && !waiting.contains(&row)
+            && rows.insert(row)
+            && !entry.cascades.iter().any(|reference| fires(table, reference, step))
+    };
+    steps.iter().map(|step| &**step).take(rows_per_query(table.columns.len())).take_while(fits).collect()
 }

@@ -41,6 +41,7 @@ mod local_transactions;
 mod local_writes;
 mod locking_joins;
 mod locking_reads;
+mod many_rows;
 mod operator;
 mod payload;
 mod pool_settings;

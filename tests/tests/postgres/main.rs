@@ -29,6 +29,7 @@ mod local_sessions;
 mod local_transactions;
 mod local_writes;
 mod locking_reads;
+mod many_rows;
 mod name_cache;
 mod names;
 mod old_rows;

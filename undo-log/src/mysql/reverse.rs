@@ -1,12 +1,12 @@
 //! Reverse statements for MySQL and MariaDB. Values are literals that every `sql_mode` reads exactly.
 
 use super::{
-    capture::{is_row, where_key},
+    capture::{is_row, rows_condition, where_key},
     sql::identifier,
 };
 use crate::{
     record::RowEntry,
-    table::{Column, ColumnKind, Row, Table},
+    table::{Column, ColumnKind, Many, Row, Table},
 };
 
 /// The statement that takes a row from one state to another. None if they are equal.
@@ -43,15 +43,52 @@ pub(crate) fn statement(
         // Unchanged columns are omitted, except temporal ones: ON UPDATE CURRENT_TIMESTAMP must not overwrite
         // the old value.
         (Some(from), Some(to)) => {
-            let timed =
-                |at: usize| matches!(table.columns[at].kind, ColumnKind::Temporal | ColumnKind::Timestamp);
             let mut pairs = Vec::new();
             for (at, column) in table.columns.iter().enumerate() {
-                if timed(at) || from.0[at] != to.0[at] {
+                if is_timed(column) || from.0[at] != to.0[at] {
                     pairs.push(format!("{} = {}", identifier(&column.name), literal(column, &to.0[at])?));
                 }
             }
             Some(format!("UPDATE {target} SET {} WHERE {}", pairs.join(", "), key()?))
         }
     })
+}
+
+/// Whether the column may have ON UPDATE CURRENT_TIMESTAMP.
+fn is_timed(column: &Column) -> bool {
+    matches!(column.kind, ColumnKind::Temporal | ColumnKind::Timestamp)
+}
+
+/// None if a value does not match its column's type.
+pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<String> {
+    let target = format!("{}.{}", identifier(&table.schema), identifier(&table.name));
+    let names: Vec<String> = table.columns.iter().map(|column| identifier(&column.name)).collect();
+    let values = |row: &&Row| {
+        let literals = table.columns.iter().zip(&row.0).map(|(column, value)| match value {
+            None => Some("NULL".to_owned()),
+            Some(value) => column.kind.literal(value),
+        });
+        Some(format!("({})", literals.collect::<Option<Vec<_>>>()?.join(", ")))
+    };
+    let insert = |rows: &[&Row]| {
+        let rows: Vec<String> = rows.iter().map(values).collect::<Option<_>>()?;
+        Some(format!("INSERT INTO {target} ({}) VALUES {}", names.join(", "), rows.join(", ")))
+    };
+    match many {
+        Many::Insert(rows) => insert(rows),
+        // A scan would wait for the locks of other rows.
+        Many::Delete(rows) => Some(format!(
+            "DELETE {target} FROM {target} FORCE INDEX ({}) WHERE {}",
+            identifier(&table.key.name),
+            rows_condition(table, "", rows.iter().copied())?
+        )),
+        // The rows exist and are locked. An upsert gives each literal its column's type, which CASE or a join
+        // would not.
+        Many::Update(rows, changed) => {
+            let assigned =
+                (0..names.len()).filter(|at| changed.contains(at) || is_timed(&table.columns[*at]));
+            let pairs: Vec<String> = assigned.map(|at| format!("{0} = VALUES({0})", names[at])).collect();
+            Some(format!("{} ON DUPLICATE KEY UPDATE {}", insert(rows)?, pairs.join(", ")))
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use super::{Matching, equals, quote, target};
 use crate::{
     record::RowEntry,
-    table::{ColumnKind, Row, Table},
+    table::{Column, ColumnKind, Many, Row, Table},
 };
 
 /// A statement and its parameters.
@@ -36,19 +36,7 @@ pub(crate) fn statement(
             return Err("the undo record updates a row without a key".into());
         }
         (Some(_), None) => format!("DELETE FROM {target} WHERE {}", values.key(row_entry)?),
-        // An identity column gets its old value back.
-        (None, Some(to)) => {
-            let names: Vec<String> = table.columns.iter().map(|c| quote(&c.name)).collect();
-            let given = (0..table.columns.len()).map(|at| values.add(at, to.0[at].clone()));
-            let given = given.collect::<Result<Vec<_>, _>>()?;
-            format!(
-                "INSERT INTO {}.{} ({}) OVERRIDING SYSTEM VALUE VALUES ({})",
-                quote(&table.schema),
-                quote(&table.name),
-                names.join(", "),
-                given.join(", ")
-            )
-        }
+        (None, Some(to)) => values.insert(&[to])?,
         // Unchanged columns are omitted, because an UPDATE cannot assign a GENERATED ALWAYS identity column.
         (Some(from), Some(to)) => {
             let mut pairs = Vec::new();
@@ -61,6 +49,42 @@ pub(crate) fn statement(
         }
     };
     Ok(Some((sql, values.params)))
+}
+
+/// None if a column has no PostgreSQL type.
+pub(crate) fn statement_for_many(table: &Table, many: &Many<'_>) -> Option<Statement> {
+    let (mut values, target) = (Values { table, params: Vec::new() }, target(table));
+    let key: Vec<usize> = table.key.parts.iter().map(|part| part.column).collect();
+    // The list of values is `v`, and its first columns are the key.
+    let same = key.iter().zip(1..).map(|(column, place)| {
+        let column = &table.columns[*column];
+        format!("t.{} {} v.column{place}", quote(&column.name), equals_for(column))
+    });
+    let same = same.collect::<Vec<_>>().join(" AND ");
+    let sql = match many {
+        Many::Insert(rows) => values.insert(rows).ok()?,
+        Many::Delete(rows) => {
+            format!("DELETE FROM {target} t USING ({}) v WHERE {same}", values.list(rows, &key).ok()?)
+        }
+        Many::Update(rows, changed) => {
+            let pairs = changed.iter().zip(key.len() + 1..);
+            let pairs =
+                pairs.map(|(at, place)| format!("{} = v.column{place}", quote(&table.columns[*at].name)));
+            let list = values.list(rows, &[key.as_slice(), changed].concat()).ok()?;
+            format!(
+                "UPDATE {target} t SET {} FROM ({list}) v WHERE {same}",
+                pairs.collect::<Vec<_>>().join(", ")
+            )
+        }
+    };
+    Some((sql, values.params))
+}
+
+fn equals_for(column: &Column) -> String {
+    match &column.kind {
+        ColumnKind::Postgres(kind) => equals(kind),
+        _ => "=".to_owned(),
+    }
 }
 
 /// The parameters so far.
@@ -84,16 +108,36 @@ impl Values<'_> {
         Ok(format!("${}::{kind}", self.params.len()))
     }
 
+    /// VALUES with these columns of the rows.
+    fn list(&mut self, rows: &[&Row], columns: &[usize]) -> Result<String, String> {
+        let mut list = Vec::new();
+        for row in rows {
+            let given = columns.iter().map(|at| self.add(*at, row.0[*at].clone()));
+            list.push(format!("({})", given.collect::<Result<Vec<_>, _>>()?.join(", ")));
+        }
+        Ok(format!("VALUES {}", list.join(", ")))
+    }
+
+    /// The INSERT of these rows. An identity column gets its old value back.
+    fn insert(&mut self, rows: &[&Row]) -> Result<String, String> {
+        let table = self.table;
+        let names: Vec<String> = table.columns.iter().map(|c| quote(&c.name)).collect();
+        Ok(format!(
+            "INSERT INTO {}.{} ({}) OVERRIDING SYSTEM VALUE {}",
+            quote(&table.schema),
+            quote(&table.name),
+            names.join(", "),
+            self.list(rows, &Vec::from_iter(0..names.len()))?
+        ))
+    }
+
     /// The condition that finds the row.
     fn key(&mut self, row_entry: &RowEntry) -> Result<String, String> {
         let mut conditions = Vec::new();
         let table = self.table;
         for (part, value) in table.key.parts.iter().zip(&row_entry.key) {
             let column = &table.columns[part.column];
-            let same = match &column.kind {
-                ColumnKind::Postgres(kind) => equals(kind),
-                _ => "=".to_owned(),
-            };
+            let same = equals_for(column);
             let value = self.add(part.column, Some(value.clone()))?;
             conditions.push(format!("{} {same} {value}", quote(&column.name)));
         }

@@ -27,4 +27,4 @@ pub use query::{
     image_without_lock, keys_of, on_captured_rows,
 };
 pub use whole_row::Scope;
-pub(crate) use whole_row::is_row;
+pub(crate) use whole_row::{is_row, rows_condition};
