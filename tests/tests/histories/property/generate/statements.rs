@@ -174,7 +174,10 @@ impl Gen<'_> {
         let read = format!("SELECT * FROM {} WHERE {whom}", table.name);
         let template = match self.pick(&["plain", "plain", "locking", "derived"]) {
             "locking" => format!("{read} FOR UPDATE"),
-            "derived" => format!("SELECT a.* FROM ({read} FOR UPDATE) a"),
+            "derived" => {
+                let columns = Vec::from_iter(table.columns.iter().map(|column| &*column.name)).join(", ");
+                format!("SELECT a.* FROM (SELECT {columns} FROM {} WHERE {whom} FOR UPDATE) a", table.name)
+            }
             _ => read,
         };
         self.finish("select", template)
