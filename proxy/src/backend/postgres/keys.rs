@@ -324,10 +324,13 @@ mod tests {
 
     #[test]
     fn unusable_keys_are_explained() {
-        assert!(check(&[]).unwrap_err().contains("no primary key"));
         let why = check(&[index("place", true, &[(Some("place"), false)])]).unwrap_err();
         assert!(why.contains("place: values of column place can be equal"), "{why}");
-        let why = check(&[index("lower", true, &[(None, true)])]).unwrap_err();
-        assert!(why.contains("lower: an expression"), "{why}");
+    }
+
+    #[test]
+    fn without_a_key_of_columns_the_whole_row_is_the_key() {
+        assert_eq!(check(&[]).unwrap().0, "whole row");
+        assert_eq!(check(&[index("lower", true, &[(None, true)])]).unwrap().0, "whole row");
     }
 }
