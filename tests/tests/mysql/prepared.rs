@@ -145,7 +145,7 @@ async fn a_batch_in_one_local_transaction() {
 
 #[tokio::test]
 async fn mariadb_bulk_execution_is_captured_or_refused() {
-    let schema = schema("bulk", TABLES).await;
+    let schema = schema("prepared_batch", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let before = schema.dump(kind).await;
         let mut conn = schema.app(kind).await;
