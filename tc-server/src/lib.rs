@@ -37,9 +37,10 @@ pub mod parts {
     pub use crate::clock::Clock;
     pub use crate::cluster::{Addresses, Cluster};
     pub use crate::drain::{Drain, Spawner, drain};
-    pub use crate::leader::{LeaderRef, SessionId};
+    pub use crate::leader::{LeaderRef, Saga, SessionId};
     pub use crate::raft::Environment;
     pub use crate::raft::{Disk, Peers, Writer};
+    pub use crate::targets::{Call, Failure, Target, Targets, Transport};
 }
 
 pub use config::{Config, ConfigError, Otlp, TargetConfig};

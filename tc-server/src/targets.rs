@@ -103,6 +103,13 @@ impl Targets {
     }
 }
 
+/// Targets without a tenant, by name.
+impl FromIterator<(String, Target)> for Targets {
+    fn from_iter<I: IntoIterator<Item = (String, Target)>>(targets: I) -> Self {
+        Self(targets.into_iter().map(|(name, target)| ((String::new(), name), target)).collect())
+    }
+}
+
 fn open(config: &TargetConfig) -> Result<Target, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=64).contains(&config.name.len()) || !config.name.chars().all(plain) {

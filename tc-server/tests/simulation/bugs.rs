@@ -31,6 +31,18 @@ pub enum Bug {
     SameBranchAgain,
     /// The branches of one database are undone in any order.
     AnyOrder,
+    /// A client calls try before its TCC branch is registered.
+    TryBeforeRegister,
+    /// A cancel that finds no try does not keep a late one from running.
+    TryAfterCancel,
+    /// A saga step whose action is not known to have run is not compensated.
+    FailedStepStays,
+    /// A message does not wait for the decision of its global transaction.
+    DeliverBeforeDecision,
+    /// A message is deleted although the coordinator has not reported its delivery.
+    UnansweredIsDelivered,
+    /// The messages of one key are delivered in any order.
+    AnyMessageOrder,
 }
 
 /// All bugs, with their command-line names.
@@ -49,4 +61,10 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("done_before_undone", Bug::DoneBeforeUndone),
     ("same_branch_again", Bug::SameBranchAgain),
     ("any_order", Bug::AnyOrder),
+    ("try_before_register", Bug::TryBeforeRegister),
+    ("try_after_cancel", Bug::TryAfterCancel),
+    ("failed_step_stays", Bug::FailedStepStays),
+    ("deliver_before_decision", Bug::DeliverBeforeDecision),
+    ("unanswered_is_delivered", Bug::UnansweredIsDelivered),
+    ("any_message_order", Bug::AnyMessageOrder),
 ];

@@ -4,13 +4,13 @@
 //! It checks atomicity, that decisions are final, that no write overwrites undecided data, that no undo blocks, that
 //! undo restores exactly, that undecided writes hold their locks, that checked reads see only committed data, that
 //! replies to clients are true, that a guard stops its branch, that undo records match the writes, that replicas agree,
-//! and that all work finishes.
+//! and that all work finishes. The checks of TCC branches, sagas and messages are in `targets`.
 
 use crate::coordinators::Coordinators;
 use crate::database::{Branch, Database, Image, Undo, Value, Writer, brief};
 use crate::environment::Env;
 use atone_protocol::{LockKey, Xid};
-use atone_tc_server::state::{BranchStatus, Decision, State, Transaction};
+use atone_tc_server::state::{BranchStatus, Decision, Kind, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -238,7 +238,10 @@ impl Checker {
             let Some(committed) = decision(tx) else { continue };
             match memory.decided.insert(xid, committed) {
                 None if committed => {
-                    let real = tx.branches.iter().filter(|(_, b)| b.status != BranchStatus::Failed);
+                    let real = tx
+                        .branches
+                        .iter()
+                        .filter(|(_, b)| b.status != BranchStatus::Failed && b.kind == Kind::At);
                     fresh.push((xid, real.map(|(id, _)| (xid, *id)).collect()));
                 }
                 Some(before) if before != committed => {
@@ -317,6 +320,7 @@ impl Checker {
                 let left =
                     left.map(|((xid, branch), undo)| format!("{}: {undo:?}", Writer::Branch(xid, branch)));
                 let left = left.or_else(|| (database.open() > 0).then(|| "a session is open".to_owned()));
+                let left = left.or_else(|| database.has_messages().then(|| "a message is left".to_owned()));
                 left.map(|what| format!("{}: {what}", database.name()))
             })
         };

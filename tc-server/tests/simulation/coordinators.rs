@@ -2,7 +2,8 @@
 
 use crate::checker::Checker;
 use crate::disk::{SimulatedDisk, cut, reboot};
-use crate::environment::{Env, Place, while_alive};
+use crate::environment::{EPOCH, Env, Place, while_alive};
+use crate::targets::{self, Targets};
 use atone_tc_server::Config;
 use atone_tc_server::parts::{
     Addresses, Clock, Cluster, Drain, Environment, LeaderRef, Peers, Spawner, drain,
@@ -17,8 +18,6 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// The start time of a run, in milliseconds since 1970.
-pub const EPOCH: u64 = 1_800_000_000_000;
 /// The log size that triggers a snapshot. It is small, so that every run takes some.
 const SNAPSHOT_AFTER: u64 = 48 << 10;
 
@@ -31,6 +30,7 @@ pub struct Coordinators {
     me: OnceLock<Weak<Self>>,
     /// Inspects a node before it dies, because it may be the only node with a decision.
     checker: OnceLock<Weak<Checker>>,
+    targets: OnceLock<Weak<Targets>>,
 }
 
 /// The machine of one coordinator.
@@ -71,6 +71,7 @@ impl Coordinators {
             nodes,
             me: OnceLock::new(),
             checker: OnceLock::new(),
+            targets: OnceLock::new(),
         });
         let _ = all.me.set(Arc::downgrade(&all));
         all
@@ -79,6 +80,11 @@ impl Coordinators {
     /// Sets the checker that inspects each node before it dies.
     pub fn set_checker(&self, checker: &Arc<Checker>) {
         let _ = self.checker.set(Arc::downgrade(checker));
+    }
+
+    /// Sets the targets, before any node starts.
+    pub fn set_targets(&self, targets: &Arc<Targets>) {
+        let _ = self.targets.set(Arc::downgrade(targets));
     }
 
     /// The number of machines.
@@ -194,6 +200,7 @@ impl Coordinators {
             Ok(cluster) => Arc::new(cluster),
             Err(error) => return self.env.violate(|| format!("node {} does not start: {error}", node + 1)),
         };
+        cluster.set_targets(targets::configure(self.targets.get().expect("they are set first"), &alive));
         self.env.log(|| format!("node {} starts", node + 1));
         let (drain, spawner) = drain();
         spawner.spawn("node", Arc::clone(&cluster).run(spawner.clone()));

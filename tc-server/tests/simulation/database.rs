@@ -5,12 +5,15 @@
 //! is therefore visible in the value.
 
 mod connection;
+mod outbox;
 
 pub use connection::Connection;
+pub use outbox::{Due, Published};
 
 use crate::checker::Checker;
 use crate::environment::{Env, Place};
 use atone_protocol::{BranchId, Xid};
+use outbox::Outbox;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::pin;
@@ -98,12 +101,15 @@ enum Lock {
 struct Session {
     rows: BTreeMap<usize, Value>,
     undo: BTreeMap<Branch, Option<Undo>>,
+    /// Its messages by id, and whether each waits for a decision.
+    messages: Vec<(Xid, Published, bool)>,
 }
 
 /// The previous values of what a commit changed, so that a failover can lose the commit.
 struct Commit {
     rows: Vec<(usize, Value)>,
     undo: Vec<(Branch, Option<Undo>)>,
+    messages: Vec<Xid>,
     /// Its branch, if it belongs to exactly one.
     of: Option<Branch>,
 }
@@ -114,6 +120,7 @@ struct State {
     up: bool,
     rows: Vec<Value>,
     undo: BTreeMap<Branch, Undo>,
+    outbox: Outbox,
     sessions: BTreeMap<u64, Session>,
     next: u64,
     locks: BTreeMap<Lock, u64>,
@@ -137,6 +144,7 @@ impl Database {
             up: true,
             rows: vec![Value::new(); ROWS],
             undo: BTreeMap::new(),
+            outbox: Outbox::default(),
             sessions: BTreeMap::new(),
             next: 1,
             locks: BTreeMap::new(),
@@ -268,7 +276,7 @@ impl Database {
     fn commit(&self, session: u64, of: Option<Branch>) -> Result<(), Refused> {
         {
             let mut state = self.state();
-            let Session { rows, undo } = state.sessions.remove(&session).ok_or(Refused::Lost)?;
+            let Session { rows, undo, messages } = state.sessions.remove(&session).ok_or(Refused::Lost)?;
             for (row, after) in &rows {
                 self.checker.written(&self.name(), *row, (&state.rows[*row], after), of);
             }
@@ -281,7 +289,11 @@ impl Database {
             for (branch, undo) in undo.iter().filter_map(|(branch, undo)| Some((*branch, undo.as_ref()?))) {
                 self.checker.recorded(branch, undo, &does);
             }
-            let mut commit = Commit { rows: Vec::new(), undo: Vec::new(), of };
+            let mut commit = Commit { rows: Vec::new(), undo: Vec::new(), messages: Vec::new(), of };
+            for (id, message, waiting) in messages {
+                state.outbox.commit(id, message, waiting);
+                commit.messages.push(id);
+            }
             for (row, after) in rows {
                 commit.rows.push((row, std::mem::replace(&mut state.rows[row], after)));
             }
@@ -338,6 +350,7 @@ impl Database {
             for (row, before) in lost.rows {
                 state.rows[row] = before;
             }
+            lost.messages.into_iter().for_each(|id| state.outbox.lose(id));
             for (key, before) in lost.undo {
                 match before {
                     Some(undo) => drop(state.undo.insert(key, undo)),

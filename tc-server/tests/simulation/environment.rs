@@ -4,6 +4,7 @@
 //! one thread runs everything, so the same seed gives the same run.
 
 use crate::bugs::Bug;
+use atone_protocol::Xid;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -15,6 +16,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+/// The start time of a run, in milliseconds since 1970.
+pub const EPOCH: u64 = 1_800_000_000_000;
 /// The number of trace lines shown for a failing run.
 const LAST: usize = 60;
 
@@ -91,6 +94,11 @@ impl Env {
     /// A random duration in this range of milliseconds.
     pub fn ms(&self, range: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.random(range))
+    }
+
+    /// A new xid or message id.
+    pub fn new_xid(&self) -> Xid {
+        Xid::new(EPOCH + self.age().as_millis() as u64, self.random(0..=u128::MAX))
     }
 
     /// Whether this bug is planted.

@@ -63,7 +63,7 @@ async fn all_faults(scenario: &Arc<Scenario>) {
     loop {
         sleep(scenario.env.ms(100..3_000)).await;
         let scenario = Arc::clone(scenario);
-        let fault = scenario.env.random(0..100);
+        let fault = scenario.env.random(0..106);
         tokio::spawn(async move { inject_one(&scenario, fault).await });
     }
 }
@@ -115,6 +115,11 @@ async fn inject_one(scenario: &Arc<Scenario>, fault: u32) {
             database.die();
             sleep(reboot(env)).await;
             database.start();
+        }
+        100.. => {
+            scenario.targets.set_down(true);
+            sleep(env.ms(100..3_000)).await;
+            scenario.targets.set_down(false);
         }
         _ => fail_over(scenario, env.random(0..DATABASES)).await,
     }

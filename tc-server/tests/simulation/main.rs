@@ -1,5 +1,5 @@
 //! Deterministic simulation of the whole protocol under faults. The real coordinators (Raft, log, snapshots, leader)
-//! run with simulated clocks, disks and network. Proxies and databases are models.
+//! run with simulated clocks, disks and network. Proxies, databases and targets are models.
 //!
 //! `cargo test --test simulation` runs a few seeds. The full tier runs more, and checks that the planted bugs are
 //! found. After `--`: `--seeds 10000` sets the number of seeds, `--seed 7 --trace` prints one run, `--planted NAME`
@@ -15,10 +15,12 @@ mod environment;
 mod faults;
 mod proxy;
 mod scenario;
+mod targets;
 
 use bugs::{BUGS, Bug};
 use faults::Faults;
 use scenario::{Outcome, run};
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -106,15 +108,11 @@ fn main() {
     if let Some((seed, (what, how))) = all.violation {
         panic!("seed {seed}: {what}\n{how}\n`-- --seed {seed} --trace` prints the whole trace");
     }
-    println!(
-        "{} seeds, {} transactions committed and {} rolled back, no violation, {:.0} s",
-        options.seeds,
-        all.committed,
-        all.rolled_back,
-        begun.elapsed().as_secs_f64()
-    );
+    let work: Vec<_> = all.work.iter().map(|(name, count)| format!("{count} {name}")).collect();
+    let seconds = begun.elapsed().as_secs_f64();
+    println!("{} seeds, {}, no violation, {seconds:.0} s", options.seeds, work.join(", "));
     if options.plain {
-        assert!(all.committed > 0 && all.rolled_back > 0, "the runs must commit and roll back");
+        assert!(all.work.values().all(|count| *count > 0), "the runs must do every kind of work");
         for seed in 0..if is_full_tier() { REPEATED } else { 2 } {
             let run = || run(seed, Faults::Any, None, false);
             assert_eq!(run(), run(), "seed {seed} gives the same run twice");
@@ -137,8 +135,7 @@ fn find(name: &str, bug: Bug) {
 
 #[derive(Default)]
 struct Sum {
-    committed: usize,
-    rolled_back: usize,
+    work: BTreeMap<&'static str, usize>,
     /// The lowest seed with a violation.
     violation: Option<(u64, (String, String))>,
 }
@@ -155,13 +152,14 @@ fn many(seeds: std::ops::Range<u64>, fault_mode: Faults, bug: Option<Bug>) -> Su
                     if seed >= seeds.end || sum.lock().is_ok_and(|sum| sum.violation.is_some()) {
                         return;
                     }
-                    let Outcome { committed, rolled_back, violation, .. } = run(seed, fault_mode, bug, false);
+                    let Outcome { work, violation, .. } = run(seed, fault_mode, bug, false);
                     if (seed + 1 - seeds.start).is_multiple_of(PROGRESS) {
                         println!("{} of {} seeds", seed + 1 - seeds.start, seeds.end - seeds.start);
                     }
                     let mut sum = sum.lock().expect("no panic before");
-                    (sum.committed, sum.rolled_back) =
-                        (sum.committed + committed, sum.rolled_back + rolled_back);
+                    for (count, name) in work.counts() {
+                        *sum.work.entry(name).or_default() += count;
+                    }
                     if let Some(violation) = violation
                         && sum.violation.as_ref().is_none_or(|(first, _)| *first > seed)
                     {

@@ -2,6 +2,7 @@
 //! `txn` and `phase_two` modules, and talks to the real coordinators.
 
 mod local;
+mod relay;
 
 use crate::bugs::Bug;
 use crate::checker::{Checker, key};
@@ -89,6 +90,10 @@ impl Proxy {
         me.run(async move { watcher.watch().await });
         let sweeper = Arc::clone(&me);
         me.run(async move { sweeper.sweep().await });
+        for database in 0..databases.len() {
+            me.run(Arc::clone(&me).relay(database));
+            me.run(Arc::clone(&me).watch_waiting(database));
+        }
         me
     }
 
@@ -187,7 +192,7 @@ impl Proxy {
         self.client.call(request, budget).await
     }
 
-    /// Runs a branch that writes these rows.
+    /// Runs a branch that writes these rows, and sometimes publishes a message.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
         let db = &self.databases[database];
         let Ok(connection) = db.begin(self.number).await else { return Ended::Failed };
@@ -203,6 +208,10 @@ impl Proxy {
                 return Ended::Failed;
             }
             images.push(Image { row: *row, before, after });
+        }
+        if self.env.with_percent(15) && self.publish(&connection, database, Some(of.0)).await.is_err() {
+            connection.roll_back().await;
+            return Ended::Failed;
         }
         // The client pauses while the rows stay locked.
         if self.env.with_percent(20) {
@@ -353,7 +362,11 @@ impl Proxy {
                 self.databases[database].forget(self.number, of).await.map(|epoch| (TaskOutcome::Done, epoch))
             }
             TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep => self.undo(of, database, task.id).await,
-            TaskKind::Inspect { .. } | TaskKind::Release | TaskKind::Discard => return,
+            TaskKind::Release | TaskKind::Discard => {
+                let settled = self.settle(database, task.xid, task.kind == TaskKind::Release).await;
+                settled.map(|epoch| (TaskOutcome::Done, epoch))
+            }
+            TaskKind::Inspect { .. } => return,
         };
         let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
         self.report(of, task.id, outcome, epoch);

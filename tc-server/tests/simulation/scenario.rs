@@ -1,13 +1,16 @@
 //! One run from start to finish: its coordinators, proxies, databases and clients.
 
+mod callbacks;
+
 use crate::bugs::Bug;
 use crate::checker::Checker;
 use crate::client::{BUDGET, DECISION};
-use crate::coordinators::{Coordinators, EPOCH};
+use crate::coordinators::Coordinators;
 use crate::database::{Database, ROWS, Writer};
 use crate::environment::Env;
 use crate::faults::{self, Faults};
 use crate::proxy::{Ended, Proxy};
+use crate::targets::Targets;
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Refusal, TxStatus, Xid};
 use std::collections::BTreeSet;
@@ -40,17 +43,40 @@ pub struct Scenario {
     pub checker: Arc<Checker>,
     pub coordinators: Arc<Coordinators>,
     pub databases: Vec<Arc<Database>>,
+    pub targets: Arc<Targets>,
     proxies: Mutex<Vec<Arc<Proxy>>>,
     closed: AtomicBool,
     /// Held during a membership change.
     pub members: tokio::sync::Mutex<()>,
 }
 
+/// What runs have done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    pub committed: usize,
+    pub rolled_back: usize,
+    pub tcc_branches: usize,
+    pub sagas: usize,
+    pub messages: usize,
+}
+
+impl Work {
+    /// Each count with its name.
+    pub fn counts(&self) -> [(usize, &'static str); 5] {
+        [
+            (self.committed, "commits"),
+            (self.rolled_back, "rollbacks"),
+            (self.tcc_branches, "TCC branches"),
+            (self.sagas, "sagas"),
+            (self.messages, "messages"),
+        ]
+    }
+}
+
 /// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    pub committed: usize,
-    pub rolled_back: usize,
+    pub work: Work,
     /// The number of trace lines, and their hash.
     pub trace: (u64, u32),
     /// The violated invariant, and the last trace lines.
@@ -64,19 +90,21 @@ pub fn run(seed: u64, fault_mode: Faults, bug: Option<Bug>, verbose: bool) -> Ou
     let runtime = builder.build().expect("a runtime");
     runtime.block_on(async {
         let env = Env::new(seed, bug, verbose);
-        let decided = Scenario::run(&env, fault_mode).await;
+        let work = Scenario::run(&env, fault_mode).await;
         let violation = env.violation().map(|what| (what, env.trace_tail()));
-        Outcome { committed: decided.0, rolled_back: decided.1, trace: env.trace(), violation }
+        Outcome { work, trace: env.trace(), violation }
     })
 }
 
 impl Scenario {
-    async fn run(env: &Arc<Env>, fault_mode: Faults) -> (usize, usize) {
+    async fn run(env: &Arc<Env>, fault_mode: Faults) -> Work {
         let coordinators = Coordinators::new(env, NODES);
         let checker = Checker::new(env, &coordinators);
         let databases: Vec<_> = (0..DATABASES).map(|number| Database::new(env, &checker, number)).collect();
         checker.watch(&databases);
         coordinators.set_checker(&checker);
+        let targets = Targets::new(env, &checker, &databases);
+        coordinators.set_targets(&targets);
         coordinators.form(NODES).await;
         let begin = |number| Proxy::start(number, (env, &checker), &coordinators, &databases);
         let proxies = Mutex::new((0..PROXIES).map(begin).collect());
@@ -86,12 +114,21 @@ impl Scenario {
             checker,
             coordinators,
             databases,
+            targets,
             proxies,
             closed,
             members: tokio::sync::Mutex::default(),
         });
         scenario.clone().drive(fault_mode).await;
-        scenario.checker.final_check()
+        let (committed, rolled_back) = scenario.checker.final_check();
+        let (tcc_branches, sagas) = scenario.targets.participant.final_check();
+        Work {
+            committed,
+            rolled_back,
+            tcc_branches,
+            sagas,
+            messages: scenario.targets.consumer.final_check(),
+        }
     }
 
     async fn drive(self: Arc<Self>, fault_mode: Faults) {
@@ -110,6 +147,7 @@ impl Scenario {
             tokio::spawn(async move { client.run_client().await })
         });
         let clients: Vec<_> = clients.collect();
+        tokio::spawn(Arc::clone(&self).run_operator());
         let workload = async {
             let long = match fault_mode {
                 Faults::Any => self.env.ms(FAULT_PERIOD),
@@ -167,7 +205,7 @@ impl Scenario {
             sleep(self.env.ms(1..150)).await;
             number += 1;
             let (database, row) = (self.env.random(0..DATABASES), self.env.random(0..ROWS));
-            let what = self.env.random(0..100);
+            let what = self.env.random(0..116);
             let proxy = self.proxy();
             match what {
                 0..70 => self.global_transaction().await,
@@ -180,6 +218,11 @@ impl Scenario {
                     let reader = Arc::clone(&proxy);
                     through(&proxy, async move { reader.lock_and_read(database, row).await }).await;
                 }
+                100..108 => self.run_saga().await,
+                108.. => {
+                    let publisher = Arc::clone(&proxy);
+                    through(&proxy, async move { publisher.post(database, None).await }).await;
+                }
                 _ => {
                     let reader = Arc::clone(&proxy);
                     through(&proxy, async move { reader.read(database).await }).await;
@@ -190,13 +233,18 @@ impl Scenario {
 
     /// Runs one global transaction.
     async fn global_transaction(&self) {
-        let now = EPOCH + self.env.age().as_millis() as u64;
-        let xid = Xid::new(now, self.env.random(0..=u128::MAX));
+        let xid = self.env.new_xid();
         let begin = Request::Begin { xid, name: String::new(), timeout: self.env.ms(1_000..8_000) };
         let begun = self.request(begin, BUDGET).await;
         if begun != Some(Answer::Done) {
             return;
         }
+        if self.env.with_percent(8) {
+            // The client does not wait for this local transaction.
+            let (proxy, database) = (self.proxy(), self.env.random(0..DATABASES));
+            Arc::clone(&proxy).run(async move { proxy.post(database, Some(xid)).await });
+        }
+        let may_commit = !self.env.with_percent(25) || self.run_tcc(xid).await;
         for _ in 0..self.env.random(1..=3) {
             if !self.run_branch(xid).await && self.env.with_percent(70) {
                 break;
@@ -207,8 +255,8 @@ impl Scenario {
             sleep(self.env.ms(1..3_000)).await;
         }
         match self.env.random(0..100) {
-            0..75 => self.commit(xid).await,
-            75..90 => {
+            0..75 if may_commit => self.commit(xid).await,
+            0..90 => {
                 let wait = self.env.ms(1..5_000);
                 let request = Request::Rollback { xid, reason: String::new(), by: "app".into(), wait };
                 self.check_reply(xid, self.request(request, DECISION).await);

@@ -1,6 +1,7 @@
 //! A client connection to the database model. Each command travels, runs, and may lose its reply.
 
-use super::{Branch, Database, Image, Lock, ROW_LOCK_WAIT, Refused, Undo, Value, ZOMBIE_AFTER};
+use super::{Branch, Database, Image, Lock, Published, ROW_LOCK_WAIT, Refused, Undo, Value, ZOMBIE_AFTER};
+use atone_protocol::Xid;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +51,18 @@ impl Connection {
                 let mut state = db.state();
                 let own = state.sessions.get_mut(&session).ok_or(Refused::Lost)?;
                 own.rows.insert(row, value);
+                Ok(())
+            })
+        })
+        .await
+    }
+
+    /// Inserts a message into the outbox.
+    pub async fn publish(&self, id: Xid, message: Published, waiting: bool) -> Result<(), Refused> {
+        self.request(|db, session| {
+            Box::pin(async move {
+                let mut state = db.state();
+                state.sessions.get_mut(&session).ok_or(Refused::Lost)?.messages.push((id, message, waiting));
                 Ok(())
             })
         })

@@ -1,0 +1,134 @@
+//! The outbox table, and the statements of `proxy/src/backend/outbox.rs`. Each is its own local transaction.
+
+use super::{Database, Refused};
+use atone_protocol::Xid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A message, as the application has published it.
+#[derive(Debug, Clone, Copy)]
+pub struct Published {
+    pub xid: Option<Xid>,
+    pub key: u8,
+    pub created_at: Instant,
+    pub committed_at: Instant,
+}
+
+struct Row {
+    message: Published,
+    /// It waits for the decision of its global transaction.
+    waiting: bool,
+    attempts: u32,
+    next_at: Instant,
+}
+
+/// A message that is due.
+#[derive(Clone, Copy)]
+pub struct Due {
+    pub id: Xid,
+    pub key: u8,
+    pub attempts: u32,
+}
+
+/// The committed rows, by message id.
+#[derive(Default)]
+pub struct Outbox {
+    rows: BTreeMap<Xid, Row>,
+    /// All messages that were committed. Only the checks read it.
+    pub(super) published: BTreeMap<Xid, Published>,
+}
+
+impl Outbox {
+    pub(super) fn commit(&mut self, id: Xid, message: Published, waiting: bool) {
+        let message = Published { committed_at: Instant::now(), ..message };
+        self.rows.insert(id, Row { message, waiting, attempts: 0, next_at: Instant::now() });
+        self.published.insert(id, message);
+    }
+
+    /// A failover loses the message's commit.
+    pub(super) fn lose(&mut self, id: Xid) {
+        self.rows.remove(&id);
+        self.published.remove(&id);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// The due messages. With `in_order`, only those that are not behind another one with their key.
+    pub fn due(&self, in_order: bool) -> Vec<Due> {
+        let mut rows: Vec<_> = self.rows.iter().collect();
+        rows.sort_by_key(|(id, row)| (row.message.created_at, **id));
+        let mut keys = BTreeSet::new();
+        rows.retain(|(_, row)| keys.insert(row.message.key) || !in_order);
+        rows.retain(|(_, row)| row.is_due());
+        rows.iter().map(|(id, row)| Due { id: **id, key: row.message.key, attempts: row.attempts }).collect()
+    }
+
+    /// Counts an attempt, and keeps other proxies off the message for `lease`. False if one of them was first.
+    pub fn claim(&mut self, due: Due, lease: Duration) -> bool {
+        let row = self.rows.get_mut(&due.id).filter(|row| row.attempts == due.attempts && row.is_due());
+        let Some(row) = row else { return false };
+        (row.attempts, row.next_at) = (row.attempts + 1, Instant::now() + lease);
+        true
+    }
+
+    pub fn delete(&mut self, id: Xid) {
+        self.rows.remove(&id);
+    }
+
+    /// Records that an attempt failed.
+    pub fn postpone(&mut self, id: Xid, attempt: u32, pause: Duration) {
+        if let Some(row) = self.rows.get_mut(&id).filter(|row| row.attempts == attempt) {
+            row.next_at = Instant::now() + pause;
+        }
+    }
+
+    /// Applies the outcome of a global transaction to its messages.
+    pub fn settle(&mut self, xid: Xid, committed: bool) {
+        self.rows.retain(|_, row| {
+            let waits = row.waiting && row.message.xid == Some(xid);
+            row.waiting &= !waits;
+            committed || !waits
+        });
+    }
+
+    /// The transactions that messages wait for.
+    pub fn awaited(&self) -> BTreeSet<Xid> {
+        self.rows.values().filter(|row| row.waiting).filter_map(|row| row.message.xid).collect()
+    }
+}
+
+impl Row {
+    fn is_due(&self) -> bool {
+        !self.waiting && self.next_at <= Instant::now()
+    }
+}
+
+impl Database {
+    /// Runs a statement on the outbox. Returns its result and the primary that it ran on.
+    pub async fn outbox<T: Send + 'static>(
+        self: &Arc<Self>,
+        proxy: usize,
+        statement: impl FnOnce(&mut Outbox) -> T + Send + 'static,
+    ) -> Result<(T, u64), Refused> {
+        let me = Arc::clone(self);
+        let run = async move {
+            let mut state = me.state();
+            if state.up { Ok((statement(&mut state.outbox), state.epoch)) } else { Err(Refused::Lost) }
+        };
+        self.request(proxy, None, run).await
+    }
+
+    /// Whether a message is in the outbox.
+    pub fn has_messages(&self) -> bool {
+        !self.state().outbox.is_empty()
+    }
+
+    /// Inspects all messages that were committed.
+    pub fn inspect_published<T>(&self, read: impl FnOnce(&BTreeMap<Xid, Published>) -> T) -> T {
+        read(&self.state().outbox.published)
+    }
+}
