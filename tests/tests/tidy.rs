@@ -165,9 +165,12 @@ fn planted_bugs_are_in_the_named_places_only() {
         "proxy/src/postgres/capture/write.rs",
         "proxy/src/mysql/isolation/local_writes/commit.rs",
         "proxy/src/mysql/isolation/local_writes/write.rs",
+        "proxy/src/txn/messaging.rs",
         "tc-server/protocol/src/planted.rs",
+        "tc-server/src/leader/callbacks.rs",
         "tc-server/src/leader/requests.rs",
         "tc-server/src/leader/stale.rs",
+        "tc-server/src/state/callbacks.rs",
         "tc-server/src/state/phase_two.rs",
     ];
     let products = ["undo-log/src", "proxy/src", "tc-server"].iter().flat_map(|place| sources(place));

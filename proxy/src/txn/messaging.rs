@@ -7,6 +7,7 @@ use super::{
 use crate::ids;
 use atone_protocol::{
     CallError, Refusal, Xid,
+    planted::{Bug, planted},
     targets::{MAX_KEY, MAX_TOKEN, Message, Operation, TargetRequest, Tcc, check_payload, reversed_token},
 };
 
@@ -112,7 +113,8 @@ pub(super) async fn publish<S: ControlSession>(
     }
     let id = ids::xid().to_string();
     let message = Message { id, target: target.to_owned(), key: key.to_owned(), payload: payload.to_owned() };
-    session.insert("atone.outbox", &backend.outbox_insert(&message, xid)).await?;
+    let awaited = xid.filter(|_| !planted(Bug::DeliverBeforeDecision));
+    session.insert("atone.outbox", &backend.outbox_insert(&message, awaited)).await?;
     if xid.is_none() {
         session.binding().note_published();
     }

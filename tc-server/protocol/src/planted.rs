@@ -1,8 +1,8 @@
-//! Deliberate bugs, with which the tests show that the history checker detects such bugs.
+//! Deliberate bugs, with which the tests show that the history checker and the chaos test detect such bugs.
 //!
 //! They are compiled only with the feature `planted-bugs`, which a release build rejects. Even then, only the
-//! bug named by `ATONE_PLANTED_BUG` is active. Each bug widens its own race window, so that a short test hits
-//! it.
+//! bug named by `ATONE_PLANTED_BUG` is active. A bug that needs a race widens its window, so that a short
+//! test hits it.
 
 use std::time::Duration;
 
@@ -21,6 +21,14 @@ pub enum Bug {
     ReleaseAtRollbackDecision,
     /// Lock checks are answered from a stale copy of the lock table.
     StaleLockRead,
+    /// A confirm or cancel that fails counts as done.
+    TccWithoutRetry,
+    /// The saga step that failed is not compensated, although its action may have run.
+    FailedStepStays,
+    /// A message does not wait for the decision of its global transaction.
+    DeliverBeforeDecision,
+    /// A rollback commits a prepared XA branch.
+    XaRollbackCommits,
 }
 
 /// Whether this bug is active.
@@ -38,6 +46,10 @@ pub fn planted(bug: Bug) -> bool {
         "check_before_row_lock" => Some(Bug::CheckBeforeRowLock),
         "release_at_rollback_decision" => Some(Bug::ReleaseAtRollbackDecision),
         "stale_lock_read" => Some(Bug::StaleLockRead),
+        "tcc_without_retry" => Some(Bug::TccWithoutRetry),
+        "failed_step_stays" => Some(Bug::FailedStepStays),
+        "deliver_before_decision" => Some(Bug::DeliverBeforeDecision),
+        "xa_rollback_commits" => Some(Bug::XaRollbackCommits),
         other => panic!("ATONE_PLANTED_BUG: there is no bug '{other}'"),
     }) == Some(bug)
 }

@@ -9,6 +9,7 @@ use super::rollback::truncate_reason;
 use crate::state::{Callback, Entry, Kind, SagaId, Step, Transaction};
 use crate::targets::{Call, Failure, Target, check_path};
 use atone_protocol::messages::Answer;
+use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{self, MAX_KEY, Message, Operation, TargetRequest, Tcc, check_payload};
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -25,11 +26,17 @@ const PROPOSE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A request to run a saga.
 pub struct Saga {
+    /// Its xid, unless its id is taken.
     pub xid: Xid,
+    /// A label for operators.
     pub name: String,
+    /// It is rolled back after this time.
     pub timeout_ms: u64,
+    /// The owning tenant, or empty.
     pub tenant: String,
+    /// Requests with the same id are one saga.
     pub id: Option<String>,
+    /// The steps, in order.
     pub steps: Vec<Callback>,
 }
 
@@ -218,7 +225,9 @@ impl Leader {
             let error = result.as_ref().err().map(|failure| failure.why.as_str());
             self.record_attempt(xid, branch, operation, error);
             let acts = operation == Operation::Action;
-            let Err(Failure { why, declined }) = result else {
+            let ignored =
+                planted(Bug::TccWithoutRetry) && matches!(operation, Operation::Confirm | Operation::Cancel);
+            let Some(Failure { why, declined }) = result.err().filter(|_| !ignored) else {
                 return Some(if acts {
                     Entry::Acted { xid, branch }
                 } else {

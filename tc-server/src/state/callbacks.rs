@@ -2,6 +2,7 @@
 
 use super::apply::invalid;
 use super::{Branch, BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
+use atone_protocol::planted::{Bug, planted};
 use atone_protocol::targets::{MAX_PAYLOAD, Operation};
 use atone_protocol::{BranchId, Lineage, Xid};
 use serde::{Deserialize, Serialize};
@@ -131,7 +132,7 @@ impl Transaction {
         for branch in self.branches.values_mut() {
             let Kind::Saga { acted, callback } = &branch.kind else { continue };
             let (acted, reversible) = (*acted, !callback.backward.is_empty());
-            if committed || !started || !reversible {
+            if committed || !started || !reversible || planted(Bug::FailedStepStays) && !acted {
                 branch.status = if acted { BranchStatus::Done } else { BranchStatus::Failed };
                 branch.kind.drop_payload();
             }

@@ -168,19 +168,25 @@ impl Coordinator {
 
     /// Starts a node that waits to join a cluster. All traffic to it passes through the returned forwarder.
     pub fn joining(profile: Profile, data: Option<&Path>) -> Result<(Self, Forwarder)> {
+        Self::joining_with(profile, data, "")
+    }
+
+    /// Like `joining`, with this text appended to its configuration.
+    pub fn joining_with(profile: Profile, data: Option<&Path>, more: &str) -> Result<(Self, Forwarder)> {
         let (grpc, http) = (ports::free(), ports::free());
         let way = Forwarder::to(grpc)?;
-        let advertise = format!("advertise = \"{}\"\n", loopback(way.port()));
+        let advertise = format!("advertise = \"{}\"\n{more}", loopback(way.port()));
         let service = join(None, profile, data, &loopback(grpc), &loopback(http), &advertise)?;
         Ok((Self(service, loopback(way.port()), loopback(http)), way))
     }
 
-    /// Starts a node on its own host that waits to join a cluster.
-    pub fn joining_on(host: &Host, profile: Profile, data: Option<&Path>) -> Result<Self> {
+    /// Starts a node on its own host that waits to join a cluster. `more` is appended to its configuration.
+    pub fn joining_on(host: &Host, profile: Profile, data: Option<&Path>, more: &str) -> Result<Self> {
         let at = |port| format!("{}:{port}", host.address());
         let (grpc, http) = (at(OWN.0), at(OWN.1));
         // The network is private to this test.
-        let service = join(Some(host.inside()), profile, data, &grpc, &http, "insecure = true\n")?;
+        let service =
+            join(Some(host.inside()), profile, data, &grpc, &http, &format!("insecure = true\n{more}"))?;
         Ok(Self(service, grpc, http))
     }
 

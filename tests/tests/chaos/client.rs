@@ -1,12 +1,19 @@
 //! Clients that transfer money between databases during faults, and record the outcomes that they see.
+//!
+//! Some transfers also have a TCC branch or a message. Between transfers, clients run sagas and publish messages in
+//! local transactions.
 
-use crate::cluster::{Cluster, KINDS};
+use crate::cluster::{Cluster, KINDS, Ports};
 use crate::ledger::{ACCOUNTS, SCHEMA};
+use crate::service::{DECLINE, Service, TARGET};
+use atone_tests::api::Api;
+use atone_tests::servers::Coordinator;
 use atone_tests::session::{ServerError, Session};
 use atone_tests::{Context, wait};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
+use serde_json::json;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -17,6 +24,8 @@ const CLIENTS: u64 = 6;
 const TIMEOUT_MS: u32 = 6_000;
 /// A client that gets no reply for this long reconnects.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a client waits for the reply to a saga.
+const SAGA_WAIT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Errors that say the transaction was rolled back or does not exist.
@@ -30,18 +39,38 @@ pub enum Seen {
     Nothing,
 }
 
+/// What an attempt does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// A global transaction that moves money.
+    Transfer {
+        tcc: bool,
+    },
+    /// A local transaction with a ledger entry and a message.
+    Post,
+    Saga {
+        steps: usize,
+        declines: bool,
+    },
+}
+
 /// A transaction that was begun.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    pub xid: String,
+    /// The xid of a transfer, or a name that the client chose.
+    pub id: String,
     pub seen: Seen,
+    pub work: Work,
+    /// The key of its message, if it has one.
+    pub message_key: Option<String>,
 }
 
 /// State shared by all clients.
 #[derive(Clone)]
 pub struct Workload {
-    /// By proxy, then by database.
-    ports: Arc<Vec<[u16; 3]>>,
+    ports: Ports,
+    coordinators: Vec<Api>,
+    service: Option<Arc<Service>>,
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
     /// The time of the last commit, and the longest gap between commits.
@@ -50,9 +79,10 @@ pub struct Workload {
 
 impl Workload {
     pub fn open(cluster: &Cluster) -> Self {
-        let ports = cluster.proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
+        let (ports, service) = (cluster.ports.clone(), cluster.service.clone());
+        let coordinators = cluster.coordinators.iter().map(Coordinator::api).collect();
         let gap = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
-        Self { ports: Arc::new(ports), closed: Arc::default(), commits: Arc::default(), gap }
+        Self { ports, coordinators, service, closed: Arc::default(), commits: Arc::default(), gap }
     }
 
     fn close(&self) {
@@ -77,14 +107,18 @@ impl Workload {
         *gap = (Instant::now(), gap.1.max(gap.0.elapsed()));
     }
 
-    /// Runs transfers until the workload stops.
+    /// Runs transactions until the workload stops.
     pub async fn work(self, seed: u64) -> Vec<Attempt> {
-        let mut client =
-            Client { workload: self, random: StdRng::seed_from_u64(seed), sessions: [None, None, None] };
+        let mut client = Client {
+            workload: self,
+            seed,
+            random: StdRng::seed_from_u64(seed),
+            sessions: [None, None, None],
+        };
         let mut attempts = Vec::new();
         while !client.workload.closed.load(Relaxed) {
             let mut begun = None;
-            let moved = tokio::time::timeout(TIMEOUT, client.transfer(&mut begun)).await;
+            let moved = tokio::time::timeout(TIMEOUT, client.attempt(&mut begun)).await;
             let seen = match moved {
                 Ok(Ok(seen)) => seen,
                 // Closing the sessions ends their open local transactions.
@@ -94,10 +128,11 @@ impl Workload {
                     Seen::Nothing
                 }
             };
-            if seen == Seen::Committed {
+            let Some(attempt) = begun else { continue };
+            if let (Seen::Committed, Work::Transfer { .. }) = (seen, attempt.work) {
                 client.workload.committed();
             }
-            attempts.extend(begun.map(|xid| Attempt { xid, seen }));
+            attempts.push(Attempt { seen, ..attempt });
         }
         attempts
     }
@@ -130,6 +165,7 @@ impl Clients {
 
 struct Client {
     workload: Workload,
+    seed: u64,
     random: StdRng,
     /// By database.
     sessions: [Option<Session>; 3],
@@ -148,21 +184,117 @@ impl Client {
         Ok(rows.into_iter().flatten().next().unwrap_or_default())
     }
 
+    /// Runs one transaction. `begun` is set before anything can take effect.
+    async fn attempt(&mut self, begun: &mut Option<Attempt>) -> Result<Seen, ServerError> {
+        if self.uses_service(0.15) {
+            self.saga(begun).await
+        } else if self.uses_service(0.15) {
+            self.post(begun).await
+        } else {
+            self.transfer(begun).await
+        }
+    }
+
+    /// True with this probability, if there is a service.
+    fn uses_service(&mut self, probability: f64) -> bool {
+        self.workload.service.is_some() && self.random.random_bool(probability)
+    }
+
+    fn any_side(&mut self) -> usize {
+        self.random.random_range(0..KINDS.len())
+    }
+
+    fn new_name(&mut self) -> String {
+        format!("{:032x}", self.random.random::<u128>())
+    }
+
+    /// This client's key in a database's outbox.
+    fn message_key(&self, side: usize) -> String {
+        format!("{}-{side}", self.seed)
+    }
+
+    fn publish(&mut self, side: usize, id: &str) -> String {
+        format!("SELECT atone_publish('{TARGET}', '{}', '{} {id}')", self.message_key(side), self.any_side())
+    }
+
+    async fn post(&mut self, begun: &mut Option<Attempt>) -> Result<Seen, ServerError> {
+        let (id, side) = (self.new_name(), self.any_side());
+        let message_key = Some(self.message_key(side));
+        *begun = Some(Attempt { id: id.clone(), seen: Seen::Nothing, work: Work::Post, message_key });
+        let (end, seen) = match self.random.random_bool(0.85) {
+            true => ("COMMIT", Seen::Committed),
+            false => ("ROLLBACK", Seen::RolledBack),
+        };
+        for statement in
+            ["BEGIN", &format!("INSERT INTO ledger VALUES ('{id}', 1)"), &self.publish(side, &id), end]
+        {
+            self.query(side, statement).await?;
+        }
+        Ok(seen)
+    }
+
+    /// Posts a saga to any coordinator, and again with the same id while its outcome is unknown.
+    async fn saga(&mut self, begun: &mut Option<Attempt>) -> Result<Seen, ServerError> {
+        let (id, count) = (self.new_name(), self.random.random_range(2..=3));
+        let declined = self.random.random_bool(0.3).then(|| self.random.random_range(1..=count));
+        let work = Work::Saga { steps: count, declines: declined.is_some() };
+        *begun = Some(Attempt { id: id.clone(), seen: Seen::Nothing, work, message_key: None });
+        let step = |step| {
+            let action = if declined == Some(step) { DECLINE } else { "action" };
+            let payload = format!("{} {id} {step}", self.any_side());
+            json!({ "target": TARGET, "action": action, "compensate": "compensate", "payload": payload })
+        };
+        let steps: Vec<_> = (1..=count).map(step).collect();
+        let request = json!({ "id": id, "steps": steps, "timeout_ms": TIMEOUT_MS, "wait": true });
+        for _ in 0..3 {
+            let node = self.random.random_range(0..self.workload.coordinators.len());
+            let api = self.workload.coordinators[node].clone().with_timeout(SAGA_WAIT);
+            let request = request.clone();
+            let answer = tokio::task::spawn_blocking(move || api.post("/v1/sagas", &request)).await.unwrap();
+            match answer.as_ref().ok().and_then(|(_, page)| page["status"].as_str()) {
+                Some("committed") => return Ok(Seen::Committed),
+                Some("rolled_back" | "rolling_back") => return Ok(Seen::RolledBack),
+                Some(_) | None => tokio::time::sleep(PAUSE).await,
+            }
+        }
+        Ok(Seen::Nothing)
+    }
+
+    /// Registers a TCC branch. Returns its token and payload.
+    async fn register_tcc(&mut self, side: usize, xid: &str) -> Result<(String, String), ServerError> {
+        let payload = format!("{} {xid}", self.any_side());
+        let register = format!("SELECT atone_tcc('{TARGET}', 'confirm', 'cancel', '{payload}')");
+        Ok((self.query(side, &register).await?, payload))
+    }
+
+    /// Returns whether the try has run.
+    async fn call_try(&self, (token, payload): (String, String)) -> bool {
+        let service = self.workload.service.clone().expect("the branch has a target");
+        service.run(&token, "try", &payload).await == Ok(true)
+    }
+
     /// Moves money between two or three databases.
-    async fn transfer(&mut self, begun: &mut Option<String>) -> Result<Seen, ServerError> {
+    async fn transfer(&mut self, begun: &mut Option<Attempt>) -> Result<Seen, ServerError> {
         let mut sides = vec![0, 1, 2];
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
         let xid = self.query(sides[0], &format!("SELECT atone_begin('chaos', {TIMEOUT_MS})")).await?;
-        *begun = Some(xid.clone());
+        let (tcc, publisher) = (self.uses_service(0.3), self.uses_service(0.3).then_some(sides[0]));
+        let (work, message_key) = (Work::Transfer { tcc }, publisher.map(|side| self.message_key(side)));
+        *begun = Some(Attempt { id: xid.clone(), seen: Seen::Nothing, work, message_key });
         for side in &sides[1..] {
             self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
         }
         let amount = self.random.random_range(1..50);
-        let mut fine = true;
+        let mut untried = if tcc { Some(self.register_tcc(sides[0], &xid).await?) } else { None };
+        // Some tries come only after the rollback.
+        let mut fine = match untried.take_if(|_| self.random.random_bool(0.9)) {
+            Some(branch) => self.call_try(branch).await,
+            None => !tcc,
+        };
         for (n, side) in sides.iter().enumerate() {
             let share = if n == 0 { -amount * (sides.len() as i64 - 1) } else { amount };
-            fine = fine && self.run_branch(*side, &xid, share, sides.len()).await?;
+            fine = fine && self.run_branch(*side, &xid, share, sides.len(), publisher == Some(*side)).await?;
         }
         let commits = fine && self.random.random_bool(0.85);
         let end = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
@@ -173,6 +305,9 @@ impl Client {
             Err((code, _)) if FINISHED.contains(&code.as_str()) => Seen::RolledBack,
             Ok(_) | Err(_) => Seen::Nothing,
         };
+        if let Some(branch) = untried {
+            self.call_try(branch).await;
+        }
         for side in sides {
             self.query(side, "SELECT atone_leave()").await?;
         }
@@ -187,14 +322,16 @@ impl Client {
         xid: &str,
         share: i64,
         sides: usize,
+        publishes: bool,
     ) -> Result<bool, ServerError> {
         let id = self.random.random_range(0..ACCOUNTS);
-        let statements = [
+        let mut statements = vec![
             "BEGIN".to_owned(),
             format!("UPDATE account SET balance = balance + {share} WHERE id = {id}"),
             format!("INSERT INTO ledger VALUES ('{xid}', {sides})"),
-            "COMMIT".to_owned(),
         ];
+        statements.extend(publishes.then(|| self.publish(side, xid)));
+        statements.push("COMMIT".to_owned());
         for statement in statements {
             match self.query(side, &statement).await {
                 Ok(_) => {}

@@ -2,13 +2,19 @@
 
 use crate::disk::Disk;
 use crate::links::Links;
+use crate::service::{self, Server, Service};
 use atone_tests::api::{Api, atone};
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::{Profile, binaries};
-use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy, network};
+use atone_tests::servers::{Coordinator, Database, Durability, Kind, Proxy, network, ports};
 use atone_tests::{Failure, Result, install};
+use std::sync::Arc;
 
 pub const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
 const COORDINATORS: u8 = 3;
+
+/// The proxies' ports: by proxy, then by database.
+pub type Ports = Vec<[u16; 3]>;
 
 pub struct Cluster {
     pub databases: Vec<Database>,
@@ -17,6 +23,10 @@ pub struct Cluster {
     pub proxies: Vec<Proxy>,
     /// The last coordinator's disk.
     pub disk: Option<Disk>,
+    pub ports: Ports,
+    /// `None` if the cluster starts with a previous release, which runs only AT branches.
+    pub service: Option<Arc<Service>>,
+    _server: Option<Server>,
 }
 
 /// Builds and installs everything, then enters a private network. Returns false if this user cannot create one.
@@ -39,7 +49,11 @@ impl Cluster {
         crate::ledger::open(&databases).await?;
         let disk = Disk::mount()?;
         let data = disk.as_ref().map(Disk::data);
-        let (links, coordinators) = Links::begin(own_network, profile, COORDINATORS, data.as_deref())?;
+        let (all_kinds, service_port) = (!matches!(profile, Profile::Previous(_)), ports::free());
+        let target =
+            |host: &str| if all_kinds { service::section(host, service_port) } else { String::new() };
+        let (links, coordinators) =
+            Links::begin(own_network, profile, COORDINATORS, data.as_deref(), target)?;
         let addresses: Vec<String> = coordinators.iter().map(Coordinator::grpc).collect();
         let mut init = vec!["cluster", "init"];
         init.extend(addresses[1..].iter().map(String::as_str));
@@ -48,11 +62,20 @@ impl Cluster {
             return Err(Failure::new(error));
         }
         let proxy = || {
-            let databases: Vec<&Database> = databases.iter().collect();
-            Proxy::start(profile, Some(&addresses.join(",")), &databases)
+            let keys = if all_kinds { "outbox = true\nbarrier = true" } else { "" };
+            let section =
+                |database: &Database| Section::new(database.kind().resource(), &database.url(), keys);
+            let sections: Vec<Section> = databases.iter().map(section).collect();
+            Proxy::launch(profile, Some(&addresses.join(",")), &sections, "")
         };
         let proxies = vec![proxy()?, proxy()?];
-        Ok(Self { databases, coordinators, links, proxies, disk })
+        let ports: Ports = proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
+        let service = all_kinds.then(|| Service::new(ports.clone()));
+        let server = match &service {
+            Some(service) => Some(service.listen(links.own_address(), service_port).await?),
+            None => None,
+        };
+        Ok(Self { databases, coordinators, links, proxies, disk, ports, service, _server: server })
     }
 
     /// The index of the leader, if there is one.

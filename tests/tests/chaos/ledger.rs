@@ -1,7 +1,10 @@
 //! The tables, and the invariants that must hold after recovery.
 
-use crate::client::{Attempt, Seen};
+use crate::client::{Attempt, Seen, Work};
 use crate::cluster::{Cluster, KINDS};
+use crate::effects::{self, Effects};
+use crate::report::{Rule, Violation};
+use atone_tests::api::Api;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Database, Kind};
 use atone_tests::session::{Rows, Session};
@@ -19,6 +22,8 @@ pub async fn open(databases: &[Database]) -> Result<()> {
     let tables = [
         "CREATE TABLE account (id INT PRIMARY KEY, balance BIGINT NOT NULL)".to_owned(),
         "CREATE TABLE ledger (xid VARCHAR(40) PRIMARY KEY, sides INT NOT NULL)".to_owned(),
+        "CREATE TABLE effect (id BIGINT PRIMARY KEY, owner VARCHAR(40) NOT NULL, what VARCHAR(20) NOT NULL)"
+            .to_owned(),
         format!("INSERT INTO account VALUES {}", accounts.join(", ")),
     ];
     for database in databases {
@@ -72,6 +77,24 @@ async fn left(database: &Database) -> Result<[String; 3]> {
     Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
+/// Fails while a call to the service is due, or a message is undelivered.
+async fn check_nothing_is_due(cluster: &Cluster, leader: &Api) -> Result<()> {
+    let (_, metrics) = leader.get_text("/metrics")?;
+    let unfinished = metrics.lines().find_map(|line| line.strip_prefix("atone_transactions_unfinished "));
+    if unfinished != Some("0") {
+        return Err(Failure::new(format!("{unfinished:?} transactions are in phase two")));
+    }
+    for database in &cluster.databases {
+        let mut session = Session::open_as(SERVICE, database.kind(), database.port(), SCHEMA).await?;
+        let sql = "SELECT id, xid, state, attempts, last_error FROM atone.outbox ORDER BY created_at LIMIT 5";
+        let left = session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
+        if !left.is_empty() {
+            return Err(Failure::new(format!("messages in {:?}: {left:?}", database.kind())));
+        }
+    }
+    Ok(())
+}
+
 /// Waits until all coordinators are up and no work is pending.
 async fn wait_until_idle(cluster: &Cluster) {
     wait::until("nothing is left of any transaction", async || {
@@ -90,6 +113,10 @@ async fn wait_until_idle(cluster: &Cluster) {
         let locks = api.locks("limit=5")?;
         if !locks.is_empty() {
             return Err(Failure::new(format!("{locks:?}")));
+        }
+        if let Some(service) = &cluster.service {
+            check_nothing_is_due(cluster, &api).await?;
+            service.close_idle_sessions();
         }
         for database in &cluster.databases {
             let left = left(database).await?;
@@ -113,16 +140,22 @@ async fn wait_until_idle(cluster: &Cluster) {
 }
 
 /// Returns the violated invariants.
-pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<String>> {
+pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result<Vec<Violation>> {
     wait_until_idle(cluster).await;
     let mut violations = Vec::new();
     // By transaction: the expected number of databases, and those that have it.
     let mut ledger: BTreeMap<String, (usize, Vec<Kind>)> = BTreeMap::new();
-    let mut sum = 0;
+    let (mut sum, mut recorded) = (0, Effects::new());
     for database in &cluster.databases {
         for row in query(database, "SELECT xid, sides FROM ledger").await? {
             let sides = row[1].parse().or_fail("a number")?;
             ledger.entry(row[0].clone()).or_insert((sides, Vec::new())).1.push(database.kind());
+        }
+        for row in query(database, "SELECT id, owner, what FROM effect").await? {
+            recorded
+                .entry(row[1].clone())
+                .or_default()
+                .insert(row[0].parse().or_fail("an id")?, row[2].clone());
         }
         let total = query(database, "SELECT SUM(balance) FROM account").await?;
         sum += total[0][0].parse::<i64>().or_fail("a sum")?;
@@ -136,7 +169,8 @@ pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result
             violations.push(format!("{xid} wrote to {sides} databases and is in {there:?} only"));
         }
     }
-    for Attempt { xid, seen } in attempts {
+    let in_ledger = attempts.iter().filter(|attempt| !matches!(attempt.work, Work::Saga { .. }));
+    for Attempt { id: xid, seen, .. } in in_ledger {
         match (seen, ledger.contains_key(xid)) {
             (Seen::Committed, false) => {
                 violations.push(format!("{xid} was acknowledged as committed but is missing"))
@@ -147,5 +181,6 @@ pub async fn check_invariants(cluster: &Cluster, attempts: &[Attempt]) -> Result
             _ => {}
         }
     }
-    Ok(violations)
+    let of_ledger = violations.into_iter().map(|how| Violation(Rule::Ledger, how));
+    Ok(of_ledger.chain(effects::check(attempts, &recorded, |id| ledger.contains_key(id))).collect())
 }

@@ -7,6 +7,8 @@ use atone_tests::{Context, Failure, Result};
 use std::fmt;
 use std::path::Path;
 
+const LOOPBACK: &str = "127.0.0.1";
+
 /// The kind of partition of one coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Partition {
@@ -40,25 +42,35 @@ pub enum Links {
 }
 
 impl Links {
-    /// Starts this many coordinators. The last one uses `data` as its data directory.
+    /// Starts this many coordinators. The last one uses `data` as its data directory. `more` gives the end of
+    /// their configuration, from the address at which they reach this process.
     pub fn begin(
         own_network: bool,
         profile: Profile,
         count: u8,
         last: Option<&Path>,
+        more: impl Fn(&str) -> String,
     ) -> Result<(Self, Vec<Coordinator>)> {
         let data = |n| last.filter(|_| n == count - 1);
         if !own_network {
-            let started = (0..count).map(|n| Coordinator::joining(profile, data(n)));
+            let started = (0..count).map(|n| Coordinator::joining_with(profile, data(n), &more(LOOPBACK)));
             let (coordinators, links) = started.collect::<Result<Vec<_>>>()?.into_iter().unzip();
             return Ok((Self::Ports(links), coordinators));
         }
         let bridge = Host::bridge()?;
         // The bridge host comes first.
         let hosts = (0..count).map(|n| Host::new(n + 2)).collect::<Result<Vec<_>>>()?;
-        let start = |(host, n)| Coordinator::joining_on(host, profile, data(n));
+        let start = |(host, n)| Coordinator::joining_on(host, profile, data(n), &more(bridge.address()));
         let coordinators = hosts.iter().zip(0..).map(start).collect::<Result<_>>()?;
         Ok((Self::Hosts(bridge, hosts), coordinators))
+    }
+
+    /// The address at which the coordinators reach this process.
+    pub fn own_address(&self) -> &str {
+        match self {
+            Self::Hosts(bridge, _) => bridge.address(),
+            Self::Ports(_) => LOOPBACK,
+        }
     }
 
     /// The partitions that these links support.

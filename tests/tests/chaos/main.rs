@@ -1,25 +1,31 @@
 //! The chaos test: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL run as real processes while clients
 //! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow.
+//! The workload also has TCC branches, sagas and messages.
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
 //! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
-//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade. `ATONE_SEED`
-//! repeats the random choices, but not their timing.
+//! injects no faults: it starts with the `atone-tc` and `atone-proxy` in DIR and does a rolling upgrade, with
+//! AT branches only. `--planted TEXT` looks for the planted bugs with this text in their name; the full tier looks for
+//! all. `ATONE_SEED` repeats the random choices, but not their timing.
 //!
 //! Every few minutes and at the end, faults stop and the invariants are checked. All ledgers hold the same
 //! transactions. Acknowledged commits are present and acknowledged rollbacks are absent. No money is created or lost.
-//! No lock, undo record, open transaction or session remains. Before the run, a simulated power cut checks a
-//! coordinator's durability.
+//! Each TCC branch is confirmed or cancelled as decided, and each saga is whole or compensated. Exactly the committed
+//! messages are delivered, in order. No lock, undo record, message, open transaction or session remains. Before the run,
+//! a simulated power cut checks a coordinator's durability.
 //!
 //! Network partitions and disk faults need root. Other users get fewer faults.
 
 mod client;
 mod cluster;
 mod disk;
+mod effects;
 mod faults;
 mod ledger;
 mod links;
+mod planted;
 mod report;
+mod service;
 mod upgrade;
 
 use atone_tests::servers::binaries::Profile;
@@ -47,12 +53,18 @@ struct Options {
     fault: String,
     /// The binaries to start with.
     profile: Profile,
+    /// Only the planted bugs with this text in their name are run.
+    planted: Option<String>,
 }
 
 /// Parses the command line. Returns `None` if it does not select this test.
 fn options(arguments: &[String]) -> Option<Options> {
-    let mut options =
-        Options { minutes: tier::pick(MINUTES.0, MINUTES.1), fault: String::new(), profile: Profile::OWN };
+    let mut options = Options {
+        minutes: tier::pick(MINUTES.0, MINUTES.1),
+        fault: String::new(),
+        profile: Profile::OWN,
+        planted: None,
+    };
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         match argument.as_str() {
@@ -61,6 +73,9 @@ fn options(arguments: &[String]) -> Option<Options> {
                 options.minutes = given.expect("--minutes takes a number");
             }
             "--fault" => options.fault = rest.next().expect("--fault takes a part of a fault's name").clone(),
+            "--planted" => {
+                options.planted = Some(rest.next().expect("--planted takes a part of a bug's name").clone());
+            }
             "--upgrade-from" => {
                 let folder =
                     rest.next().expect("--upgrade-from takes the directory of a previous release's programs");
@@ -88,38 +103,43 @@ fn main() {
         cluster::enter_private_network(options.profile).unwrap_or_else(|error| panic!("{error}"));
     let given = std::env::var("ATONE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = given.unwrap_or_else(rand::random::<u64>);
-    println!("ATONE_SEED={seed}, for {} min", options.minutes);
+    println!("ATONE_SEED={seed}");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let report = runtime.expect("a runtime").block_on(run(options, seed, own_network));
-    match report {
-        Ok(report) if report.violations.is_empty() => println!("{report}"),
-        Ok(report) => panic!("{report}"),
-        Err(error) => panic!("{error}"),
+    let (runtime, mut random) = (runtime.expect("a runtime"), StdRng::seed_from_u64(seed));
+    if options.planted.is_none() {
+        match runtime.block_on(run(&options, &mut random, own_network)) {
+            Ok(report) if report.violations.is_empty() => println!("{report}"),
+            Ok(report) => panic!("{report}"),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    let in_tier = tier::pick(false, options.profile == Profile::Debug);
+    if let Some(name) = options.planted.or(in_tier.then(String::new)) {
+        runtime.block_on(planted::find(&name, &mut random)).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
-async fn run(options: Options, seed: u64, own_network: bool) -> Result<Report> {
-    let Options { minutes, fault, profile } = options;
+async fn run(options: &Options, random: &mut StdRng, own_network: bool) -> Result<Report> {
+    let Options { minutes, ref fault, profile, .. } = *options;
     let time = Duration::from_secs_f64(60.0 * minutes);
-    let mut random = StdRng::seed_from_u64(seed);
     disk::check_durability(profile).or_fail("after a power cut")?;
     let mut cluster = Cluster::begin(own_network, profile).await.or_fail("starting the cluster")?;
-    println!("{}", cluster.links);
+    println!("for {minutes} min; {}", cluster.links);
     if cluster.disk.is_none() {
         println!("no disk faults: this user cannot mount a disk");
     }
     let mut report = Report::default();
     if let Profile::Previous(_) = profile {
-        upgrade::upgrade(&mut cluster, &mut random, time, &mut report).await?;
+        upgrade::upgrade(&mut cluster, random, time, &mut report).await?;
         report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         return Ok(report);
     }
-    let faults = Fault::all(&cluster, &fault);
+    let faults = Fault::all(&cluster, fault);
     assert!(!faults.is_empty(), "no fault available on this machine has {fault:?} in its name");
     let end = Instant::now() + time;
     while Instant::now() < end && report.violations.is_empty() {
         let pause = end.min(Instant::now() + ROUND);
-        round(&mut cluster, &mut random, &faults, pause, &mut report).await?;
+        round(&mut cluster, random, &faults, pause, &mut report).await?;
         report.violations = ledger::check_invariants(&cluster, &report.attempts).await?;
         println!("{} transactions, {} violations", report.attempts.len(), report.violations.len());
     }

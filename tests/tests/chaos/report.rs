@@ -1,17 +1,35 @@
 //! The summary of a chaos run.
 
-use crate::client::{Attempt, Seen};
+use crate::client::{Attempt, Seen, Work};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
+
+/// What an invariant is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// The rows that AT and XA branches write.
+    Ledger,
+    Tcc,
+    Saga,
+    Message,
+}
+
+/// A violated invariant, and how.
+pub struct Violation(pub Rule, pub String);
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.0, self.1)
+    }
+}
 
 #[derive(Default)]
 pub struct Report {
     /// By fault: the longest gap between commits, and the time from recovery to the first commit.
     gaps: BTreeMap<String, Vec<(Duration, Duration)>>,
     pub attempts: Vec<Attempt>,
-    /// The violated invariants.
-    pub violations: Vec<String>,
+    pub violations: Vec<Violation>,
 }
 
 impl Report {
@@ -40,6 +58,14 @@ impl fmt::Display for Report {
             seen(Seen::Committed),
             seen(Seen::RolledBack),
             seen(Seen::Nothing)
+        )?;
+        let count = |has: fn(&Attempt) -> bool| self.attempts.iter().filter(|attempt| has(attempt)).count();
+        writeln!(
+            f,
+            "among them {} with a TCC branch, {} sagas, {} with a message",
+            count(|attempt| attempt.work == Work::Transfer { tcc: true }),
+            count(|attempt| matches!(attempt.work, Work::Saga { .. })),
+            count(|attempt| attempt.message_key.is_some())
         )?;
         writeln!(f, "{} violations", self.violations.len())?;
         self.violations.iter().try_for_each(|violation| writeln!(f, "  {violation}"))
