@@ -5,6 +5,7 @@
 mod branch_cpu;
 mod java;
 mod lab;
+mod modes;
 mod options;
 mod rollback;
 mod seata;
@@ -55,6 +56,9 @@ fn measure(options: &Options) -> Result<()> {
         }
         if options.parts.contains(&Part::Rollback) {
             rollback::measure(options).await?;
+        }
+        if options.parts.contains(&Part::Modes) {
+            modes::measure(options).await?;
         }
         Ok(())
     })

@@ -11,13 +11,14 @@ parts (default: all)
   cpu       CPU time of the database and the proxy for one UPDATE by key
   tables    CPU time of a PostgreSQL branch among many tables
   rollback  time to write and roll back many rows
+  modes     latency and rate of messages, and rate of sagas
 
 options
   --cells LIST    for seata: SERVER:WORKLOAD:CLIENTS, such as mysql:update:16,postgres:hot:64
                   workloads: update, order (SELECT, UPDATE, INSERT), hot (one row), rollback
   --modes LIST    for seata: local, xa, seata, seata-sync (flushes its log), atone (tagged statements),
                   atone-session (atone_join); default: all
-  --servers LIST  for cpu and rollback: mysql, mariadb, postgres; default: mysql,postgres
+  --servers LIST  for cpu, rollback and modes: mysql, mariadb, postgres; default: mysql,postgres
   --seconds N     length of one measurement (3)
   --rounds N      interleaved rounds (3)
   --warm FACTOR   scales the JVMs' warm-up (1)
@@ -36,8 +37,13 @@ const WORKLOADS: [(&str, Workload); 4] = [
     ("hot", Workload::Hot),
     ("rollback", Workload::Rollback),
 ];
-const PARTS: [(&str, Part); 4] =
-    [("seata", Part::Seata), ("cpu", Part::Cpu), ("tables", Part::Tables), ("rollback", Part::Rollback)];
+const PARTS: [(&str, Part); 5] = [
+    ("seata", Part::Seata),
+    ("cpu", Part::Cpu),
+    ("tables", Part::Tables),
+    ("rollback", Part::Rollback),
+    ("modes", Part::Modes),
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Part {
@@ -45,6 +51,7 @@ pub enum Part {
     Cpu,
     Tables,
     Rollback,
+    Modes,
 }
 
 /// `Bench.java` defines these.
