@@ -21,7 +21,7 @@ struct Setup {
     direct: Session,
     proxy: Proxy,
     coordinator: Coordinator,
-    _database: Database,
+    database: Database,
 }
 
 fn coordinator(target: &Target) -> Coordinator {
@@ -35,7 +35,7 @@ async fn setup(kind: Kind) -> Setup {
     let (direct, coordinator) = (create_shop(&database).await, coordinator(&target));
     let section = section(&database.url()) + "outbox = true\nbarrier = true\n";
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator.grpc()), &[], &section).unwrap();
-    Setup { target, session: app(kind, port(&proxy)).await, direct, proxy, coordinator, _database: database }
+    Setup { target, session: app(kind, port(&proxy)).await, direct, proxy, coordinator, database }
 }
 
 async fn until_value(session: &mut Session, sql: &str, expected: &str) {
@@ -214,6 +214,28 @@ async fn an_outbox_delivers_in_order_on_mysql() {
 #[tokio::test]
 async fn an_outbox_delivers_in_order_on_postgres() {
     an_outbox_delivers_in_order(Kind::Pg15).await;
+}
+
+#[tokio::test]
+async fn two_proxies_share_an_outbox_and_its_attempts() {
+    const MESSAGES: usize = 20;
+    let mut all = setup(Kind::Maria).await;
+    let section = section(&all.database.url()) + "outbox = true\n";
+    let second = Proxy::start_at(Profile::Debug, Some(&all.coordinator.grpc()), &[], &section).unwrap();
+    let Setup { target, session, direct, .. } = &mut all;
+    let sessions = [session, &mut app(Kind::Maria, port(&second)).await];
+    target.answer("/notify", 500);
+    let numbers: Vec<String> = (0..MESSAGES).map(|number| format!("{number:02}")).collect();
+    for (at, number) in numbers.iter().enumerate() {
+        run(sessions[at % 2], &format!("SELECT atone_publish('notify', NULL, '{number}')")).await;
+        run(sessions[at % 2], &format!("SELECT atone_publish('events', 'k', '{number}')")).await;
+    }
+    until_value(direct, "SELECT count(*) FROM atone.outbox WHERE state <> 'gave_up'", "0").await;
+    assert_eq!(bodies(&target.calls("/events")), numbers);
+    let notifications = target.calls("/notify");
+    let mut attempts = bodies(&notifications);
+    attempts.sort_unstable();
+    assert_eq!(attempts, numbers.iter().flat_map(|number| [number; 3]).collect::<Vec<_>>());
 }
 
 #[tokio::test]
