@@ -50,6 +50,11 @@ pub fn built(from: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<Pat
 
 /// The command that runs a Python example.
 pub fn python(example: &str) -> Result<Command> {
+    python_script(example, "app.py")
+}
+
+/// The command that runs this script of a Python example.
+pub fn python_script(example: &str, script: &str) -> Result<Command> {
     let python = program("python3", &["python3", "python3-venv"])?;
     let dir = built(&folder(example), |dir| {
         make_venv(&python, &dir.join(".venv"))?;
@@ -58,7 +63,7 @@ pub fn python(example: &str) -> Result<Command> {
             .map(drop)
     })?;
     let mut command = Command::new(dir.join(".venv/bin/python"));
-    command.arg(dir.join("app.py"));
+    command.arg(dir.join(script));
     Ok(command)
 }
 

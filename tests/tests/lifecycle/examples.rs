@@ -28,13 +28,15 @@ fn is_visited(seat: u32) -> bool {
     seat.is_multiple_of(2)
 }
 
-async fn create_tables(database: &Database) -> Session {
+/// Runs the SQL script in this directory of `examples/`. Returns a direct session.
+pub async fn create_tables(database: &Database, directory: &str) -> Session {
     let (mut admin, postgres) = (admin(database).await, database.kind().is_postgres());
     if !postgres {
         run(&mut admin, "CREATE DATABASE shop; USE shop").await;
     }
     let script =
-        std::fs::read_to_string(folder(if postgres { "postgres.sql" } else { "mysql.sql" })).unwrap();
+        std::fs::read_to_string(folder(directory).join(if postgres { "postgres.sql" } else { "mysql.sql" }))
+            .unwrap();
     for statement in script.lines() {
         admin.query(statement).await.unwrap();
     }
@@ -51,7 +53,7 @@ async fn check(kinds: &[Kind], services: Vec<Command>) {
     let databases: Vec<_> = kinds.iter().map(|kind| Database::lease(*kind).unwrap()).collect();
     let mut direct = Vec::new();
     for database in &databases {
-        direct.push(create_tables(database).await);
+        direct.push(create_tables(database, ".").await);
     }
     let (gateway, service_ports) = (ports::free(), [ports::free(), ports::free()]);
     let more = format!(

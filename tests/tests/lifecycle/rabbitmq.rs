@@ -14,14 +14,14 @@ use std::process::Command;
 /// Debian's wrapper in `/usr/sbin` would switch to the system's account and directories.
 const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
-struct Broker {
+pub struct Broker {
     server: Process,
     _epmd: Process,
     _directory: TempDir,
 }
 
 impl Broker {
-    fn start(port: u16) -> Self {
+    pub fn start(port: u16) -> Self {
         if !Path::new(SERVER).exists() {
             apt::install(&["rabbitmq-server"]).unwrap();
         }
