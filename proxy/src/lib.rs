@@ -16,6 +16,9 @@
 //! | `activity` | What each session is doing, for operators |
 //! | `net`, `wire` | Sockets and protocol codecs |
 
+// The compiler follows a session's nested futures to prove that they are `Send`.
+#![recursion_limit = "256"]
+
 mod activity;
 mod app;
 mod backend;

@@ -261,7 +261,7 @@ struct How {
     /// while a proxy serves that database.
     #[arg(long)]
     gone: bool,
-    /// Stop calling the target of a TCC branch or a saga step. Any repair is then manual.
+    /// Stop calling the target of a TCC branch or a saga step, or abandon a blocked XA branch. Any repair is then manual.
     #[arg(long)]
     give_up: bool,
 }

@@ -14,7 +14,8 @@ pub struct Entry {
     pub name: String,
     /// The table's description, or the reason why it cannot be captured.
     pub table: Result<Table, String>,
-    /// MySQL: its storage engine has no transactions.
+    /// Not even an XA branch may write it. On MySQL its storage engine has no transactions. On PostgreSQL it is unlogged,
+    /// foreign, a system catalog or the proxy's own.
     pub non_transactional: bool,
     /// MySQL: the output of SHOW CREATE TABLE.
     pub created: String,
@@ -49,7 +50,7 @@ impl Entry {
         let table = self.table.as_ref().map_err(String::clone)?;
         match self.triggers.first() {
             Some(event) => Err(format!(
-                "it has a trigger on {event}, whose writes are not captured (do its work in the application)"
+                "it has a trigger on {event}, whose writes are not captured (set mode = \"auto\", or do its work in the application)"
             )),
             None => Ok(table),
         }

@@ -22,6 +22,7 @@ mod primary;
 mod schema_version;
 mod ttl_cache;
 mod tx;
+mod xa;
 
 pub use accounts::examine_accounts;
 pub use claim::{Claim, keep};
@@ -33,12 +34,15 @@ pub use mysql::{Login, MySql, Visibility};
 pub use outbox::{Due, Fate, Messaging};
 #[cfg(test)]
 pub(crate) use postgres::tests as scratch;
-pub use postgres::{Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict, rows_per_query};
+pub use postgres::{
+    Attempt, Follow, HELD_LIMIT, Places, Postgres, Verdict, may_finish, rows_per_query, unfinishable,
+};
 pub use primary::PrimaryInfo;
 pub use tx::{Stored, Tx};
+pub use xa::{Blocker, XaName};
 
 use crate::{
-    config::{Account, Database, Dialect},
+    config::{Account, Database, Dialect, Mode},
     metrics::database::DatabaseMetrics,
     tasks,
 };
@@ -75,6 +79,7 @@ pub struct Backend {
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
     messaging: Messaging,
+    prepared_waits: xa::WaitCache,
     side: Side,
 }
 
@@ -102,9 +107,14 @@ impl Backend {
             metrics: DatabaseMetrics::default(),
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
+            prepared_waits: xa::WaitCache::default(),
             side,
         };
-        if let Err(error) = Box::pin(backend.create_messaging_tables()).await {
+        let finish = async {
+            backend.check_xa().await?;
+            backend.create_messaging_tables().await
+        };
+        if let Err(error) = Box::pin(finish).await {
             backend.close().await;
             return Err(error);
         }
@@ -130,6 +140,11 @@ impl Backend {
     /// The address and credentials of the service account.
     pub fn account(&self) -> &Account {
         &self.account
+    }
+
+    /// How a local transaction becomes a branch.
+    pub fn mode(&self) -> Mode {
+        self.account.mode
     }
 
     pub fn metrics(&self) -> &DatabaseMetrics {

@@ -26,6 +26,9 @@ pub struct Database {
     pub password_file: Option<PathBuf>,
     /// An environment variable that holds it.
     pub password_env: Option<String>,
+    /// How a local transaction becomes a branch.
+    #[serde(default)]
+    pub mode: Mode,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
     /// Accounts whose writes outside global transactions are refused.
@@ -73,6 +76,26 @@ pub struct Database {
     treat_as_local: Networks,
     #[serde(default)]
     treat_as_encrypted: Networks,
+}
+
+/// How a local transaction becomes a branch.
+#[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// It commits with an undo record. Writes that cannot be captured are refused.
+    #[default]
+    At,
+    /// It is prepared.
+    Xa,
+    /// It is AT if all its writes were captured, and XA otherwise.
+    Auto,
+}
+
+impl Mode {
+    /// Whether a branch can be XA.
+    pub fn may_prepare(self) -> bool {
+        self != Self::At
+    }
 }
 
 /// How writes outside global transactions are handled.
@@ -161,6 +184,8 @@ pub struct Account {
     pub trusted_owners: Vec<String>,
     /// PostgreSQL: the schema `atone` may be created although it would be published.
     pub allow_publication: bool,
+    /// How its branches are finished.
+    pub mode: Mode,
     /// The most connections of this account; at least [`MIN_SERVICE_CONNECTIONS`].
     pub max_connections: usize,
     /// An idle pooled connection is closed after this long.
@@ -262,6 +287,7 @@ impl Database {
             password: self.password(url.get(Key::Password), environment)?,
             trusted_owners: self.trusted_owners.clone(),
             allow_publication: self.allow_publication,
+            mode: self.mode,
             max_connections: self.max_service_connections,
             idle_timeout: Duration::from_secs(self.service_idle_timeout_s),
             warning: (!url.without_effect.is_empty()).then(|| {

@@ -11,7 +11,7 @@ mod url;
 mod write_rules;
 
 pub use address::Networks;
-pub use database::{Access, Account, Database, Dialect};
+pub use database::{Access, Account, Database, Dialect, Mode};
 pub use flags::Flags;
 pub use gateway::Gateway;
 pub use server_tls::{ServerTls, SslMode};

@@ -68,7 +68,7 @@ const RETRY_REASONS: [(RetryReason, &str); 4] = [
 ];
 
 /// Label values for the task kinds.
-const KINDS: [&str; 7] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages"];
+const KINDS: [&str; 8] = ["resolve", "roll back", "restore", "keep", "forget", "look", "messages", "xa"];
 
 fn kind(task: TaskKind) -> usize {
     match task {
@@ -79,6 +79,7 @@ fn kind(task: TaskKind) -> usize {
         TaskKind::Forget => 4,
         TaskKind::Inspect { .. } => 5,
         TaskKind::Release | TaskKind::Discard => 6,
+        TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa => 7,
     }
 }
 

@@ -12,6 +12,8 @@ use crate::{
 
 /// The offset of the data in COM_STMT_SEND_LONG_DATA.
 const LONG_DATA: usize = 7;
+/// ER_LOCK_DEADLOCK.
+const DEADLOCK: u16 = 1213;
 
 impl Session {
     /// Relays a command and its reply.
@@ -88,11 +90,18 @@ impl Session {
     /// Pings the server to learn whether the local transaction is still open.
     pub async fn refresh_status(&mut self, code: u16) -> Result<(), End> {
         let ping = packet::frames(&[command::PING], 0).0;
-        let QueryResult::Ok(ok, payload) = self.server.run_raw(&ping).await? else {
+        let QueryResult::Ok(mut ok, payload) = self.server.run_raw(&ping).await? else {
             return Err(End::Done);
         };
         // The client's next reply would have carried this state change.
         self.server.tracked.must_report |= changes::transaction(&payload, &ok).is_some();
+        // After a deadlock an XA transaction stays, and can only be rolled back.
+        if self.server.xa.is_some()
+            && (ok.status & capability::IN_TRANS == 0 || code == DEADLOCK)
+            && let QueryResult::Ok(ended, _) = self.server.roll_back().await?
+        {
+            ok = ended;
+        }
         if ok.status & capability::IN_TRANS == 0 {
             self.branch = None;
             self.local_writes.clear();

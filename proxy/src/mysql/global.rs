@@ -2,7 +2,11 @@
 
 use super::{
     Command, End, Session, Settings,
-    capture::{commit::LocalTransaction, plan::Planner, write::Execution},
+    capture::{
+        commit::LocalTransaction,
+        plan::{NoPlan, Planner},
+        write::Execution,
+    },
     control::Reply,
     isolation::locking_reads::may_lock,
     multi_statement::{SYNTAX, code_of, may_be_multi_statement, parts},
@@ -52,7 +56,15 @@ impl Session {
                 done
             }
             command::STMT_BULK_EXECUTE if self.frontend.mysql.is_mariadb() => {
-                Box::pin(self.execute_bulk(command)).await
+                let (text, mode) = (self.statements.text(&command.payload), self.settings.mode());
+                let text = text.filter(|_| self.state.aborted.is_none());
+                match text.filter(|text| self.is_never_captured(&classify(text, mode), text, mode)) {
+                    Some(text) => {
+                        self.statements.note_types(&command.payload, false);
+                        Box::pin(self.run_uncaptured(&text, command)).await
+                    }
+                    None => Box::pin(self.execute_bulk(command)).await,
+                }
             }
             command::INIT_DB => self.relay(command).await.map(drop),
             code if command::harmless(code) => self.relay(command).await.map(drop),
@@ -127,6 +139,9 @@ impl Session {
         if matches!(class, Class::Autocommit(_)) && text.contains(&b',') {
             self.settings.note_effect(scan::effect(&text), Some(&text));
         }
+        if self.is_never_captured(&class, &text, settings.mode) {
+            return Box::pin(self.run_uncaptured(&text, command)).await;
+        }
         match class {
             Class::Empty => self.relay(command).await.map(drop),
             Class::Read if may_lock(&text) && locks(&text, settings.mode) != Locks::None => {
@@ -138,7 +153,7 @@ impl Session {
                 let planner = Planner { mysql: &mysql, settings: &settings, keys_only_mode: None };
                 match planner.refuse_writers(&text).await {
                     Ok(()) => self.run_global_locking_read(&text, command, execution, &settings).await,
-                    Err(no) => self.fail(&super::capture::write_error::failure(no)).await,
+                    Err(no) => self.refuse_writing_read(&text, command, no).await,
                 }
             }
             Class::Read => self.read(&text, &settings, command).await,
@@ -273,18 +288,25 @@ impl Session {
     }
 
     /// Relays a read, unless it calls a function that may write.
-    async fn read(&mut self, text: &[u8], settings: &Settings, command: Command) -> Result<(), End> {
+    async fn read(&mut self, text: &Bytes, settings: &Settings, command: Command) -> Result<(), End> {
         let mysql = self.frontend.mysql.clone();
         let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
         match planner.refuse_writers(text).await {
             Ok(()) => self.relay(command).await.map(drop),
-            Err(no) => self.fail(&super::capture::write_error::failure(no)).await,
+            Err(no) => self.refuse_writing_read(text, command, no).await,
+        }
+    }
+
+    async fn refuse_writing_read(&mut self, text: &Bytes, command: Command, no: NoPlan) -> Result<(), End> {
+        match super::capture::write_error::failure(no) {
+            why if self.runs_uncaptured(&why) => Box::pin(self.run_uncaptured(text, command)).await,
+            why => self.fail(&why).await,
         }
     }
 
     /// Runs a statement that commits the open transaction, through phase one.
     async fn end_local(&mut self, text: &[u8], command: Command) -> Result<(), End> {
-        let Some(branch) = self.branch.take().filter(|b| !b.changes.is_empty()) else {
+        let Some(branch) = self.branch.take().filter(|b| !b.is_empty()) else {
             return self.relay(command).await.map(drop);
         };
         let Ok(commit) = std::str::from_utf8(text) else {
@@ -316,10 +338,12 @@ impl Session {
     /// whether the connection is lost.
     pub async fn commit_branch(
         &mut self,
-        branch: crate::txn::Branch,
+        mut branch: crate::txn::Branch,
         commit: &str,
     ) -> Result<Result<Option<Bytes>, (ClientError, bool)>, End> {
         let Some(xid) = self.binding.xid() else { return Err(End::Done) };
+        // The name of the XA transaction holds the branch's id.
+        branch.id = self.server.xa.as_ref().map_or(branch.id, |xa| xa.branch);
         self.binding.start_phase_one();
         self.server.close_gate().await?;
         let settings = self.settings().await?;

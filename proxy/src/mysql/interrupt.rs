@@ -3,7 +3,7 @@
 use super::{Command, End, ServerConnection, Session};
 use crate::{
     isolation::interrupt::{Interrupt, InterruptGate},
-    txn::{ClientError, ServerError},
+    txn::{ClientError, ServerError, xa::PreparedWait},
     wire::mysql::{command, packet},
 };
 use atone_protocol::Xid;
@@ -23,9 +23,17 @@ impl Session {
         let gate = Arc::new(InterruptGate::new(self.interrupt()));
         let resource = self.resource.clone();
         let running = resource.monitor.begin(self.server.id, xid, gate.clone());
-        self.server.gate = Some(gate);
-        self.dispatch_global(command).await?;
-        self.server.close_gate().await?;
+        let wait = PreparedWait::new(&resource.backend, &gate);
+        (self.server.gate, self.server.prepared_wait) = (Some(gate), wait.clone());
+        let watch = PreparedWait::watch(wait, &resource.backend, (self.server.id, xid), self.lock_wait());
+        tokio::select! {
+            biased;
+            done = async {
+                self.dispatch_global(command).await?;
+                Ok::<_, End>(self.server.close_gate().await?)
+            } => done?,
+            () = watch => {}
+        }
         drop(running);
         Ok(())
     }
@@ -55,7 +63,7 @@ impl ServerConnection {
             && let Some(gate) = &self.gate
             && let Some(cycle) = gate.cycle().await
         {
-            let failure = ClientError::deadlock(&cycle);
+            let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
             let (code, payload) = (failure.code(), failure.payload().into());
             self.deadlock_error = Some(failure);
             return ServerError { code, payload };

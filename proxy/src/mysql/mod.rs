@@ -31,6 +31,7 @@ mod state;
 mod tags;
 mod tracking;
 mod unavailable;
+mod xa;
 
 pub use frontend::Frontend;
 pub use unavailable::refuse;

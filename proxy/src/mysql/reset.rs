@@ -76,6 +76,7 @@ impl Session {
             (Statements::default(), false, None);
         self.local_writes.clear();
         self.joining.written = false;
+        (self.server.xa, self.beginning) = (None, super::xa::Beginning::default());
 
         self.server.server_multi = None;
     }

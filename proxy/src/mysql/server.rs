@@ -1,11 +1,11 @@
 //! A session's connection to the server, and the proxy's own queries on it. They run between the client's
 //! statements, and the client never sees their results.
 
-use super::tracking::StateTracker;
+use super::{tracking::StateTracker, xa::OpenXa};
 use crate::{
     isolation::interrupt::InterruptGate,
     net::Packets,
-    txn::{ClientError, ServerError},
+    txn::{ClientError, ServerError, xa::PreparedWait},
     wire::mysql::{
         auth::Method,
         capability::{DEPRECATE_EOF, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
@@ -86,6 +86,10 @@ pub struct ServerConnection {
     pub gate: Option<Arc<InterruptGate>>,
     /// The client's error, if the statement was interrupted as a deadlock victim.
     pub deadlock_error: Option<ClientError>,
+    /// Watches the running statement for a wait on a prepared branch.
+    pub prepared_wait: Option<Arc<PreparedWait>>,
+    /// The proxy's XA transaction, if the local transaction is one.
+    pub xa: Option<OpenXa>,
 }
 
 impl ServerConnection {
@@ -109,6 +113,8 @@ impl ServerConnection {
             row_limit,
             gate: None,
             deadlock_error: None,
+            prepared_wait: None,
+            xa: None,
         }
     }
 
@@ -192,6 +198,9 @@ impl ServerConnection {
     pub async fn roll_back(&mut self) -> io::Result<QueryResult> {
         let ping = packet::frames(&[command::PING], 0).0;
         for _ in 0..MAX_ROLLBACKS {
+            if !self.roll_back_xa().await? {
+                continue;
+            }
             match self.query_one("ROLLBACK AND NO CHAIN NO RELEASE").await? {
                 QueryResult::Error(error) if STOPPED.contains(&error.code) => {}
                 result => return Ok(result),

@@ -17,6 +17,7 @@ use super::{
     session_settings::SessionSettings,
     state::ProtocolState,
     tags::{LargeCommand, Tags},
+    xa::Beginning,
 };
 use crate::{
     activity::Phase,
@@ -91,6 +92,8 @@ pub struct Session {
     /// How the local transaction began, for SKIP LOCKED.
     pub transaction_start: skip_locked::TransactionStart,
     pub reads: read_committed::Reads,
+    /// What the local transaction has done before it became an XA transaction.
+    pub beginning: Beginning,
 }
 
 impl Session {
@@ -116,6 +119,7 @@ impl Session {
             local_writes: WriteSet::default(),
             transaction_start: skip_locked::TransactionStart::default(),
             reads: read_committed::Reads::default(),
+            beginning: Beginning::default(),
             resource,
             frontend,
         }
@@ -281,7 +285,9 @@ impl Session {
         self.reads.enabled |= self.tags.names_atone && self.sets_before_others(&command);
         match self.before_statement(&command).await? {
             Ok(activity) => {
-                if self.reads.enabled {
+                if self.resource.backend.mode().may_prepare() && Box::pin(self.follow_xa(&command)).await? {
+                    // The client has its reply.
+                } else if self.reads.enabled {
                     self.dispatch_checking_reads(command).await?;
                 } else {
                     self.note_mark();

@@ -53,6 +53,12 @@ impl Maintenance {
         tasks.spawn(async move {
             while needs_restart("log position record", record_position_loop(&served, &client)).await {}
         });
+        if backend.mode().may_prepare() {
+            let (served, client) = (backend.clone(), coordinator.clone());
+            tasks.spawn(async move {
+                while needs_restart("XA sweep", super::xa::sweep_loop(&served, &client)).await {}
+            });
+        }
         Self { backend, in_flight: InFlight::new(MAX_CONCURRENT), deletions, _tasks: tasks }
     }
 

@@ -15,6 +15,7 @@ mod steps;
 mod sweep;
 #[cfg(test)]
 mod tests;
+pub mod xa;
 
 pub use guard::{Probe, resolve};
 pub use rollback_signal::{RollbackSignals, Subscription};

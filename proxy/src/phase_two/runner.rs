@@ -8,6 +8,7 @@ use super::{
     maintenance::Maintenance,
     on_this_primary,
     restore::{Mode, Restored, restore},
+    xa,
 };
 use crate::{
     backend::{Backend, BackendError},
@@ -98,7 +99,10 @@ impl Runner {
                 });
                 continue;
             }
-            if matches!(task.kind, TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep) {
+            if matches!(
+                task.kind,
+                TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::RollBackXa
+            ) {
                 self.rollback_signals.roll_back(task.xid);
             }
             let (id, kind, begun) = (task.id, task.kind, Instant::now());
@@ -149,11 +153,15 @@ async fn perform(backend: &Backend, task: &Task) -> (TaskOutcome, Arc<str>) {
         };
         Ok((outcome, primary))
     };
+    let resolved = |(probe, primary)| match probe {
+        Probe::Committed => (TaskOutcome::Committed, primary),
+        Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),
+    };
     let result = match task.kind {
-        TaskKind::Resolve => resolve(backend, xid, branch).await.map(|(probe, primary)| match probe {
-            Probe::Committed => (TaskOutcome::Committed, primary),
-            Probe::Guarded | Probe::Undone => (TaskOutcome::Guarded, primary),
-        }),
+        TaskKind::Resolve => resolve(backend, xid, branch).await.map(resolved),
+        TaskKind::ResolveXa => xa::resolve(backend, xid, branch).await.map(resolved),
+        TaskKind::CommitXa => xa::commit(backend, xid, branch).await,
+        TaskKind::RollBackXa => xa::roll_back(backend, xid, branch).await,
         TaskKind::RollBack => undo(Mode::Checked).await,
         TaskKind::Restore => undo(Mode::Forced).await,
         TaskKind::Keep => undo(Mode::Keep).await,

@@ -73,6 +73,9 @@ impl Session {
         }
         if let Class::Write(write) = prepared.class() {
             let table = &prepared.text[write.table.clone()];
+            if bound && !done && !self.returns_images(table).await? {
+                return self.statement(&prepared, &message.frame).await;
+            }
             if !bound && !done && !self.is_plain(table, || Retry::Execute(message.clone())).await? {
                 return self.counted(&Counted::Plain, &message.frame).await;
             }
@@ -232,8 +235,11 @@ impl Session {
                 return self.define_temporary(frame).await;
             }
             Class::Unsupported(what) => return self.refuse(&ClientError::unsupported(what)).await,
-            // A local write that cannot be captured. The callers handle all others.
-            Class::Write(_) => return self.counted(&Counted::Plain, frame).await,
+            // A write whose rows are not returned. The callers handle all others.
+            Class::Write(_) => {
+                self.show_statement(&prepared.text);
+                return self.counted(&Counted::Plain, frame).await;
+            }
             Class::Control(_) => {}
         }
         Ok(())

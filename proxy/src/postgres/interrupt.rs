@@ -3,7 +3,7 @@
 use super::{End, Session, pipeline::Pipeline};
 use crate::{
     isolation::interrupt::InterruptGate,
-    txn::ClientError,
+    txn::xa::PreparedWait,
     wire::postgres::{Fault, message::Message},
 };
 use atone_protocol::Xid;
@@ -18,9 +18,18 @@ impl Session {
         let gate = Arc::new(InterruptGate::new(self.server.cancellable.interrupt()));
         let resource = self.resource.clone();
         let running = resource.monitor.begin(self.server.id, xid, gate.clone());
-        self.pipeline.gate = Some(gate);
-        self.on_message(message).await?;
-        self.close_gate().await;
+        let wait = PreparedWait::new(&resource.backend, &gate);
+        (self.pipeline.gate, self.pipeline.prepared_wait) = (Some(gate), wait.clone());
+        let watch = PreparedWait::watch(wait, &resource.backend, (self.server.id, xid), self.lock_wait());
+        tokio::select! {
+            biased;
+            done = async {
+                self.on_message(message).await?;
+                self.close_gate().await;
+                Ok::<_, End>(())
+            } => done?,
+            () = watch => {}
+        }
         drop(running);
         Ok(())
     }
@@ -39,7 +48,10 @@ impl Pipeline {
     pub async fn translate_error(&self, error: Message) -> Message {
         match &self.gate {
             Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.cycle().await {
-                Some(cycle) => Message { tag: b'E', frame: ClientError::deadlock(&cycle).response().into() },
+                Some(cycle) => {
+                    let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+                    Message { tag: b'E', frame: failure.response().into() }
+                }
                 None => error,
             },
             _ => error,

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     isolation::{interrupt::InterruptGate, read_committed},
     net::Packets,
+    txn::xa::PreparedWait,
     wire::postgres::{
         Bind, Fault, build,
         message::{LIMIT, Message, parameter, row, rows_of},
@@ -110,6 +111,8 @@ pub struct Pipeline {
     prompt: bool,
     /// Set while the running statement may be interrupted.
     pub gate: Option<Arc<InterruptGate>>,
+    /// Watches the running statement for a wait on a prepared branch.
+    pub prepared_wait: Option<Arc<PreparedWait>>,
 }
 
 impl Pipeline {

@@ -232,6 +232,7 @@ impl Session {
             Class::Control(_) => return self.simple_control(prepared).await,
             Class::Write(write)
                 if self.binding.is_bound()
+                    && self.returns_images(&prepared.text[write.table.clone()]).await?
                     || self.checks_local_writes()
                         && prepared.is_utf8()
                         && self

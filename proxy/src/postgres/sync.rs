@@ -5,7 +5,10 @@ use super::{
     capture::{commit::FailedCommit, counters::InternalQuery},
     pipeline::{Pipeline, ReplyAction, RunResult},
 };
-use crate::wire::postgres::{Bind, build, header, message::Message};
+use crate::{
+    config::Mode,
+    wire::postgres::{Bind, build, header, message::Message},
+};
 use std::io;
 
 /// An error for the client's next statement, because none is running that could report it.
@@ -98,7 +101,8 @@ impl Session {
                 return self.sync().await;
             }
             // Outside a block, some server versions log a warning for SET CONSTRAINTS.
-            if !self.checks_local_writes() || self.may_defer().await {
+            let captured = !self.checks_local_writes() && self.resource.backend.mode() != Mode::Xa;
+            if captured || self.may_defer().await {
                 self.fire_deferred();
             }
             self.queue_counters(InternalQuery::Counts);

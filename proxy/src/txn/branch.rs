@@ -1,6 +1,6 @@
 //! The write set of a local transaction: its changes in order, and its savepoints.
 
-use crate::backend::Entry;
+use crate::{backend::Entry, isolation::lock_check::LockRequest};
 use atone_protocol::BranchId;
 use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
@@ -35,7 +35,7 @@ pub struct Branch {
     pub uncaptured: BTreeSet<String>,
     /// PostgreSQL: per table name, the counted changes that no statement returned. Cascades may explain them.
     pub unexplained: BTreeMap<String, u64>,
-    /// PostgreSQL, local writes only: the tables that the uncaptured rows may reference.
+    /// PostgreSQL: the tables that the uncaptured rows may reference.
     pub referred: BTreeSet<String>,
     /// PostgreSQL: the number of uncaptured changes, by the row counters.
     pub counted: usize,
@@ -53,6 +53,8 @@ pub struct Branch {
     pub orphans: BTreeSet<(usize, Vec<u8>)>,
     /// MySQL: it has held the metadata locks of all its tables since then, if that is known.
     pub locked: Option<Instant>,
+    /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
+    pub xa: Option<LockRequest>,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
@@ -128,6 +130,7 @@ impl Branch {
             links: false,
             orphans: BTreeSet::new(),
             locked: None,
+            xa: None,
             statements: 0,
             savepoints: Vec::new(),
         }
@@ -139,6 +142,7 @@ impl Branch {
             && self.uncaptured.is_empty()
             && self.unexplained.is_empty()
             && !self.takes_tables
+            && self.xa.is_none()
     }
 
     /// The index of a table, which is added if it is new.

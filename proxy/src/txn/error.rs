@@ -287,6 +287,9 @@ impl ClientError {
                     "the changes to {table} could not be undone: {reason}. The local transaction was rolled back"
                 ),
             ),
+            CommitError::Unfinishable(reason) => {
+                Self::new(ErrorKind::Unsupported, format!("the local transaction was rolled back: {reason}"))
+            }
             CommitError::Backend(error) => Self::backend(error),
             CommitError::TooLarge => {
                 Self::too_large("the local transaction exceeds the undo size limit and was rolled back")

@@ -11,6 +11,7 @@ mod outcome;
 mod phase_one;
 pub mod tag;
 mod undo_record;
+pub mod xa;
 
 pub use binding::{Binding, Scope};
 pub use branch::{AfterImages, BRANCH_BYTES, Branch, Change, size};

@@ -28,6 +28,7 @@ impl From<&CommitError> for BranchOutcome {
             | CommitError::Unsupported(..)
             | CommitError::Unsearchable(..)
             | CommitError::Unrestorable(..)
+            | CommitError::Unfinishable(_)
             | CommitError::Malformed(_) => Self::Unprotected,
             CommitError::Lost | CommitError::LostUncommitted | CommitError::NotPrimary => Self::Lost,
             CommitError::InDoubt => Self::InDoubt,

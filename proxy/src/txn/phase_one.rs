@@ -6,11 +6,11 @@
 use super::{AfterImages, branch::Branch, undo_record::record};
 use crate::{
     activity::Activity,
-    backend::{Backend, BackendError},
+    backend::{Backend, BackendError, XaName},
     config::WriteRules,
     isolation::{lock_check::CheckError, locks::Locks},
     metrics::database::BranchOutcome,
-    phase_two::{Probe, Signer, resolve},
+    phase_two::{Probe, Signer, resolve, xa},
 };
 use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, UndoKey, Xid, failpoint};
 use atone_undo_log::{record::UndoRecord, table::Row};
@@ -56,6 +56,8 @@ pub enum CommitError {
     Unsearchable(String, String),
     /// The server would refuse the undo: table and reason.
     Unrestorable(String, String),
+    /// An XA branch could not be finished, for this reason.
+    Unfinishable(String),
     /// The catalog query failed.
     Backend(BackendError),
     /// The database or the client disconnected before COMMIT was sent.
@@ -110,7 +112,15 @@ pub trait Local {
     /// The largest part of an undo record that fits into one row of the undo table.
     fn part_limit(&self) -> usize;
 
-    /// Inserts the undo record and commits. If an insert fails, COMMIT is not run. `Err`: the connection was
+    /// Whether the transaction can still become an XA branch.
+    fn can_prepare(&self) -> bool;
+
+    /// Fails if the service account could not finish the transaction once it is prepared.
+    fn check_finishable(&mut self) -> impl Future<Output = Result<(), CommitError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Inserts the undo record and commits, or prepares. If an insert fails, neither is run. `Err`: the connection was
     /// lost.
     fn commit(&mut self, undo: &UndoRows<'_>) -> impl Future<Output = io::Result<CommitAttempt>> + Send;
 
@@ -127,6 +137,8 @@ pub struct UndoRows<'a> {
     pub xid: Xid,
     pub branch: BranchId,
     pub parts: Vec<&'a [u8]>,
+    /// For an XA branch: the transaction is prepared under this name, and not committed.
+    pub prepare: Option<XaName>,
 }
 
 /// The result of inserting the undo record and committing.
@@ -177,10 +189,16 @@ impl<L: Local> PhaseOne<'_, L> {
             return Err(CommitError::NotPrimary);
         }
         branch.exclude(|table| self.rules.excludes(table));
+        if branch.xa.is_some() {
+            return Box::pin(self.prepare_xa(branch, true)).await;
+        }
         let (id, key) = (branch.id, crate::ids::undo_key());
         let mut registered = false;
         match self.prepare(&mut branch, key, &mut registered).await {
             Ok(record) => self.commit(id, key, &record).await,
+            Err(error) if !registered && error.is_uncapturable() && self.local.can_prepare() => {
+                Box::pin(self.prepare_xa(branch, false)).await
+            }
             Err(error) => {
                 self.local.roll_back_local_transaction().await;
                 if registered {
@@ -192,7 +210,7 @@ impl<L: Local> PhaseOne<'_, L> {
     }
 
     /// Reports in the background. If the report is lost, the guard insert resolves the branch.
-    fn report_failed(&self, id: BranchId) {
+    pub(super) fn report_failed(&self, id: BranchId) {
         let (coordinator, xid) = (self.coordinator.clone(), self.xid);
         crate::tasks::spawn("report a failed branch", async move {
             if let Err(error) = coordinator.failed(xid, id).await {
@@ -283,9 +301,15 @@ impl<L: Local> PhaseOne<'_, L> {
             self.report_failed(id);
             return Err(CommitError::TooLarge);
         }
+        self.end(UndoRows { xid: self.xid, branch: id, parts, prepare: None }).await
+    }
+
+    /// Commits or prepares a registered branch, and reports the outcome.
+    pub(super) async fn end(&mut self, undo: UndoRows<'_>) -> Result<CommitOutcome, CommitError> {
+        let id = undo.branch;
         failpoint::reach("proxy.before_local_commit").await;
         let begun = Instant::now();
-        let committing = self.local.commit(&UndoRows { xid: self.xid, branch: id, parts }).await;
+        let committing = self.local.commit(&undo).await;
         self.backend.metrics().commit.observe(begun.elapsed());
         failpoint::reach("proxy.after_local_commit").await;
         // This travels in the frame of the branch report, and nothing waits for it.
@@ -305,7 +329,7 @@ impl<L: Local> PhaseOne<'_, L> {
                 self.report_failed(id);
                 Err(CommitError::Lost)
             }
-            Ok(CommitAttempt::InDoubt) | Err(_) => self.resolve_in_doubt(id).await,
+            Ok(CommitAttempt::InDoubt) | Err(_) => self.resolve_in_doubt(id, undo.prepare.is_some()).await,
         }
     }
 
@@ -315,7 +339,7 @@ impl<L: Local> PhaseOne<'_, L> {
     }
 
     /// The reply to COMMIT was lost. The guard insert reveals the outcome, or decides it.
-    async fn resolve_in_doubt(&mut self, id: BranchId) -> Result<CommitOutcome, CommitError> {
+    async fn resolve_in_doubt(&mut self, id: BranchId, is_xa: bool) -> Result<CommitOutcome, CommitError> {
         let (xid, asked) = (self.xid, Instant::now());
         tracing::warn!(%xid, branch = %id, resource = self.backend.name(), "the reply to a local COMMIT was lost; resolving the in-doubt branch");
         while asked.elapsed() < IN_DOUBT_LIMIT {
@@ -323,7 +347,10 @@ impl<L: Local> PhaseOne<'_, L> {
             let resolved = async {
                 let primary_info = self.backend.probe().await?;
                 self.coordinator.report_primary(self.backend.name(), &primary_info.primary);
-                resolve(self.backend, xid, id).await
+                match is_xa {
+                    true => Box::pin(xa::resolve(self.backend, xid, id)).await,
+                    false => resolve(self.backend, xid, id).await,
+                }
             };
             match tokio::time::timeout(IN_DOUBT_LIMIT, resolved).await {
                 Ok(Ok((Probe::Committed, primary))) => {
@@ -368,7 +395,7 @@ fn unchanged(found: Result<Option<String>, BackendError>) -> Result<(), CommitEr
 }
 
 /// After a refusal nothing is registered. Without a reply the branch may be.
-fn refused(error: CallError, registered: &mut bool) -> CommitError {
+pub(super) fn refused(error: CallError, registered: &mut bool) -> CommitError {
     *registered = matches!(error, CallError::Unavailable(_));
     CommitError::Call(Box::new(error))
 }

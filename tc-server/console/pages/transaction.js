@@ -15,6 +15,7 @@ const LIMIT = 100;
  * @type {Record<string, string[]>} */
 const PHASES = {
   at: ["locks held", "clean-up", "undo"],
+  xa: ["prepared", "commit", "rollback"],
   tcc: ["reserved", "confirm", "cancel"],
   saga: ["running", "done", "compensation"],
   messages: ["held back", "release", "discard"],

@@ -425,6 +425,9 @@ fn task_to_wire(task: Task) -> wire::CoordinatorMessage {
         TaskKind::Keep => wire::TaskKind::Keep,
         TaskKind::Release => wire::TaskKind::Release,
         TaskKind::Discard => wire::TaskKind::Discard,
+        TaskKind::ResolveXa => wire::TaskKind::ResolveXa,
+        TaskKind::CommitXa => wire::TaskKind::CommitXa,
+        TaskKind::RollBackXa => wire::TaskKind::RollBackXa,
         TaskKind::Inspect { .. } => wire::TaskKind::Inspect,
     };
     let (rows, all) = if let TaskKind::Inspect { rows, all } = task.kind { (rows, all) } else { (0, false) };
@@ -451,6 +454,9 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
         wire::TaskKind::Keep => TaskKind::Keep,
         wire::TaskKind::Release => TaskKind::Release,
         wire::TaskKind::Discard => TaskKind::Discard,
+        wire::TaskKind::ResolveXa => TaskKind::ResolveXa,
+        wire::TaskKind::CommitXa => TaskKind::CommitXa,
+        wire::TaskKind::RollBackXa => TaskKind::RollBackXa,
         wire::TaskKind::Inspect => TaskKind::Inspect { rows: task.rows, all: task.all },
     };
     Ok(Task {

@@ -317,6 +317,12 @@ pub enum TaskKind {
     Release,
     /// Deletes the messages of a transaction that is rolled back.
     Discard,
+    /// Reports whether an XA branch is prepared. If it is not, runs the guard insert.
+    ResolveXa,
+    /// Commits a prepared XA branch.
+    CommitXa,
+    /// Rolls an XA branch back if it is prepared, and runs the guard insert.
+    RollBackXa,
     /// Reads the branch's rows for an operator. Sent once, and changes nothing.
     Inspect {
         /// The maximum number of rows to return.
@@ -346,9 +352,9 @@ pub struct Task {
 /// The outcome of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskOutcome {
-    /// `RollBack`, `Restore`, `Keep`, `Forget`, `Release` or `Discard` is done.
+    /// A task that finishes a branch is done.
     Done,
-    /// `Resolve`: the undo record exists, so the branch is locally committed.
+    /// `Resolve`: the undo record exists, so the branch is locally committed. `ResolveXa`: it is prepared.
     Committed,
     /// `Resolve`: the guard was inserted, so the branch can never commit.
     Guarded,

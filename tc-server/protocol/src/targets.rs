@@ -27,6 +27,17 @@ pub enum TargetRequest {
         /// The identity of the database.
         lineage: Option<Lineage>,
     },
+    /// Registers an XA branch before it is prepared. It takes no locks.
+    Xa {
+        /// The transaction.
+        xid: Xid,
+        /// The branch.
+        branch: BranchId,
+        /// The resource name.
+        resource: String,
+        /// The identity of the database.
+        lineage: Option<Lineage>,
+    },
     /// Asks for the [`Policy`] of the target with this name.
     Policy(String),
     /// Makes one attempt to deliver a message. A failure is answered as `Invalid`.
@@ -37,7 +48,7 @@ impl TargetRequest {
     /// The transaction that it changes.
     pub fn xid(&self) -> Option<Xid> {
         match self {
-            Self::Tcc(Tcc { xid, .. }) | Self::Messages { xid, .. } => Some(*xid),
+            Self::Tcc(Tcc { xid, .. }) | Self::Messages { xid, .. } | Self::Xa { xid, .. } => Some(*xid),
             Self::Policy(_) | Self::Deliver(_) => None,
         }
     }

@@ -65,7 +65,7 @@ pub(super) fn details(
                         (json!(callback.forward), json!(callback.backward));
                     line["acted"] = json!(acted);
                 }
-                Kind::At | Kind::Messages => {}
+                Kind::At | Kind::Messages | Kind::Xa => {}
             }
             if let Some(attempts) = record.calls.get(id) {
                 line["operation"] = json!(attempts.operation.as_str());

@@ -1,5 +1,5 @@
-//! Global commit. It is proposed only when every registered branch is known to be locally committed on the
-//! current primary.
+//! Global commit. It is proposed only when every registered branch is known to be locally committed, or
+//! prepared, on the current primary.
 
 use super::Leader;
 use super::proxies::TaskTarget;
@@ -71,8 +71,21 @@ impl Leader {
                 self.undone(xid, &mut watch, deadline).await;
                 answer
             }
+            Answer::Status(TxStatus::Committed, _) => {
+                // The caller's next read must see the rows of its XA branches.
+                while self.has_prepared(xid)
+                    && tokio::time::timeout_at(deadline, watch.changed()).await.is_ok()
+                {}
+                answer
+            }
             answer => answer,
         }
+    }
+
+    fn has_prepared(&self, xid: Xid) -> bool {
+        self.node.read(|state| {
+            state.transaction(xid).is_some_and(|tx| tx.registered().any(|(_, b)| b.kind == Kind::Xa))
+        })
     }
 
     async fn decide_commit(
@@ -125,7 +138,9 @@ impl Leader {
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx
                 .registered()
-                .filter(|(id, branch)| branch.kind == Kind::At && !is_committed(*id, &branch.resource))
+                .filter(|(id, branch)| {
+                    matches!(branch.kind, Kind::At | Kind::Xa) && !is_committed(*id, &branch.resource)
+                })
                 .map(|(id, branch)| {
                     let job = memory.jobs.table.get(&(xid, id));
                     let unreached = memory.proxies.unreached(&TaskTarget::of(tx, branch));

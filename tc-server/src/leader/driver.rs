@@ -186,20 +186,25 @@ fn handle_outcome(
             | TaskKind::Keep
             | TaskKind::Forget
             | TaskKind::Release
-            | TaskKind::Discard,
+            | TaskKind::Discard
+            | TaskKind::CommitXa
+            | TaskKind::RollBackXa,
             TaskOutcome::Done,
         ) => Entry::Done { xid, branches: vec![branch] },
-        (TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep, TaskOutcome::Blocked(reason)) => {
+        (
+            TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep | TaskKind::RollBackXa,
+            TaskOutcome::Blocked(reason),
+        ) => {
             tracing::warn!(%xid, %branch, resource, "rollback is blocked and needs an operator: {reason}");
             Entry::Blocked { xid, branch, reason }
         }
-        (TaskKind::Resolve, TaskOutcome::Committed) => {
+        (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Committed) => {
             memory.proxies.record_commit(xid, branch, &resource, primary);
             memory.refresh(state, xid);
             memory.notify(xid);
             return;
         }
-        (TaskKind::Resolve, TaskOutcome::Guarded) => {
+        (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Guarded) => {
             Entry::Rollback { xid, reason: format!("branch {branch} on {resource} never committed locally") }
         }
         (kind, TaskOutcome::Retry(why)) => {
@@ -215,6 +220,9 @@ fn handle_outcome(
             | TaskKind::Keep
             | TaskKind::Release
             | TaskKind::Discard
+            | TaskKind::ResolveXa
+            | TaskKind::CommitXa
+            | TaskKind::RollBackXa
             | TaskKind::Inspect { .. }),
             outcome @ (TaskOutcome::Done
             | TaskOutcome::Committed

@@ -67,19 +67,28 @@ pub(super) fn wanted(
     let task = |kind: TaskKind| move |(id, b): (BranchId, &crate::state::Branch)| (id, (kind, target(b)));
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
     match &tx.decision {
-        None if committing && tx.rollback_only.is_none() => of(Kind::At)
-            .filter(|(id, b)| !is_committed(*id, &b.resource))
-            .map(task(TaskKind::Resolve))
-            .collect(),
+        None if committing && tx.rollback_only.is_none() => {
+            let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
+            let xa = unknown(Kind::Xa).map(task(TaskKind::ResolveXa));
+            unknown(Kind::At).map(task(TaskKind::Resolve)).chain(xa).collect()
+        }
         None => BTreeMap::new(),
         Some(Decision::Commit) => of(Kind::At)
             .map(task(TaskKind::Forget))
-            .chain(of(Kind::Messages).map(task(TaskKind::Release)))
+            // A message may be a row of a prepared branch.
+            .chain(
+                of(Kind::Messages)
+                    .filter(|(_, b)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource))
+                    .map(task(TaskKind::Release)),
+            )
+            .chain(of(Kind::Xa).map(task(TaskKind::CommitXa)))
             .collect(),
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
             .chain(of(Kind::Messages).map(task(TaskKind::Discard)))
+            // These wait for no other branch: an undo may need their row locks.
+            .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
             .collect(),
     }
 }

@@ -139,7 +139,10 @@ impl Memory {
         now: Instant,
     ) -> bool {
         // A signed branch without its key has just finished, and its job is about to be removed.
-        let keyless = |kind| matches!(kind, TaskKind::Release | TaskKind::Discard);
+        let keyless = |kind| {
+            use TaskKind::{CommitXa, Discard, Release, ResolveXa, RollBackXa};
+            matches!(kind, Release | Discard | ResolveXa | CommitXa | RollBackXa)
+        };
         let Some(job) =
             self.jobs.table.get(&key).filter(|job| keyless(job.kind) || target.signed == undo_key.is_some())
         else {

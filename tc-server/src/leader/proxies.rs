@@ -50,7 +50,7 @@ pub struct TaskTarget {
     pub lineage: Option<Lineage>,
     /// The transaction's tenant. Task reports are trusted, so another tenant's proxy must not get the task.
     pub tenant: String,
-    /// The undo record is signed, or the branch stands for messages. An older proxy can handle neither.
+    /// The undo record is signed, or the branch is not AT. An older proxy can handle neither.
     pub signed: bool,
 }
 
@@ -62,7 +62,7 @@ impl TaskTarget {
             resource,
             lineage: branch.lineage,
             tenant,
-            signed: branch.undo_key.is_some() || branch.kind == crate::state::Kind::Messages,
+            signed: branch.undo_key.is_some() || branch.kind != crate::state::Kind::At,
         }
     }
 }
@@ -226,7 +226,7 @@ impl Proxies {
         let TaskTarget { resource, lineage, tenant, signed } = target;
         if *signed && self.reach(&TaskTarget { signed: false, ..target.clone() }) {
             return Some(format!(
-                "its undo record is signed, and only older proxies serve '{resource}': upgrade one"
+                "it is not AT or its undo record is signed, and only older proxies serve '{resource}': upgrade one"
             ));
         }
         let of_tenant =

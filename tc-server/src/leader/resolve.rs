@@ -4,7 +4,7 @@ use super::Leader;
 use super::proxies::TaskTarget;
 use super::requests::{Watch, plain, unavailable};
 use super::rollback::truncate_reason;
-use crate::state::{Branch, BranchStatus, Entry, Resolution};
+use crate::state::{Branch, BranchStatus, Entry, Kind, Resolution};
 use atone_protocol::messages::Answer;
 use atone_protocol::{BranchId, Refusal, TxStatus, Xid};
 use std::sync::Arc;
@@ -64,7 +64,9 @@ impl Leader {
     fn why_not_gone(&self, xid: Xid, branch: BranchId) -> Option<String> {
         self.with(|state, memory| {
             let tx = state.transaction(xid)?;
-            let target = TaskTarget::of(tx, tx.branches.get(&branch)?);
+            // A blocked XA branch is no longer prepared, so giving it up leaves nothing behind.
+            let pending = |b: &&Branch| b.kind != Kind::Xa || b.status != BranchStatus::Blocked;
+            let target = TaskTarget::of(tx, tx.branches.get(&branch).filter(pending)?);
             let resource = &target.resource;
             memory.proxies.reach(&target).then(|| {
                 format!(

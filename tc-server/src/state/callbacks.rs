@@ -1,4 +1,4 @@
-//! Branches without an undo record: TCC branches, saga steps and messages.
+//! Branches without an undo record: TCC branches, saga steps, messages and XA branches.
 
 use super::apply::invalid;
 use super::{Branch, BranchStatus, Decision, Effects, EventKind, Reply, State, Transaction};
@@ -28,6 +28,8 @@ pub enum Kind {
     },
     /// A proxy releases or discards the transaction's rows in the database's outbox.
     Messages,
+    /// A prepared local transaction, which a proxy commits or rolls back.
+    Xa,
 }
 
 /// The two calls of a branch.
@@ -69,6 +71,7 @@ impl Kind {
             Self::Tcc(_) => "tcc",
             Self::Saga { .. } => "saga",
             Self::Messages => "messages",
+            Self::Xa => "xa",
         }
     }
 
@@ -76,7 +79,7 @@ impl Kind {
     pub fn callback(&self) -> Option<&Callback> {
         match self {
             Self::Tcc(callback) | Self::Saga { callback, .. } => Some(callback),
-            Self::At | Self::Messages => None,
+            Self::At | Self::Messages | Self::Xa => None,
         }
     }
 

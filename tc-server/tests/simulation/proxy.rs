@@ -366,7 +366,9 @@ impl Proxy {
                 let settled = self.settle(database, task.xid, task.kind == TaskKind::Release).await;
                 settled.map(|epoch| (TaskOutcome::Done, epoch))
             }
-            TaskKind::Inspect { .. } => return,
+            TaskKind::Inspect { .. } | TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa => {
+                return;
+            }
         };
         let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
         self.report(of, task.id, outcome, epoch);

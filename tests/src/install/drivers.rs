@@ -82,6 +82,33 @@ pub fn go() -> Result<Command> {
     go_program("go", "go-sql-driver", &["main.go"])
 }
 
+/// The check program for Narayana's XA transactions, compiled.
+pub fn narayana() -> Result<Command> {
+    java_program("narayana", "Narayana")
+}
+
+/// Compiles `Check.java` in a directory, with the libraries of its `pom.xml`.
+fn java_program(language: &str, what: &str) -> Result<Command> {
+    let java = program("java", &["default-jdk-headless"])?;
+    let javac = program("javac", &["default-jdk-headless"])?;
+    let maven = program("mvn", &["maven"])?;
+    let dir = once(&name(language, &["pom.xml", "Check.java"])?, |dir| {
+        step(&format!("installing {what} and compiling its check program"));
+        let mut copy = Command::new(maven);
+        copy.args(["--quiet", "--batch-mode", "dependency:copy-dependencies", "-DincludeScope=runtime"]);
+        copy.arg(format!("-DoutputDirectory={}", dir.join("lib").display()));
+        // Keep the downloads out of the user's own Maven repository.
+        copy.arg(format!("-Dmaven.repo.local={}", dir.join("repository").display()));
+        run(copy.arg("--file").arg(folder(language).join("pom.xml")))?;
+        let mut compile = Command::new(javac);
+        compile.args(["-encoding", "UTF-8", "-d"]).arg(dir.join("classes")).arg("-cp").arg(dir.join("lib/*"));
+        run(compile.arg(folder(language).join("Check.java"))).map(drop)
+    })?;
+    let mut command = Command::new(java);
+    command.arg("-cp").arg(format!("{0}/classes:{0}/lib/*", dir.display())).arg("Check");
+    Ok(command)
+}
+
 /// Compiles the program in a directory from these files and its `go.mod`.
 fn go_program(language: &str, what: &str, files: &[&str]) -> Result<Command> {
     let go = program("go", &["golang-go"])?;

@@ -30,3 +30,4 @@ mod service_pools;
 mod sessions;
 mod takeover;
 mod tenants;
+mod xa;

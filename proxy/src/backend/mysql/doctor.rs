@@ -72,6 +72,10 @@ impl MySql {
             ),
         ];
         found.extend(privileges::examine(&mut conn, name).await?);
+        if account.mode.may_prepare() {
+            let checked = super::xa::check(&mut conn, name, settings.is_mariadb()).await;
+            found.push(Finding::of(name, checked, "the service account can finish XA branches"));
+        }
         found.extend(PoolLimits::examine(name, account, settings.connection_limit));
         close_quietly(conn).await;
         Ok(found)

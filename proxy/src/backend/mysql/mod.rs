@@ -21,6 +21,7 @@ mod tx;
 mod undo_log;
 mod version;
 mod writers;
+mod xa;
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo, Reach,

@@ -82,6 +82,19 @@ impl MySql {
         Ok(waits)
     }
 
+    /// The connections that wait for a row lock of a prepared transaction, which has no connection.
+    pub async fn waiting_for_prepared(&self) -> Result<Vec<u64>, BackendError> {
+        const MYSQL: &str = "SELECT DISTINCT r.trx_mysql_thread_id FROM performance_schema.data_lock_waits w \
+            JOIN information_schema.innodb_trx b ON b.trx_id = w.BLOCKING_ENGINE_TRANSACTION_ID \
+            JOIN information_schema.innodb_trx r ON r.trx_id = w.REQUESTING_ENGINE_TRANSACTION_ID \
+            WHERE b.trx_mysql_thread_id = 0";
+        if self.mariadb {
+            let waits = self.row_lock_waits().await?.into_iter();
+            return Ok(waits.filter(|(_, holder)| *holder == 0).map(|(waiter, _)| waiter).collect());
+        }
+        self.query_connection().await?.0.query(MYSQL).await.map_err(|e| self.wrap(e))
+    }
+
     /// Runs KILL QUERY on a connection of this primary.
     pub async fn interrupt(&self, connection: u64, primary: &str) -> Result<(), String> {
         let (mut conn, here) = self.query_connection().await.map_err(|error| error.to_string())?;

@@ -144,7 +144,9 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
     let mut entry = Entry {
         name: locked_as.clone(),
         table: Err(String::new()),
-        non_transactional: false,
+        non_transactional: persistence == "u"
+            || !matches!(kind.as_str(), "r" | "p")
+            || matches!(schema.as_str(), "atone" | "pg_catalog" | "information_schema" | "pg_toast"),
         created: String::new(),
         triggers: row.try_get(7)?,
         fires: !ordinary.is_empty(),
@@ -237,7 +239,7 @@ fn obstacle(row: &Row, (schema, kind, persistence): (&str, &str, &str)) -> Resul
         "r" | "p" if is(5)? => "one of its partitions is a foreign or unlogged table",
         "r" | "p" if is(6)? => "it has rules, which rewrite statements. Use triggers instead",
         "r" | "p" if is(4)? => {
-            "it has row level security, so a statement and its undo may see different rows. Write it outside global transactions"
+            "it has row level security, so a statement and its undo may see different rows. Set mode = \"auto\", or write it outside global transactions"
         }
         "r" | "p" if is(14)? => {
             "it is published without a replica identity, so an undo could not delete its rows. Add a primary key, or set \

@@ -91,6 +91,9 @@ impl Postgres {
         let allowed = requirements::connection_limit(&client).await.map_err(database)?;
         found.extend(PoolLimits::examine(name, account, allowed));
         found.extend(owners::examine(&client, name, &account.trusted_owners).await.map_err(database)?);
+        if account.mode.may_prepare() {
+            found.extend(super::xa::examine(&client, name, &account.user).await?);
+        }
         Ok(found)
     }
 }

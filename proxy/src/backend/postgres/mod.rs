@@ -31,6 +31,7 @@ pub(crate) mod tests;
 mod tx;
 mod undo_log;
 mod version;
+mod xa;
 
 pub use footprint::Follow;
 pub use hba::{Attempt, Hba, Verdict};
@@ -38,6 +39,7 @@ pub(super) use outbox::SYNTAX;
 pub use search::{HELD_LIMIT, Places};
 pub use tx::rows_per_query;
 pub(super) use tx::{ORDER_ERRORS, Tx, refusal};
+pub use xa::{may_finish, unfinishable};
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Cause, Entry, PoolLimits, PrimaryInfo,

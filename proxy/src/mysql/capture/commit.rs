@@ -51,6 +51,10 @@ impl Local for LocalTransaction<'_> {
         self.max_allowed_packet.saturating_sub(4096) / 2
     }
 
+    fn can_prepare(&self) -> bool {
+        self.server.xa.is_some()
+    }
+
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let insert = |(at, part): (usize, &&[u8])| {
             format!(
@@ -72,13 +76,26 @@ impl Local for LocalTransaction<'_> {
                 }
             }
         }
-        let results = self.server.run_together(&format!("{first}; {}", self.commit)).await?;
+        let end_xa =
+            self.server.xa.as_ref().map(|xa| xa.end(undo.prepare.is_some(), self.mysql.is_mariadb()));
+        let results = self
+            .server
+            .run_together(&format!("{first}; {}{}", end_xa.unwrap_or_default(), self.commit))
+            .await?;
         Ok(match results.as_slice() {
             // The insert failed, so COMMIT did not run.
             [QueryResult::Error(error)] => CommitAttempt::Refused(error.clone()),
-            [QueryResult::Ok(..), QueryResult::Ok(_, payload)] => CommitAttempt::Done(payload.clone()),
+            [QueryResult::Ok(..), .., QueryResult::Ok(_, payload)] => {
+                self.server.xa = None;
+                CommitAttempt::Done(payload.clone())
+            }
+            // It may be prepared, and then only the coordinator may roll it back.
+            _ if undo.prepare.is_some() => {
+                self.server.packets.close().await;
+                CommitAttempt::InDoubt
+            }
             // An error from COMMIT does not prove the outcome, so the guard insert resolves it.
-            [QueryResult::Ok(..), QueryResult::Error(_)] => {
+            [QueryResult::Ok(..), .., QueryResult::Error(_)] => {
                 self.roll_back_local_transaction().await;
                 CommitAttempt::InDoubt
             }

@@ -21,6 +21,7 @@ pub mod matching;
 pub mod plan;
 pub mod probes;
 pub mod returning;
+mod uncaptured;
 pub mod upsert;
 pub mod watch;
 pub mod write;

@@ -92,6 +92,14 @@ impl Session {
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
         let ran = self.capture_and_run(&mut branch, job).await;
+        if matches!(&ran, Err(WriteError::StatementError(StatementError::Refused(why))) if self.runs_uncaptured(why))
+        {
+            self.branch = (!autocommit).then_some(branch);
+            if autocommit {
+                self.roll_back_local().await?;
+            }
+            return Box::pin(self.run_uncaptured(&text, command)).await;
+        }
         self.finish_write(branch, ran, opened_before, autocommit).await
     }
 
@@ -99,6 +107,11 @@ impl Session {
     pub async fn refuse_unplanned(&mut self, text: &Bytes, command: &Command, no: NoPlan) -> Result<(), End> {
         match no {
             NoPlan::NoTable(table) => self.no_table(&table).await,
+            NoPlan::Unsupported(_) | NoPlan::Table(..) | NoPlan::TooManyRows(_)
+                if self.resource.backend.mode().may_prepare() =>
+            {
+                Box::pin(self.run_uncaptured(text, command.clone())).await
+            }
             NoPlan::Unsupported(what) => self.refuse(text, command, &what).await,
             no => self.fail(&failure(no)).await,
         }
@@ -125,8 +138,7 @@ impl Session {
             Ok(ran) => self.commit_autocommit_write(branch, ran).await,
             Err(WriteError::End(end)) => Err(end),
             Err(WriteError::StatementError(stopped)) => {
-                self.branch =
-                    (!autocommit && (opened_before || !branch.changes.is_empty())).then_some(branch);
+                self.branch = (!autocommit && (opened_before || !branch.is_empty())).then_some(branch);
                 self.stop(stopped, autocommit).await
             }
         }

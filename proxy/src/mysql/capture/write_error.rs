@@ -94,6 +94,7 @@ pub fn write_error(error: txn::CommitError) -> WriteError {
                 .into()
         }
         CommitError::Malformed(what) => StatementError::Aborted(ClientError::rolled_back(what)).into(),
+        CommitError::Unfinishable(why) => aborted(&why),
         CommitError::NotPrimary => StatementError::Aborted(ClientError::not_primary()).into(),
         CommitError::Backend(error) => StatementError::Aborted(ClientError::backend(&error)).into(),
         CommitError::Unsupported(table, why)

@@ -92,6 +92,9 @@ impl Session {
         match self.commit_branch(branch, Some(frame)).await? {
             Ok(reply) => {
                 self.reply.bytes.extend(&reply);
+                if let Some(level) = self.writes.prepared_level.take().filter(|_| chain) {
+                    self.query_alone(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
+                }
                 self.state.set_block(chain);
                 // This commit stands even if later statements of the same message fail.
                 if self.state.last { Ok(()) } else { self.flush_reply().await }
@@ -141,6 +144,7 @@ impl Session {
         branch: Branch,
         commit: Option<&[u8]>,
     ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
+        self.writes.prepared_level = None;
         let Some(xid) = self.binding.xid() else { return self.commit_checked(branch, commit).await };
         self.binding.start_phase_one();
         let resource = self.resource.clone();
@@ -229,6 +233,14 @@ impl Local for LocalCommit<'_> {
         ROW_LIMIT
     }
 
+    fn can_prepare(&self) -> bool {
+        self.session.resource.backend.mode().may_prepare()
+    }
+
+    async fn check_finishable(&mut self) -> Result<(), CommitError> {
+        self.check_owner().await
+    }
+
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let mut pipeline = Pipeline::default();
         self.session.statements.names_in_use = true;
@@ -244,7 +256,10 @@ impl Local for LocalCommit<'_> {
             ];
             queries.queue(&mut pipeline, InternalQuery::Undo, values, ReplyAction::Drop);
         }
-        let attempt = self.finish(pipeline).await?;
+        let attempt = match &undo.prepare {
+            Some(name) => self.prepare_transaction(pipeline, name).await?,
+            None => self.finish(pipeline).await?,
+        };
         self.session.writes.counters.answered(false);
         if matches!(attempt, CommitAttempt::Refused(_)) {
             self.session.writes.counters.prepare_again();

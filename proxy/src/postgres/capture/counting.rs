@@ -213,8 +213,12 @@ impl Session {
         if resource.rules.excludes(&entry.name) {
             return Ok(());
         }
+        if self.leaves_to_xa(&entry, usize::try_from(uncaptured.counted).unwrap_or(usize::MAX)) {
+            return Ok(());
+        }
         entry.restorable().map_err(|why| refused(&why))?;
         let branch = self.writes.open_branch();
+        branch.referred.extend(entry.parents.iter().cloned());
         branch.written.insert(uncaptured.oid, entry.name.clone());
         *branch.unexplained.entry(entry.name.clone()).or_default() +=
             uncaptured.counted - uncaptured.captured;

@@ -18,3 +18,4 @@ pub mod search;
 mod uncounted;
 pub mod write;
 pub mod write_set;
+mod xa;

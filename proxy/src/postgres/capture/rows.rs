@@ -28,6 +28,9 @@ impl Session {
             self.writes.counters.rely();
             return Ok(());
         }
+        if self.leaves_to_xa(&entry, rows.len()) {
+            return Ok(());
+        }
         let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
         let layout =
             entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;

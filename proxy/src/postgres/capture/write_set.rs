@@ -12,6 +12,8 @@ pub struct WriteSet {
     pub branch: Option<Branch>,
     /// The server's row counters, which reveal uncaptured changes.
     pub counters: Counters,
+    /// The isolation level of the transaction that phase one has just prepared, for COMMIT AND CHAIN.
+    pub prepared_level: Option<String>,
 }
 
 impl WriteSet {

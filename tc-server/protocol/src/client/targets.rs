@@ -10,7 +10,7 @@ use std::time::Duration;
 pub type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
 
 impl Client {
-    /// Registers a TCC branch or a branch for messages.
+    /// Registers a branch without locks: TCC, XA, or one for messages.
     pub async fn enlist(&self, branch: TargetRequest) -> Result<(), CallError> {
         match self.call(Request::Target(branch), TIMEOUT).await? {
             Answer::Registered(_) => Ok(()),

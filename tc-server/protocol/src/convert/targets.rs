@@ -15,6 +15,10 @@ impl From<TargetRequest> for wire::TargetRequest {
             TargetRequest::Messages { xid, resource, lineage } => {
                 Body::Messages(wire::Messages { xid: xid.to_string(), resource, lineage: number(lineage) })
             }
+            TargetRequest::Xa { xid, branch, resource, lineage } => {
+                let (xid, branch) = (xid.to_string(), branch.as_u64());
+                Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage) })
+            }
             TargetRequest::Policy(target) => Body::Policy(target),
             TargetRequest::Deliver(Message { id, target, key, payload }) => {
                 Body::Deliver(wire::Deliver { id, target, key, payload })
@@ -34,6 +38,12 @@ pub(super) fn request(request: wire::TargetRequest) -> Result<TargetRequest, Wir
             xid: xid(&m.xid)?,
             resource: m.resource,
             lineage: Lineage::new(m.lineage),
+        },
+        Body::Xa(xa) => TargetRequest::Xa {
+            xid: xid(&xa.xid)?,
+            branch: BranchId::new(xa.branch),
+            resource: xa.resource,
+            lineage: Lineage::new(xa.lineage),
         },
         Body::Policy(target) => TargetRequest::Policy(target),
         Body::Deliver(wire::Deliver { id, target, key, payload }) => {

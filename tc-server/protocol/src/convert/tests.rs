@@ -236,6 +236,9 @@ fn tasks_round_trip() {
         TaskKind::Forget,
         TaskKind::Restore,
         TaskKind::Keep,
+        TaskKind::ResolveXa,
+        TaskKind::CommitXa,
+        TaskKind::RollBackXa,
         TaskKind::Inspect { rows: 20, all: true },
     ] {
         let (id, xid, branch) = (TaskId(7), Xid::from_u128(8), BranchId::new(9));

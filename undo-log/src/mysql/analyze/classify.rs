@@ -119,8 +119,8 @@ fn classify_tokens(sql: &[u8], mode: SqlMode, all: &[Token]) -> Class {
         "SET" => words.set(),
         "USE" => Class::Use,
         "PREPARE" | "DEALLOCATE" | "DO" | "KILL" => Class::Read,
-        "CALL" => unsupported("CALL of a procedure (send its statements one by one)"),
-        "LOAD" => unsupported("LOAD DATA (use multi-row INSERTs)"),
+        "CALL" => unsupported("CALL of a procedure (set mode = \"auto\", or send its statements one by one)"),
+        "LOAD" => unsupported("LOAD DATA (set mode = \"auto\", or use multi-row INSERTs)"),
         "EXECUTE" => {
             unsupported("EXECUTE of a statement prepared in SQL (use the driver's prepared statements)")
         }
