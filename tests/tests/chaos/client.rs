@@ -3,7 +3,7 @@
 //! Some transfers also have a TCC branch or a message. Between transfers, clients run sagas and publish messages in
 //! local transactions.
 
-use crate::cluster::{Cluster, KINDS, Ports};
+use crate::cluster::{Cluster, KINDS, MODES, Ports};
 use crate::ledger::{ACCOUNTS, SCHEMA};
 use crate::service::{DECLINE, Service, TARGET};
 use atone_tests::api::Api;
@@ -44,6 +44,7 @@ pub enum Seen {
 pub enum Work {
     /// A global transaction that moves money.
     Transfer {
+        xa: bool,
         tcc: bool,
     },
     /// A local transaction with a ledger entry and a message.
@@ -113,6 +114,7 @@ impl Workload {
             workload: self,
             seed,
             random: StdRng::seed_from_u64(seed),
+            proxies: [0; 3],
             sessions: [None, None, None],
         };
         let mut attempts = Vec::new();
@@ -128,6 +130,11 @@ impl Workload {
                     Seen::Nothing
                 }
             };
+            // A new session may use the other proxy, and so another mode.
+            if client.random.random_bool(0.05) {
+                let side = client.any_side();
+                client.sessions[side] = None;
+            }
             let Some(attempt) = begun else { continue };
             if let (Seen::Committed, Work::Transfer { .. }) = (seen, attempt.work) {
                 client.workload.committed();
@@ -167,6 +174,8 @@ struct Client {
     workload: Workload,
     seed: u64,
     random: StdRng,
+    /// The proxy of each session.
+    proxies: [usize; 3],
     /// By database.
     sessions: [Option<Session>; 3],
 }
@@ -175,6 +184,7 @@ impl Client {
     async fn query(&mut self, side: usize, sql: &str) -> Result<String, ServerError> {
         if self.sessions[side].is_none() {
             let proxy = self.random.random_range(0..self.workload.ports.len());
+            self.proxies[side] = proxy;
             let port = self.workload.ports[proxy][side];
             let session = Session::open(KINDS[side], port, SCHEMA).await;
             self.sessions[side] = Some(session.map_err(|error| (String::new(), error.to_string()))?);
@@ -279,12 +289,14 @@ impl Client {
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
         let xid = self.query(sides[0], &format!("SELECT atone_begin('chaos', {TIMEOUT_MS})")).await?;
-        let (tcc, publisher) = (self.uses_service(0.3), self.uses_service(0.3).then_some(sides[0]));
-        let (work, message_key) = (Work::Transfer { tcc }, publisher.map(|side| self.message_key(side)));
-        *begun = Some(Attempt { id: xid.clone(), seen: Seen::Nothing, work, message_key });
         for side in &sides[1..] {
             self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
         }
+        let xa = self.workload.service.is_some()
+            && sides.iter().any(|side| MODES[self.proxies[*side]][*side] == "xa");
+        let (tcc, publisher) = (self.uses_service(0.3), self.uses_service(0.3).then_some(sides[0]));
+        let (work, message_key) = (Work::Transfer { xa, tcc }, publisher.map(|side| self.message_key(side)));
+        *begun = Some(Attempt { id: xid.clone(), seen: Seen::Nothing, work, message_key });
         let amount = self.random.random_range(1..50);
         let mut untried = if tcc { Some(self.register_tcc(sides[0], &xid).await?) } else { None };
         // Some tries come only after the rollback.

@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 pub const KINDS: [Kind; 3] = [Kind::MySql, Kind::Maria, Kind::Pg15];
 const COORDINATORS: u8 = 3;
+/// The `mode` of each database, by proxy. AT and XA branches therefore write the same rows.
+pub const MODES: [[&str; 3]; 2] = [["at", "auto", "at"], ["xa"; 3]];
 
 /// The proxies' ports: by proxy, then by database.
 pub type Ports = Vec<[u16; 3]>;
@@ -42,7 +44,11 @@ impl Cluster {
     pub async fn begin(own_network: bool, profile: Profile) -> Result<Self> {
         let databases = std::thread::scope(|scope| {
             // Full durability, because faults kill them.
-            let start = |kind| scope.spawn(move || Database::start_with(kind, Durability::Full));
+            let start = |kind: Kind| {
+                let options: &[&str] =
+                    if kind.is_postgres() { &["max_prepared_transactions=400"] } else { &[] };
+                scope.spawn(move || Database::start_custom(kind, Durability::Full, options))
+            };
             let starting: Vec<_> = KINDS.into_iter().map(start).collect();
             starting.into_iter().map(|one| one.join().expect("no panic")).collect::<Result<Vec<_>>>()
         })?;
@@ -61,14 +67,15 @@ impl Cluster {
         if code != 0 {
             return Err(Failure::new(error));
         }
-        let proxy = || {
-            let keys = if all_kinds { "outbox = true\nbarrier = true" } else { "" };
-            let section =
-                |database: &Database| Section::new(database.kind().resource(), &database.url(), keys);
-            let sections: Vec<Section> = databases.iter().map(section).collect();
+        let proxy = |modes: [&str; 3]| {
+            let section = |(database, mode): (&Database, &str)| {
+                let keys = format!("mode = \"{mode}\"\noutbox = true\nbarrier = true");
+                Section::new(database.kind().resource(), &database.url(), if all_kinds { &keys } else { "" })
+            };
+            let sections: Vec<Section> = databases.iter().zip(modes).map(section).collect();
             Proxy::launch(profile, Some(&addresses.join(",")), &sections, "")
         };
-        let proxies = vec![proxy()?, proxy()?];
+        let proxies = MODES.into_iter().map(proxy).collect::<Result<Vec<_>>>()?;
         let ports: Ports = proxies.iter().map(|proxy| KINDS.map(|kind| proxy.port(kind))).collect();
         let service = all_kinds.then(|| Service::new(ports.clone()));
         let server = match &service {

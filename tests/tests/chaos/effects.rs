@@ -19,7 +19,7 @@ pub fn check(attempts: &[Attempt], effects: &Effects, is_committed: impl Fn(&str
         let calls: Vec<&str> = calls.into_iter().map(|(_, what)| what.as_str()).collect();
         let mut violate = |rule, what: String| violations.push(Violation(rule, format!("{id} {what}")));
         match *work {
-            Work::Transfer { tcc: true } if !is_decided_tcc(&calls, committed) => {
+            Work::Transfer { tcc: true, .. } if !is_decided_tcc(&calls, committed) => {
                 violate(Rule::Tcc, format!("ran {calls:?}; committed: {committed}"));
             }
             Work::Saga { steps, declines } if !is_finished_saga(&calls, steps, declines, *seen) => {

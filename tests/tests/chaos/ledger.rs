@@ -13,7 +13,7 @@ use mysql_async::prelude::Queryable;
 use std::collections::BTreeMap;
 
 pub const SCHEMA: &str = "shop_chaos";
-pub const ACCOUNTS: u32 = 12;
+pub const ACCOUNTS: u32 = 24;
 const BALANCE: i64 = 100_000;
 
 /// Creates the tables.
@@ -77,7 +77,7 @@ async fn left(database: &Database) -> Result<[String; 3]> {
     Ok([count("SELECT COUNT(*) FROM atone.undo_log").await?, count(open).await?, count(&sessions).await?])
 }
 
-/// Fails while a call to the service is due, or a message is undelivered.
+/// Fails while a call to the service is due, a branch is prepared, or a message is undelivered.
 async fn check_nothing_is_due(cluster: &Cluster, leader: &Api) -> Result<()> {
     let (_, metrics) = leader.get_text("/metrics")?;
     let unfinished = metrics.lines().find_map(|line| line.strip_prefix("atone_transactions_unfinished "));
@@ -86,10 +86,15 @@ async fn check_nothing_is_due(cluster: &Cluster, leader: &Api) -> Result<()> {
     }
     for database in &cluster.databases {
         let mut session = Session::open_as(SERVICE, database.kind(), database.port(), SCHEMA).await?;
-        let sql = "SELECT id, xid, state, attempts, last_error FROM atone.outbox ORDER BY created_at LIMIT 5";
-        let left = session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
-        if !left.is_empty() {
-            return Err(Failure::new(format!("messages in {:?}: {left:?}", database.kind())));
+        let prepared =
+            if database.kind().is_postgres() { "SELECT gid FROM pg_prepared_xacts" } else { "XA RECOVER" };
+        let messages =
+            "SELECT id, xid, state, attempts, last_error FROM atone.outbox ORDER BY created_at LIMIT 5";
+        for sql in [prepared, messages] {
+            let left = session.query(sql).await.map_err(|(_, message)| message).or_fail(sql)?;
+            if !left.is_empty() {
+                return Err(Failure::new(format!("{sql} in {:?}: {left:?}", database.kind())));
+            }
         }
     }
     Ok(())

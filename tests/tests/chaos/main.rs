@@ -1,6 +1,6 @@
 //! The chaos test: three coordinators, two proxies, MySQL, MariaDB and PostgreSQL run as real processes while clients
 //! transfer money between the databases. Processes are killed, paused and partitioned, and a disk becomes full or slow.
-//! The workload also has TCC branches, sagas and messages.
+//! The workload mixes AT and XA branches, and also has TCC branches, sagas and messages.
 //!
 //! Run it with `cargo test --test chaos`, and add `--release` to test the release build. After `--`: `--minutes 60`
 //! sets the duration, and `--fault TEXT` injects only the faults with this text in their name. `--upgrade-from DIR`
@@ -11,7 +11,7 @@
 //! Every few minutes and at the end, faults stop and the invariants are checked. All ledgers hold the same
 //! transactions. Acknowledged commits are present and acknowledged rollbacks are absent. No money is created or lost.
 //! Each TCC branch is confirmed or cancelled as decided, and each saga is whole or compensated. Exactly the committed
-//! messages are delivered, in order. No lock, undo record, message, open transaction or session remains. Before the run,
+//! messages are delivered, in order. No lock, undo record, message, open or prepared transaction or session remains. Before the run,
 //! a simulated power cut checks a coordinator's durability.
 //!
 //! Network partitions and disk faults need root. Other users get fewer faults.

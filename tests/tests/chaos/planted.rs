@@ -8,7 +8,8 @@ use atone_tests::{Context, Failure, Result};
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
 
-const BUGS: [(&str, Rule); 3] = [
+const BUGS: [(&str, Rule); 4] = [
+    ("xa_rollback_commits", Rule::Ledger),
     ("tcc_without_retry", Rule::Tcc),
     ("failed_step_stays", Rule::Saga),
     ("deliver_before_decision", Rule::Message),

@@ -62,8 +62,9 @@ impl fmt::Display for Report {
         let count = |has: fn(&Attempt) -> bool| self.attempts.iter().filter(|attempt| has(attempt)).count();
         writeln!(
             f,
-            "among them {} with a TCC branch, {} sagas, {} with a message",
-            count(|attempt| attempt.work == Work::Transfer { tcc: true }),
+            "among them {} with an XA branch, {} with a TCC branch, {} sagas, {} with a message",
+            count(|attempt| matches!(attempt.work, Work::Transfer { xa: true, .. })),
+            count(|attempt| matches!(attempt.work, Work::Transfer { tcc: true, .. })),
             count(|attempt| matches!(attempt.work, Work::Saga { .. })),
             count(|attempt| attempt.message_key.is_some())
         )?;
