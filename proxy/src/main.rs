@@ -4,6 +4,9 @@ use atone_protocol::{log, socket};
 use clap::Parser;
 use std::{path::PathBuf, process::ExitCode};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// A database proxy that gives unchanged applications distributed transactions.
 ///
 /// Applications connect to the configured addresses as they would to their databases. Between SELECT

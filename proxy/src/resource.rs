@@ -4,8 +4,8 @@ use crate::{
     backend::{Backend, Reach},
     config::WriteRules,
     isolation::{
-        deadlock::DeadlockMonitor, fence::FenceSite, hot_rows::HotRowQueues, lock_check::LockCheck,
-        read_committed::UndoMarks,
+        deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite, hot_rows::HotRowQueues,
+        lock_check::LockCheck, read_committed::UndoMarks,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -30,6 +30,7 @@ pub struct Resource {
     pub lock_wait: Duration,
     /// Undo marks for `read_committed`.
     pub marks: UndoMarks,
+    pub enlistment: Arc<Enlistment>,
     pub monitor: Arc<DeadlockMonitor>,
     pub hot_rows: Arc<HotRowQueues>,
 }
@@ -61,6 +62,16 @@ impl Resource {
             reach,
             session: connection,
         }
+    }
+
+    /// Enlists a table before a global transaction locks rows in it.
+    pub async fn enlist(&self, table: &str) {
+        self.enlistment.enlist(&self.coordinator, self.backend.name(), table).await;
+    }
+
+    /// Holds a lease on the enlisted tables whenever there are local writes, forever.
+    pub async fn keep_lease(self: Arc<Self>) {
+        self.enlistment.keep_lease(&self.coordinator, self.backend.name()).await;
     }
 
     /// Fetches an undo mark if none is known, or none fresh enough for a local transaction that `begins`.

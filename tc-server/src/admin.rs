@@ -131,6 +131,8 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Registered(_)
         | Answer::ReadChecked { .. }
         | Answer::Policy(_)
+        | Answer::Accepted
+        | Answer::Lease(_)
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }
@@ -184,7 +186,8 @@ pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
 async fn redirect_to_leader(Shared(admin): Shared<SharedAdmin>, request: Request, next: Next) -> Response {
     let deadline = Instant::now() + ELECTION;
     loop {
-        if admin.cluster.leader().is_some() {
+        if let Some(leader) = admin.cluster.leader() {
+            leader.flush_begins().await;
             return next.run(request).await;
         }
         let me = admin.cluster.identity().map(|me| me.node);

@@ -214,6 +214,13 @@ impl Cluster {
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "tick", &leader, async move { driven.tick().await });
             let driven = Arc::clone(&leader);
+            while_leading(
+                &spawner,
+                "enlistments",
+                &leader,
+                async move { driven.maintain_enlistments().await },
+            );
+            let driven = Arc::clone(&leader);
             while_leading(&spawner, "targets", &leader, async move { driven.call_targets().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "observe", &leader, async move { driven.observe().await });

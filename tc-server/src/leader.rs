@@ -4,12 +4,14 @@
 //! without exception: the state's lock, then `memory`'s, then `activity`'s. None is held over an await.
 
 mod activity;
+mod begin;
 mod callbacks;
 mod checks;
 mod commit;
 mod database_deadlock;
 mod deadlock;
 mod driver;
+mod enlistment;
 mod inspect;
 mod jobs;
 mod memory;
@@ -92,6 +94,8 @@ pub struct Leader {
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
     activity: Mutex<activity::Activity>,
+    accepted: begin::Accepted,
+    leases: enlistment::Leases,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,
     /// Signalled when calls to targets are due.
@@ -125,6 +129,8 @@ impl Leader {
             inbox,
             memory,
             activity: Mutex::default(),
+            accepted: begin::Accepted::default(),
+            leases: enlistment::Leases::default(),
             reported,
             due: Notify::new(),
             clock,

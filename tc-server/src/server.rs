@@ -13,6 +13,7 @@ use crate::security::{Security, SecurityError};
 use crate::service::{ApiHandler, PeerService, Service};
 use crate::targets::Targets;
 use crate::traces::Exporter;
+use atone_protocol::client::InProcess;
 use atone_protocol::tls::{only_nodes, only_proxies};
 use atone_protocol::wire::coordinator_server::CoordinatorServer;
 use atone_protocol::wire::peers_server::PeersServer;
@@ -62,6 +63,7 @@ pub struct Running {
     /// The HTTP address.
     pub http: SocketAddr,
     cluster: Arc<Cluster>,
+    service: Arc<Service>,
     drain: Drain,
     spawner: Spawner,
 }
@@ -109,7 +111,8 @@ pub async fn start(config: Config) -> Result<Running, StartError> {
         return Err(error.into());
     }
     tracing::info!(%grpc, %http, "coordinator ready");
-    Ok(Running { grpc, http, cluster, drain, spawner })
+    let service = Arc::new(Service::new(Arc::clone(&cluster), spawner.clone()));
+    Ok(Running { grpc, http, cluster, service, drain, spawner })
 }
 
 /// The addresses at which others reach these listeners.
@@ -197,10 +200,19 @@ impl Running {
         self.cluster.failed().await
     }
 
+    /// Lets a proxy in this process call the coordinator directly.
+    pub fn in_process(&self) -> InProcess {
+        self.service.in_process()
+    }
+
     /// Shuts down: transfers leadership, closes the listeners and streams, syncs the log and unlocks the data
     /// directory.
     pub async fn stop(self) {
+        if let Some(leader) = self.cluster.leader() {
+            let _ = tokio::time::timeout(Duration::from_secs(1), leader.flush_begins()).await;
+        }
         self.cluster.transfer_leadership().await;
+        drop(self.service);
         self.drain.drain(self.spawner).await;
         self.cluster.stop().await;
     }

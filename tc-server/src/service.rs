@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{LeaderRef, SessionId};
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
+use atone_protocol::client::InProcess;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
@@ -13,7 +14,7 @@ use atone_protocol::wire::{self, CoordinatorMessage};
 use atone_protocol::{BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERSION, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,10 +108,30 @@ impl Coordinator for Service {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer =
             Peer::of(&request).cloned().ok_or_else(|| Status::permission_denied("not authenticated"))?;
+        self.open(peer, request.into_inner().boxed()).await
+    }
+}
+
+type Inbound = BoxStream<'static, Result<wire::FromProxy, Status>>;
+
+impl Service {
+    /// Opens streams for a proxy in this process, while this service exists.
+    pub fn in_process(self: &Arc<Self>) -> InProcess {
+        let service = Arc::downgrade(self);
+        Arc::new(move |frames| {
+            let service = service.upgrade().ok_or_else(|| Status::unavailable("the coordinator has stopped"));
+            async move { service?.open(Peer::Anonymous, frames.map(Ok).boxed()).await }.boxed()
+        })
+    }
+
+    async fn open(
+        &self,
+        peer: Peer,
+        mut inbound: Inbound,
+    ) -> Result<Response<<Self as Coordinator>::SessionStream>, Status> {
         let leader = self.leader()?;
         let log = leader.reached().to_string();
-        let mut inbound = request.into_inner();
-        let first = tokio::time::timeout(HELLO, inbound.message())
+        let first = tokio::time::timeout(HELLO, inbound.try_next())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello"))??
             .ok_or_else(|| Status::invalid_argument("no hello"))?;
@@ -198,7 +219,7 @@ struct Session {
 }
 
 impl Session {
-    async fn run(mut self, mut inbound: Streaming<wire::FromProxy>) {
+    async fn run(mut self, mut inbound: Inbound) {
         for message in std::mem::take(&mut self.ready) {
             if self.take(message).is_err() {
                 return;
@@ -206,7 +227,7 @@ impl Session {
         }
         loop {
             let first = tokio::select! {
-                frame = inbound.message(), if self.pending.len() < MAX_PENDING => {
+                frame = inbound.try_next(), if self.pending.len() < MAX_PENDING => {
                     let Ok(Some(frame)) = frame else { return };
                     for message in frame.messages {
                         if let Err(status) = self.take(message) {
@@ -242,6 +263,12 @@ impl Session {
         match convert::proxy_from_wire(message) {
             Ok(FromProxy::Request(0, _)) => return Err(Status::invalid_argument("a request without an id")),
             Ok(FromProxy::Request(id, request)) => {
+                if let Some(logged) = leader.accept_begin(&self.tenant, &request) {
+                    let accepted = std::future::ready(convert::answer_to_wire(id, Answer::Accepted));
+                    let logged = logged.map(move |answer| convert::answer_to_wire(id, answer));
+                    self.pending.extend([accepted.boxed(), logged.boxed()].map(|answer| abortable(answer).0));
+                    return Ok(());
+                }
                 let (leader, tenant) = (LeaderRef::clone(leader), Arc::clone(&self.tenant));
                 let answer =
                     async move { convert::answer_to_wire(id, leader.answer_for(&tenant, request).await) };
@@ -283,7 +310,7 @@ impl Session {
     /// Collects everything that is ready into one frame.
     async fn gather(&mut self, first: CoordinatorMessage) -> wire::ToProxy {
         // One applied command answers many requests. Yield, so that they all make this frame.
-        if !self.pending.is_empty() {
+        if self.handles.len() > 1 {
             tokio::task::yield_now().await;
         }
         let mut messages = vec![first];

@@ -6,6 +6,7 @@
 
 mod apply;
 mod callbacks;
+mod enlistment;
 mod entry;
 mod fences;
 mod key;
@@ -19,6 +20,7 @@ mod undo_counts;
 mod view;
 
 pub use callbacks::{Callback, Kind, SagaId, Step, StoredKinds};
+pub use enlistment::{EnlistedTable, Enlistment, EnlistmentChange, Enlistments};
 pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
@@ -84,6 +86,9 @@ pub struct State {
     /// Sagas by tenant and id. Derived from the transactions.
     #[serde(skip_serializing)]
     sagas: BTreeMap<(String, String), Xid>,
+    /// Snapshots store them after the [`StoredKinds`].
+    #[serde(skip_serializing)]
+    enlistments: Enlistments,
 }
 
 impl State {
@@ -148,12 +153,13 @@ impl State {
             forgotten: self.forgotten,
             nodes: self.nodes,
             sagas: BTreeMap::new(),
+            enlistments: self.enlistments.clone(),
         }
     }
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        let all = (self, self.additions(), self.origins(), self.kinds());
+        let all = (self, self.additions(), self.origins(), self.kinds(), &self.enlistments);
         crc32fast::hash(&postcard::to_stdvec(&all).unwrap_or_default())
     }
 }

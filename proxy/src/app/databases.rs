@@ -366,6 +366,7 @@ impl Databases {
             rules: ready.config.write_rules(),
             lock_wait: shared.lock_wait,
             marks: UndoMarks::default(),
+            enlistment: Arc::default(),
             monitor: monitor.clone(),
             hot_rows: Arc::default(),
         });
@@ -374,6 +375,8 @@ impl Databases {
         let marked = resource.clone();
         let mark = async move { marked.refresh_mark(false).await };
         tasks::spawn("initial undo mark", until(stop.clone(), mark));
+        let leasing = resource.clone();
+        keep_running("lease", &stop, move || leasing.clone().keep_lease());
         backend.announce_to(connection.client.clone());
         let (served, client, bound) = (backend.clone(), connection.client.clone(), monitor.clone());
         keep_running("primary monitor", &stop, move || watch(served.clone(), client.clone(), bound.clone()));

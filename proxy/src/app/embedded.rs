@@ -1,6 +1,7 @@
 //! The embedded coordinator, which runs when `coordinators` is not set.
 
 use crate::config::Config;
+use atone_protocol::client::InProcess;
 use atone_tc_server::Running;
 
 /// The embedded coordinator, if there is one.
@@ -14,6 +15,11 @@ impl Embedded {
         tracing::info!(http = %running.http, "embedded coordinator started, with its API and console at this address");
         let address = running.grpc.to_string();
         Ok((Self(Some(running)), vec![address]))
+    }
+
+    /// The way to call it without a socket.
+    pub fn in_process(&self) -> Option<InProcess> {
+        self.0.as_ref().map(Running::in_process)
     }
 
     /// Waits until it fails, and returns the reason.

@@ -63,6 +63,7 @@ pub async fn run(mut config: Config) -> Result<(), String> {
     let open = BTreeMap::new();
     let mut coordinators = Coordinators {
         addresses,
+        embedded: embedded.in_process(),
         tls: certificate,
         rollback_signals,
         sessions: listeners.registry.clone(),

@@ -1,11 +1,15 @@
 //! Catalog entries: what the proxy knows about a table.
 
 use super::schema_version::Confirmed;
+use atone_protocol::enlistment::enlisted_name;
 use atone_undo_log::{
     postgres::{IndexValues, Layout},
     table::{ColumnKind, Table},
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The enlisted names of a table and of the tables that foreign keys connect it with.
+pub type Neighborhood = Arc<[String]>;
 
 /// The catalog's description of one table.
 #[derive(Debug)]
@@ -65,6 +69,12 @@ impl Entry {
             ));
         }
         self.table.as_ref().map_err(Clone::clone)
+    }
+
+    /// The names of its [`Neighborhood`].
+    pub fn neighborhood(&self) -> impl Iterator<Item = String> {
+        let children = self.quiet.iter().flat_map(|keys| &keys.children).map(|reference| &reference.child.1);
+        std::iter::once(&self.name).chain(&self.parents).chain(children).map(|name| enlisted_name(name))
     }
 
     /// Whether the definition and the side effects of a write are the same.

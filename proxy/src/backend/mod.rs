@@ -27,7 +27,7 @@ mod xa;
 pub use accounts::examine_accounts;
 pub use claim::{Claim, keep};
 pub use doctor::{Finding, examine};
-pub use entry::{Entry, ForeignKeys, Parent, Reach, Reference, Tables};
+pub use entry::{Entry, ForeignKeys, Neighborhood, Parent, Reach, Reference, Tables};
 pub use error::{BackendError, Cause};
 pub use hold::Hold;
 pub use mysql::{Login, MySql, Visibility};

@@ -62,7 +62,7 @@ async fn transact(
     let (xid, timeout) = (ids::xid(), Duration::from_millis(gateway.config.timeout_ms));
     let deadline = tokio::time::Instant::now() + timeout;
     carriers::put_xid(request.headers_mut(), xid);
-    if let Err(error) = gateway.coordinator.begin(xid, name, timeout).await {
+    if let Err(error) = gateway.coordinator.begin_pipelined(xid, name, timeout).await {
         tracing::warn!(%error, "the gateway cannot begin a global transaction");
         let text = "cannot begin a global transaction; the request was not forwarded";
         return (Outcome::NotBegun, failed(StatusCode::SERVICE_UNAVAILABLE, text, xid, "not_begun"));

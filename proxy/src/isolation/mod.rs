@@ -1,6 +1,7 @@
 //! Isolation between transactions, for both dialects: the global lock check, fences, the hot-row queue and the deadlock monitor.
 
 pub mod deadlock;
+pub mod enlistment;
 pub mod fence;
 pub mod hot_rows;
 pub mod interrupt;

@@ -72,6 +72,9 @@ impl Session {
             return Ok(());
         }
         if let Class::Write(write) = prepared.class() {
+            if !done && most == 0 && self.execute_unchecked(portal, &prepared, &message.frame) {
+                return Ok(());
+            }
             let table = &prepared.text[write.table.clone()];
             if bound && !done && !self.returns_images(table).await? {
                 return self.statement(&prepared, &message.frame).await;

@@ -1,6 +1,8 @@
 //! Relays messages as bytes in both directions, and stops at the first one that the proxy must intercept.
 
-use super::{End, IDLE, Session, invalid, joining::Relaying, scan, statements};
+use super::{
+    End, IDLE, Session, invalid, isolation::unenlisted::Passage, joining::Relaying, scan, statements,
+};
 use crate::{
     net::{Event, duplex},
     wire::postgres::{
@@ -101,12 +103,16 @@ impl Session {
                     return Ok(false);
                 };
                 let body = &message[HEADER..];
-                let intercepted = match self.settings.checks_writes {
-                    true => self.statements.may_write(tag, body) || self.may_have_side_effects(tag, body),
+                let passage = match self.settings.checks_writes {
+                    true if self.statements.may_write(tag, body) => {
+                        self.passage(tag, body, &arrived[length..])
+                    }
+                    true if self.may_have_side_effects(tag, body) => Passage::Intercept,
                     // A tagged write later in the pipeline must know whether a block is open.
-                    false => self.statements.moves_block(tag, body),
+                    false if self.statements.moves_block(tag, body) => Passage::Intercept,
+                    true | false => Passage::Pass,
                 };
-                if intercepted {
+                if matches!(passage, Passage::Intercept) {
                     return Ok(true);
                 }
                 match self.relaying(tag, body) {
@@ -114,8 +120,11 @@ impl Session {
                     Relaying::Pass(Some(xid)) => self.binding.record_tag(xid),
                     Relaying::Pass(None) => {}
                 }
-                if self.writes_unchecked(tag, body) {
+                if matches!(passage, Passage::Write(_)) || self.writes_unchecked(tag, body) {
                     self.joining.wrote(self.relay.pending.readies());
+                }
+                if let Passage::Write(admitted) = passage {
+                    self.unchecked.add(admitted, self.relay.pending.readies());
                 }
                 self.statements.note(tag, body);
                 if self.statements.changes_names(tag, body) {
@@ -178,6 +187,7 @@ impl Session {
                     self.state.status = body.first().copied().unwrap_or(IDLE);
                     self.defined();
                     self.joining.ready(self.state.status);
+                    self.unchecked.ready();
                     if self.state.status == IDLE {
                         self.binding.forget_tag();
                         self.targets.ended();

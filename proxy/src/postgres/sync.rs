@@ -221,6 +221,7 @@ impl Session {
 
     pub fn after_sync(&mut self, ready: Option<u8>) {
         self.state.synchronized(ready);
+        self.unchecked.clear();
         self.defined();
         self.statements.behind.clear();
         self.statements.pending_names.clear();

@@ -126,7 +126,7 @@ async fn begin<S: ControlSession>(
 /// Begins a global transaction and binds nothing.
 async fn create(binding: &Binding, name: Option<&str>, timeout: Option<&str>) -> Result<Xid, ClientError> {
     let (timeout, xid) = (parse_timeout(timeout)?, ids::xid());
-    let begun = binding.resource().coordinator.begin(xid, name.unwrap_or_default(), timeout).await;
+    let begun = binding.resource().coordinator.begin_pipelined(xid, name.unwrap_or_default(), timeout).await;
     begun.map_err(|error| ClientError::call(xid, &error))?;
     binding.resource().coordinator.report_details(binding.activity().describe_begin(xid));
     Ok(xid)

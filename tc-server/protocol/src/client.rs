@@ -5,6 +5,8 @@
 //! proxy, not this module, decides what an outcome means to a session.
 
 mod connection;
+mod enlistment;
+mod in_process;
 mod log_position;
 mod primaries;
 mod probe;
@@ -20,6 +22,7 @@ use crate::tls::Tls;
 use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
 use connection::{Connection, Outgoing};
+pub use in_process::InProcess;
 pub use log_position::{LogPosition, LogVerifier};
 use primaries::Primaries;
 pub use probe::{Probed, accepts, probe};
@@ -126,6 +129,7 @@ struct Shared {
     /// The latest log position that the coordinators reported.
     log: Mutex<Option<LogPosition>>,
     verifier: OnceLock<LogVerifier>,
+    in_process: OnceLock<InProcess>,
     sessions: OnceLock<SessionHandler>,
     outbox: OnceLock<targets::OutboxHandler>,
     /// The databases' check of the current leader's log has passed.
@@ -179,6 +183,7 @@ impl Client {
             reconnect: Notify::new(),
             log: Mutex::default(),
             verifier: OnceLock::new(),
+            in_process: OnceLock::new(),
             sessions: OnceLock::new(),
             outbox: OnceLock::new(),
             verified: AtomicBool::new(false),
@@ -196,6 +201,15 @@ impl Client {
         let request = Request::Begin { xid, name: name.to_owned(), timeout };
         match self.call(request, TIMEOUT).await? {
             Answer::Done => Ok(()),
+            answer => Err(self.unexpected(&answer)),
+        }
+    }
+
+    /// Like [`Self::begin`], but returns as soon as the leader knows the transaction. If that leader fails within a few
+    /// milliseconds, the xid is unknown until this client has reached the next.
+    pub async fn begin_pipelined(&self, xid: Xid, name: &str, timeout: Duration) -> Result<(), CallError> {
+        match self.call(Request::PipelinedBegin { xid, name: name.to_owned(), timeout }, TIMEOUT).await? {
+            Answer::Accepted | Answer::Done => Ok(()),
             answer => Err(self.unexpected(&answer)),
         }
     }

@@ -111,6 +111,10 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
         Request::Begin { xid, name, timeout } => {
             Body::Begin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
         }
+        Request::PipelinedBegin { xid, name, timeout } => {
+            Body::PipelinedBegin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
+        }
+        Request::Enlistment(request) => request.into(),
         Request::Register(r) => Body::Register(wire::Register {
             undo_key: undo_key_to_wire(r.undo_key),
             xid: r.xid.to_string(),
@@ -255,6 +259,11 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::Begin(b) => {
             Request::Begin { xid: xid(&b.xid)?, name: b.name, timeout: Duration::from_millis(b.timeout_ms) }
         }
+        Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms }) => {
+            Request::PipelinedBegin { xid: xid(&text)?, name, timeout: Duration::from_millis(timeout_ms) }
+        }
+        Body::EnlistTables(request) => Request::Enlistment(request.into()),
+        Body::LeaseRequest(request) => Request::Enlistment(request.into()),
         Body::Register(r) => Request::Register(Register {
             undo_key: undo_key(&r.undo_key)?,
             xid: xid(&r.xid)?,
@@ -310,6 +319,8 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         }
         Answer::Refused(refusal) => refused(refusal_to_wire(refusal)),
         Answer::Done => answer::Body::Done(wire::Done {}),
+        Answer::Accepted => answer::Body::Accepted(wire::Done {}),
+        Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::ReadChecked { mark, again } => {
             answer::Body::ReadChecked(wire::ReadChecked { mark: Some(mark.into()), again })
         }
@@ -353,6 +364,8 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Registered(r) => Answer::Registered(r.sequence),
         answer::Body::Status(s) => Answer::Status(status(s.status)?, s.reason),
         answer::Body::Done(_) => Answer::Done,
+        answer::Body::Accepted(_) => Answer::Accepted,
+        answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::ReadChecked(r) => {
             let mark = r.mark.ok_or_else(|| missing("a mark"))?.into();
             Answer::ReadChecked { mark, again: r.again }
@@ -470,6 +483,7 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 }
 
 mod activity;
+mod enlistment;
 mod inspection;
 mod targets;
 #[cfg(test)]

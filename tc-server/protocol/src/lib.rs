@@ -7,6 +7,7 @@
 pub mod activity;
 pub mod client;
 pub mod convert;
+pub mod enlistment;
 pub mod failpoint;
 mod ids;
 mod inspection;

@@ -17,6 +17,10 @@ pub(super) async fn render(
     Shared(admin): Shared<SharedAdmin>,
     Extension(tls): Extension<Option<Arc<Tls>>>,
 ) -> Response {
+    if let Some(leader) = admin.cluster.leader() {
+        // A leader that is cut off must still be scraped.
+        let _ = tokio::time::timeout(std::time::Duration::from_millis(500), leader.flush_begins()).await;
+    }
     let mut scrape = Scrape::default();
     if let Some(node) = admin.cluster.node() {
         raft(&mut scrape, &node, admin.cluster.leader().is_some());

@@ -162,7 +162,8 @@ impl Leader {
 
     /// Records a proxy's description of a branch or of a begin.
     pub fn report_details(&self, proxy: &str, Details { xid, branch, mut origin, elapsed }: Details) {
-        if self.node.read(|state| state.transaction(xid).is_none()) {
+        if self.node.read(|state| state.transaction(xid).is_none() && self.accepted.tenant_of(xid).is_none())
+        {
             return;
         }
         proxy.clone_into(&mut origin.proxy);

@@ -7,7 +7,7 @@ use super::deadlock::WaitingRead;
 use super::wait::{Connection, LockRequest, LockTable, Party, conflict};
 use super::waiters::QueuePosition;
 use crate::raft::ProposeError;
-use crate::state::{DEFAULT_TIMEOUT_MS, Entry, Lock, MAX_TIMEOUT_MS, Reply, State, Transaction};
+use crate::state::{Entry, Lock, Reply, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
 use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
 use std::sync::Arc;
@@ -38,6 +38,9 @@ pub(super) fn plain(reply: Reply) -> Answer {
         Reply::Refused(refusal) => Answer::Refused(refusal),
         Reply::BranchesChanged => {
             Answer::Unavailable("branches kept registering during the commit".to_owned())
+        }
+        Reply::Unenlisted(_, tables) => {
+            Answer::Unavailable(format!("{} is being enlisted", tables.join(", ")))
         }
         Reply::Deposed => Answer::NotLeader(String::new()),
     }
@@ -119,7 +122,10 @@ impl Leader {
     /// applied.
     pub async fn answer(self: &Arc<Self>, request: Request) -> Answer {
         match request {
-            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, "").await,
+            Request::Begin { xid, name, timeout } | Request::PipelinedBegin { xid, name, timeout } => {
+                self.begin(xid, name, timeout, "").await
+            }
+            Request::Enlistment(request) => self.answer_enlistment(request).await,
             Request::Register(register) => {
                 failpoint::reach("tc.before_register").await;
                 let answer = self.register(register).await;
@@ -150,26 +156,11 @@ impl Leader {
         self.proposer.propose(entry).await.map_or_else(unavailable, plain)
     }
 
-    pub(super) async fn begin(&self, xid: Xid, name: String, timeout: Duration, tenant: &str) -> Answer {
-        let timeout_ms = match u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) {
-            0 => DEFAULT_TIMEOUT_MS,
-            ms if ms > MAX_TIMEOUT_MS => {
-                let why = format!("timeout of {ms} ms exceeds the limit of {MAX_TIMEOUT_MS} ms");
-                return Answer::Refused(Refusal::Invalid(why));
-            }
-            ms => ms,
-        };
-        if name.len() > 256 {
-            return Answer::Refused(Refusal::Invalid("the transaction name exceeds 256 bytes".to_owned()));
-        }
-        let tenant = tenant.to_owned();
-        self.propose(Entry::BeginFor { xid, name, timeout_ms, tenant }).await
-    }
-
     /// The status of a transaction. A final outcome never changes; any other status needs a linearizable
     /// read.
     pub async fn status_of(&self, xid: Xid) -> Answer {
-        let look = || self.node.read(|state| state.status(xid));
+        let accepted = || self.accepted.tenant_of(xid).map(|_| (TxStatus::Active, String::new()));
+        let look = || self.node.read(|state| state.status(xid).or_else(accepted));
         if let Some((status @ (TxStatus::Committed | TxStatus::RolledBack), reason)) = look() {
             return Answer::Status(status, reason);
         }
@@ -217,7 +208,7 @@ impl Leader {
         });
         let mut wants = match behind {
             Some(wants) => wants,
-            None => match self.propose(entry.clone()).await {
+            None => match self.propose_register(&entry).await {
                 Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. })
                     if !wait.is_zero() =>
                 {
@@ -283,11 +274,11 @@ impl Leader {
                         .with(|state, memory| memory.waiters.obstacle(xid, wants, ticket.place.id, state));
                     return match obstacle {
                         Some(refusal) => Answer::Refused(refusal),
-                        None => self.propose(entry.clone()).await,
+                        None => self.propose_register(entry).await,
                     };
                 }
             }
-            match self.propose(entry.clone()).await {
+            match self.propose_register(entry).await {
                 answer if new_fence(&answer, wants).is_some() => return answer,
                 Answer::Refused(Refusal::Conflict { holder_status: TxStatus::Active, .. }) => {}
                 answer => return answer,

@@ -11,7 +11,9 @@ impl Leader {
     pub async fn answer_for(self: &Arc<Self>, tenant: &str, request: Request) -> Answer {
         match request {
             request if self.is_foreign(tenant, xid_of_request(&request)) => Answer::Refused(Refusal::Unknown),
-            Request::Begin { xid, name, timeout } => self.begin(xid, name, timeout, tenant).await,
+            Request::Begin { xid, name, timeout } | Request::PipelinedBegin { xid, name, timeout } => {
+                self.begin(xid, name, timeout, tenant).await
+            }
             Request::Target(request) => self.answer_target(tenant, request).await,
             request => self.explain_conflict(tenant, self.answer(request).await),
         }
@@ -51,7 +53,8 @@ impl Leader {
         self.node.read(|state| match state.transaction(xid) {
             Some(tx) => tx.tenant != tenant,
             // Only the outcome is retained, without the tenant.
-            None => !tenant.is_empty() && state.status(xid).is_some(),
+            None if state.status(xid).is_some() => !tenant.is_empty(),
+            None => self.accepted.tenant_of(xid).is_some_and(|owner| owner != tenant),
         })
     }
 }
@@ -62,7 +65,9 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Target(request) => request.xid(),
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
+        Request::Enlistment(_) => None,
         Request::Begin { xid, .. }
+        | Request::PipelinedBegin { xid, .. }
         | Request::Failed { xid, .. }
         | Request::Commit { xid, .. }
         | Request::Rollback { xid, .. }

@@ -12,8 +12,9 @@ use openraft::Raft;
 use openraft::error::{ClientWriteError, RaftError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Capacity of the proposal queue.
 const QUEUE: usize = 16_384;
@@ -21,6 +22,8 @@ const QUEUE: usize = 16_384;
 const BATCH: usize = 1_024;
 /// Approximate maximum keys in one command, which keeps it to a few MB.
 const BATCH_KEYS: usize = 32_768;
+/// How long an entry that no caller waits for may wait to share a write.
+const MAX_DELAY: Duration = Duration::from_millis(10);
 
 /// Why a proposal has no reply. It may still have been applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,6 +41,8 @@ pub(super) struct Proposal {
     /// Closed when the proposing leader loses leadership.
     leadership: watch::Receiver<()>,
     entries: Vec<Entry>,
+    /// It needs no write of its own before this time.
+    due: Option<Instant>,
     /// Receives the command's log index and the replies.
     replies: oneshot::Sender<Result<(u64, Vec<Reply>), ProposeError>>,
 }
@@ -76,15 +81,32 @@ impl Proposer {
     pub async fn propose_all(&self, entries: Vec<Entry>) -> Result<Vec<Reply>, ProposeError> {
         let begun = Instant::now();
         let (replies, answer) = oneshot::channel();
-        let stopped = || ProposeError::Stopped("it is shutting down".to_owned());
+        let (term, leadership) = (self.term, self.leadership.clone());
         self.queue
-            .send(Proposal { term: self.term, leadership: self.leadership.clone(), entries, replies })
+            .send(Proposal { term, leadership, entries, due: None, replies })
             .await
             .map_err(|_| stopped())?;
         let (index, replies) = answer.await.map_err(|_| stopped())??;
         self.answered.fetch_max(index, Ordering::Relaxed);
         self.metrics.applied.observe(begun.elapsed());
         Ok(replies)
+    }
+
+    /// Queues an entry ahead of all later proposals, to be written with the next of them or after a short delay. `None`:
+    /// the queue is full.
+    pub fn propose_later(
+        &self,
+        entry: Entry,
+    ) -> Option<impl Future<Output = Result<Reply, ProposeError>> + use<>> {
+        let (replies, answer) = oneshot::channel();
+        let (term, leadership, due) = (self.term, self.leadership.clone(), Some(Instant::now() + MAX_DELAY));
+        self.queue.try_send(Proposal { term, leadership, entries: vec![entry], due, replies }).ok()?;
+        let answered = Arc::clone(&self.answered);
+        Some(async move {
+            let (index, mut replies) = answer.await.map_err(|_| stopped())??;
+            answered.fetch_max(index, Ordering::Relaxed);
+            replies.pop().ok_or_else(stopped)
+        })
     }
 
     /// Proposes one entry and waits until it is applied.
@@ -121,20 +143,27 @@ impl Batcher {
     pub(super) async fn run(mut self) {
         let mut previous_size = 0;
         while let Some(first) = self.queue.recv().await {
+            let mut batch = vec![first];
+            while let Some(due) = batch.last().and_then(|last| last.due).and(batch[0].due)
+                && batch.len() < BATCH
+                && let Ok(Some(next)) = timeout_at(due, self.queue.recv()).await
+            {
+                batch.push(next);
+            }
             // Several callers got their replies together. Yield, so that their next proposals join this
             // batch.
             if previous_size > 1 {
                 tokio::task::yield_now().await;
             }
-            let batch = self.gather(first);
-            previous_size = batch.len();
+            let batch = self.gather(batch);
+            previous_size = batch.iter().filter(|proposal| proposal.due.is_none()).count();
             let proposal_gate = Arc::clone(&self.proposal_gate);
             let Ok(_permit) = proposal_gate.acquire().await else { return };
             self.write(batch).await;
         }
     }
 
-    fn gather(&mut self, first: Proposal) -> Vec<Proposal> {
+    fn gather(&mut self, mut batch: Vec<Proposal>) -> Vec<Proposal> {
         let weigh = |proposal: &Proposal| -> (usize, usize) {
             let keys = |entry: &Entry| match entry {
                 Entry::Register { keys, .. } => keys.len(),
@@ -148,8 +177,8 @@ impl Batcher {
             };
             (proposal.entries.len(), proposal.entries.iter().map(keys).sum())
         };
-        let (mut entries, mut keys) = weigh(&first);
-        let mut batch = vec![first];
+        let (mut entries, mut keys) =
+            batch.iter().map(weigh).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         while entries < BATCH && keys < BATCH_KEYS {
             let Ok(next) = self.queue.try_recv() else { break };
             let (more, more_keys) = weigh(&next);
@@ -214,6 +243,10 @@ impl Batcher {
         }
         Ok(replies)
     }
+}
+
+fn stopped() -> ProposeError {
+    ProposeError::Stopped("it is shutting down".to_owned())
 }
 
 fn deposed() -> ProposeError {

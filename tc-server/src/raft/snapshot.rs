@@ -11,8 +11,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
-/// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records and
-/// the kinds of branches.
+/// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
+/// the kinds of branches and the enlisted tables.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -68,7 +68,9 @@ impl Image {
         let (version, mut additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        if kinds != StoredKinds::default() {
+        if !self.state.enlistments().is_empty() {
+            additions = postcard::to_extend(&(origins, kinds, self.state.enlistments()), additions)?;
+        } else if kinds != StoredKinds::default() {
             additions = postcard::to_extend(&(origins, kinds), additions)?;
         } else if version == VERSION && !origins.is_empty() {
             additions = postcard::to_extend(&origins, additions)?;
@@ -102,7 +104,11 @@ impl Image {
                         if rest.is_empty() { (Vec::new(), rest) } else { postcard::take_from_bytes(rest)? };
                     image.state.add(additions, origins);
                     if !rest.is_empty() {
-                        image.state.add_kinds(postcard::from_bytes(rest)?);
+                        let (kinds, rest) = postcard::take_from_bytes(rest)?;
+                        image.state.add_kinds(kinds);
+                        if !rest.is_empty() {
+                            image.state.add_enlistments(postcard::from_bytes(rest)?);
+                        }
                     }
                     Ok(image)
                 })

@@ -93,6 +93,7 @@ impl State {
                 self.expire(xid, &mut effects);
                 self.acted(xid, branch, &mut effects)
             }
+            Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)

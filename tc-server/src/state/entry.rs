@@ -2,7 +2,7 @@
 //!
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
-use super::{Callback, Key, Keys, Kind, Millis, SagaId};
+use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, SagaId};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -233,6 +233,13 @@ pub enum Entry {
         /// The step.
         branch: BranchId,
     },
+    /// Changes the enlisted tables of a resource, or their leases.
+    Enlistment {
+        /// The resource name.
+        resource: String,
+        /// The change.
+        change: EnlistmentChange,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.
@@ -276,6 +283,8 @@ pub enum Reply {
     Refused(Refusal),
     /// Nothing was changed, because the proposer is no longer the leader.
     Deposed,
+    /// Nothing was registered, because these tables of this resource are pending.
+    Unenlisted(String, Vec<String>),
 }
 
 /// What the leader must react to after an entry is applied.

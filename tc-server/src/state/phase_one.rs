@@ -58,6 +58,11 @@ impl State {
                 blocked: Box::default(),
             });
         }
+        let pending =
+            self.enlistments.get_mut(&resource).map(|set| set.require([&keys, &shared], self.clock));
+        if let Some(tables) = pending.filter(|tables| !tables.is_empty()) {
+            return Reply::Unenlisted(resource, tables);
+        }
         self.locks.take(&resource, &mut keys, false, xid);
         self.locks.take(&resource, &mut shared, true, xid);
         let tx = Arc::make_mut(tx);

@@ -104,6 +104,7 @@ impl From<StateV4> for State {
             forgotten,
             nodes,
             sagas: BTreeMap::new(),
+            enlistments: BTreeMap::new(),
         }
     }
 }

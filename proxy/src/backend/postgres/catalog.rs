@@ -1,6 +1,6 @@
 //! Table descriptions, cached for a second.
 
-use super::footprint::CatalogObject;
+use super::{footprint::CatalogObject, neighborhoods::Neighborhoods};
 use crate::backend::{Entry, load_turns::LoadTurns, ttl_cache::TtlCache};
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
@@ -21,6 +21,7 @@ pub(super) struct Catalog {
     expressions: Cache<u32, IndexValues>,
     /// Whether any trigger is deferrable.
     deferrable: Mutex<Option<(Instant, bool)>>,
+    pub neighborhoods: Neighborhoods,
     pub procedures: TtlCache<Vec<CatalogObject>>,
 }
 
@@ -28,7 +29,8 @@ impl Catalog {
     pub fn new() -> Self {
         let (tables, expressions, deferrable) =
             (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
-        Self { tables, turns: LoadTurns::default(), expressions, deferrable, procedures: TtlCache::new(TTL) }
+        let (turns, neighborhoods) = Default::default();
+        Self { tables, turns, expressions, deferrable, neighborhoods, procedures: TtlCache::new(TTL) }
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {
@@ -52,6 +54,7 @@ impl Catalog {
     pub fn forget(&self) {
         self.tables.clear();
         self.procedures.forget();
+        self.neighborhoods.forget();
         *self.deferrable() = None;
     }
 

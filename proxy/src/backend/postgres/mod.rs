@@ -16,6 +16,7 @@ mod identity;
 mod index_values;
 mod inspect;
 mod keys;
+mod neighborhoods;
 mod outbox;
 mod owners;
 mod pool;

@@ -85,6 +85,7 @@ impl Session {
             Ok(plan) => plan,
             Err(no) => return self.refuse_unplanned(&text, &command, no).await,
         };
+        self.resource.enlist(&plan.entry.name).await;
         self.take_turn(&plan).await?;
         let autocommit = self.state.autocommits();
         let opened_before = self.branch.is_some();

@@ -201,6 +201,9 @@ impl Session {
                 Err(failure) => self.stop_read(failure, autocommit).await,
             };
         }
+        for (entry, _) in read.tables.iter().flatten() {
+            self.resource.enlist(&entry.name).await;
+        }
         let most = self.resource.max_rows.saturating_sub(self.branch.as_ref().map_or(0, Branch::rows));
         let taken = match self.lock_and_wait(&read, autocommit, most).await? {
             Ok(taken) => taken,

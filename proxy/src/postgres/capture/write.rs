@@ -109,6 +109,9 @@ impl Session {
             let what = "a session whose client_encoding is not UTF8";
             return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
+        if bound {
+            self.enlist_targets(prepared).await;
+        }
         if let Class::Write(write) = prepared.class()
             && bound
         {

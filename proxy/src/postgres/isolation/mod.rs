@@ -10,3 +10,4 @@ pub mod read_kind;
 pub mod side_effects;
 pub mod skip_locked;
 pub mod targets;
+pub mod unenlisted;

@@ -13,14 +13,15 @@ use crate::wire::{self, coordinator_message, proxy_message::Body};
 use crate::{LEADER, LOG, VERSION};
 use prost::Message;
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
-use tonic::{Code, Streaming};
+use tonic::{Code, Response, Status};
 
 /// Maximum messages and approximate maximum bytes in a frame, well below the receiver's limit.
 const FRAME_MESSAGES: usize = 256;
@@ -39,6 +40,8 @@ const REDIRECT_BACKOFF: Duration = Duration::from_secs(1);
 const REJECTED_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a coordinator refused a database because its name is in use.
 const NAME_IN_USE_PAUSE: Duration = Duration::from_secs(15);
+/// How long an accepted begin is sent again to new leaders.
+const RESEND_ACCEPTED: Duration = Duration::from_secs(30);
 
 pub(super) enum Outgoing {
     /// Expects an answer. `reply` is closed when the caller stops waiting.
@@ -71,8 +74,25 @@ impl Backoff {
 
 struct Waiting {
     body: Body,
-    reply: oneshot::Sender<Answer>,
+    caller: Caller,
 }
+
+enum Caller {
+    Waits(oneshot::Sender<Answer>),
+    /// It was told at this time that its begin is accepted, but the begin is not known to be logged.
+    Accepted(Instant),
+}
+
+impl Waiting {
+    fn is_wanted(&self) -> bool {
+        match &self.caller {
+            Caller::Waits(reply) => !reply.is_closed(),
+            Caller::Accepted(at) => at.elapsed() < RESEND_ACCEPTED,
+        }
+    }
+}
+
+type Frames = Pin<Box<dyn Stream<Item = Result<wire::ToProxy, Status>> + Send>>;
 
 /// Queues for the messages that the coordinator initiates: tasks and deadlock requests.
 type Inbound = (mpsc::Sender<Task>, mpsc::Sender<DeadlockRequest>);
@@ -213,7 +233,7 @@ impl Connection {
         address: &str,
         frames: &mpsc::Sender<wire::FromProxy>,
         written: mpsc::Receiver<wire::FromProxy>,
-    ) -> Result<Streaming<wire::ToProxy>, End> {
+    ) -> Result<Frames, End> {
         let broken = |why: String| End::Broken(why);
         // This hello is current, so clear any pending request for a new one.
         tokio::select! {
@@ -226,14 +246,25 @@ impl Connection {
         let hello = wire::FromProxy { messages: vec![hello] };
         frames.try_send(hello).map_err(|error| broken(error.to_string()))?;
         let endpoint = endpoint(address).map_err(broken)?;
-        let mut client = CoordinatorClient::new(tls::channel(&endpoint, self.options.tls.clone()))
-            .max_decoding_message_size(4 * MAX_REQUEST)
-            .max_encoding_message_size(4 * MAX_REQUEST);
-        match tokio::time::timeout(2 * CONNECT, client.session(ReceiverStream::new(written))).await {
-            Ok(Ok(response)) => match self.verify_log(response.metadata()).await {
-                Some(why) => Err(End::Rejected(why)),
-                None => Ok(response.into_inner()),
-            },
+        let written = ReceiverStream::new(written);
+        let session = async {
+            let opened: Response<Frames> = match self.shared.in_process.get() {
+                Some(coordinator) => coordinator(written).await?.map(|frames| Box::pin(frames) as Frames),
+                None => {
+                    let mut client =
+                        CoordinatorClient::new(tls::channel(&endpoint, self.options.tls.clone()))
+                            .max_decoding_message_size(4 * MAX_REQUEST)
+                            .max_encoding_message_size(4 * MAX_REQUEST);
+                    client.session(written).await?.map(|frames| Box::pin(frames) as Frames)
+                }
+            };
+            Ok::<_, Status>(opened)
+        };
+        match tokio::time::timeout(2 * CONNECT, session).await {
+            Ok(Ok(response)) => {
+                let (metadata, frames, _) = response.into_parts();
+                self.verify_log(&metadata).await.map_or(Ok(frames), |why| Err(End::Rejected(why)))
+            }
             Ok(Err(status)) => match status.metadata().get(LEADER).and_then(|leader| leader.to_str().ok()) {
                 Some(leader) => Err(End::Redirect(leader.to_owned())),
                 None if status.code() == Code::AlreadyExists => Err(End::NameInUse(tls::reason(&status))),
@@ -337,9 +368,9 @@ fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
             let message = wire::ProxyMessage { id, body: Some(body.clone()) };
             let mut waiting = locked(waiting);
             if waiting.len() >= 2 * super::CALLS {
-                waiting.retain(|_, call| !call.reply.is_closed());
+                waiting.retain(|_, call| call.is_wanted());
             }
-            waiting.insert(id, Waiting { body, reply });
+            waiting.insert(id, Waiting { body, caller: Caller::Waits(reply) });
             Some(message)
         }
     }
@@ -348,7 +379,7 @@ fn admit(outgoing: Outgoing, waiting: &Calls) -> Option<wire::ProxyMessage> {
 /// The calls that an earlier stream left unanswered.
 fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
     let mut waiting = locked(waiting);
-    waiting.retain(|_, call| !call.reply.is_closed());
+    waiting.retain(|_, call| call.is_wanted());
     let mut frames = Vec::new();
     let mut bytes = FRAME_BYTES;
     for (id, call) in waiting.iter() {
@@ -365,7 +396,7 @@ fn unanswered(waiting: &Calls) -> Vec<wire::FromProxy> {
 }
 
 async fn read(
-    mut inbound: Streaming<wire::ToProxy>,
+    mut inbound: Frames,
     waiting: &Calls,
     (tasks, deadlock_requests): &Inbound,
     (frames, shared): (&mpsc::Sender<wire::FromProxy>, &Shared),
@@ -373,7 +404,7 @@ async fn read(
     // Dropped when the queue is full: the coordinator repeats the requests it still needs.
     let ask = |request| drop(deadlock_requests.try_send(request));
     loop {
-        let frame = match inbound.message().await {
+        let frame = match inbound.try_next().await {
             Ok(Some(frame)) => frame,
             Ok(None) => return End::Broken("the coordinator closed the stream".to_owned()),
             Err(status) => return End::Broken(tls::reason(&status)),
@@ -383,11 +414,9 @@ async fn read(
         }
         for message in frame.messages {
             let handled = match message.body {
-                Some(coordinator_message::Body::Answer(answer)) => answer_from_wire(answer).map(|answer| {
-                    if let Some(call) = locked(waiting).remove(&message.id) {
-                        let _ = call.reply.send(answer);
-                    }
-                }),
+                Some(coordinator_message::Body::Answer(answer)) => {
+                    answer_from_wire(answer).map(|answer| deliver(waiting, message.id, answer))
+                }
                 Some(coordinator_message::Body::Task(task)) => {
                     task_from_wire(task).map(|task| queue_task(task, tasks, frames))
                 }
@@ -410,6 +439,25 @@ async fn read(
                 return End::Broken(error.to_string());
             }
         }
+    }
+}
+
+/// Passes an answer to its caller. An accepted begin stays until it is logged or refused.
+fn deliver(waiting: &Calls, id: u64, answer: Answer) {
+    let mut waiting = locked(waiting);
+    let Some(Waiting { body, caller }) = waiting.remove(&id) else { return };
+    let (accepted_at, reply) = match (caller, &answer) {
+        (Caller::Waits(reply), Answer::Accepted) => (Some(Instant::now()), Some(reply)),
+        (Caller::Waits(reply), _) => (None, Some(reply)),
+        (Caller::Accepted(at), Answer::Accepted | Answer::NotLeader(_) | Answer::Unavailable(_)) => {
+            (Some(at), None)
+        }
+        (Caller::Accepted(_), _) => (None, None),
+    };
+    waiting.extend(accepted_at.map(|at| (id, Waiting { body, caller: Caller::Accepted(at) })));
+    drop(waiting);
+    if let Some(reply) = reply {
+        let _ = reply.send(answer);
     }
 }
 

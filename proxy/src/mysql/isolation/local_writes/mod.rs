@@ -20,6 +20,7 @@ pub mod prepared;
 pub mod returning;
 pub mod sql_prepare;
 pub mod trailing;
+mod unenlisted;
 pub mod unparsed;
 pub mod upsert;
 pub mod write;
@@ -158,9 +159,12 @@ impl Session {
                 }
                 SideEffect::Nothing => return Ok(Some(command)),
             },
-            Kind::Write if !self.state.tables_locked => {
-                self.run_local_write(text, command, execution).await?
-            }
+            Kind::Write if !self.state.tables_locked => match self.admit_unchecked(text, &command).await {
+                Some(_running) => {
+                    self.state.last_relayed = self.relay(command).await?.outcome.error.is_none()
+                }
+                None => self.run_local_write(text, command, execution).await?,
+            },
             Kind::Unparsed if self.is_locking_read(text).await? => {
                 self.run_opaque_locking_read(text, command).await?
             }

@@ -1,0 +1,56 @@
+//! Enlisted tables: those that can hold global locks. A proxy with a lease on the set does not check local writes to
+//! other tables.
+//!
+//! A table gets its first lock only after every lease holder has seen it in the set and has finished its unchecked
+//! statements on it, or has lost its lease. An open transaction need not end: it holds the locks of the rows it wrote.
+
+use std::time::Duration;
+
+/// How long a lease lasts after its request was sent.
+pub const LEASE: Duration = Duration::from_millis(1_500);
+
+/// A table leaves the set after this long without a global lock.
+pub const RETIRE_AFTER: Duration = Duration::from_secs(3_600);
+
+/// The name under which a table is enlisted: lowercase and without its schema, so that a proxy can match it without
+/// resolving names as a session would.
+pub fn enlisted_name(table: &str) -> String {
+    table.rsplit('.').next().unwrap_or(table).to_lowercase()
+}
+
+/// A request about one resource's set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EnlistmentRequest {
+    /// Enlists tables and waits until they can be locked. Register does so too, but then its caller holds row locks that
+    /// an unchecked statement may be waiting for.
+    Enlist {
+        /// The resource name.
+        resource: String,
+        /// The tables, by [`enlisted_name`].
+        tables: Vec<String>,
+    },
+    /// Takes or renews a lease. If the holder knows the current set, the answer waits briefly for a change.
+    Lease(LeaseRequest),
+}
+
+/// Takes or renews a lease, and acknowledges the set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseRequest {
+    /// The resource name.
+    pub resource: String,
+    /// A random id. It is refused while the end of its lease is being logged.
+    pub holder: u64,
+    /// The version of the set that the holder applies to new statements; 0 if none.
+    pub seen: u64,
+    /// The tables of that set on which unchecked statements still run.
+    pub busy: Vec<String>,
+}
+
+/// A granted lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lease {
+    /// The current version of the set.
+    pub version: u64,
+    /// The set. Empty if the holder has seen this version.
+    pub tables: Vec<String>,
+}

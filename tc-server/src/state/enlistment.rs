@@ -1,0 +1,177 @@
+//! The enlisted tables of each resource, and the proxies that hold a lease on that set.
+//!
+//! While there are holders, a new table is pending until the leader logs that all have acknowledged it. A pending table
+//! cannot be locked.
+
+use super::{Key, Keys, Locks, Millis, Reply, State};
+use atone_protocol::enlistment::{RETIRE_AFTER, enlisted_name};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// By resource. A resource appears with its first [`EnlistmentChange`]; until then no proxy skips checks on it.
+pub type Enlistments = BTreeMap<String, Enlistment>;
+
+/// One resource's set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Enlistment {
+    /// Grows whenever a table enters or leaves.
+    pub version: u64,
+    /// By [`enlisted_name`].
+    pub tables: BTreeMap<String, EnlistedTable>,
+    /// The ids of the lease holders.
+    pub holders: BTreeSet<u64>,
+}
+
+/// A table in the set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct EnlistedTable {
+    /// The version that the holders must acknowledge before it can be locked.
+    pub pending: Option<u64>,
+    used_at: Millis,
+}
+
+/// A change to a resource's set. It is stored with postcard, so the order of the variants must not change.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum EnlistmentChange {
+    /// Adds these tables.
+    Enlist(Vec<String>),
+    /// All holders have acknowledged these tables, each at its pending version.
+    Acknowledged(Vec<(String, u64)>),
+    /// Adds a holder.
+    Lease(u64),
+    /// A holder's lease has run out.
+    LeaseEnded(u64),
+    /// Removes the tables that have had no lock for a long time.
+    Retire,
+}
+
+impl EnlistedTable {
+    /// Whether it may leave the set at `now`, unless it still has a lock.
+    pub fn is_idle(&self, now: Millis) -> bool {
+        u128::from(now.saturating_sub(self.used_at)) > RETIRE_AFTER.as_millis()
+    }
+}
+
+impl Enlistment {
+    /// Whether this table can be locked.
+    pub fn is_ready(&self, name: &str) -> bool {
+        self.tables.get(name).is_some_and(|table| table.pending.is_none())
+    }
+
+    fn add(&mut self, name: String, now: Millis) {
+        let table = self.tables.entry(name).or_insert_with(|| {
+            self.version += 1;
+            EnlistedTable { pending: (!self.holders.is_empty()).then_some(self.version), used_at: now }
+        });
+        table.used_at = now;
+    }
+
+    /// Adds the tables of a branch's keys, and returns those that cannot be locked yet.
+    pub(super) fn require(&mut self, keys: [&Keys; 2], now: Millis) -> Vec<String> {
+        let tables = keys.into_iter().flat_map(|keys| keys.chunk_by(|a, b| a.space() == b.space()));
+        let mut pending = names_of(tables.filter_map(|keys| keys.iter().find(|key| !key.is_fence())));
+        pending.retain(|name| {
+            self.add(name.clone(), now);
+            !self.is_ready(name)
+        });
+        pending.into_iter().collect()
+    }
+}
+
+fn names_of<'k>(keys: impl Iterator<Item = &'k Key>) -> BTreeSet<String> {
+    keys.map(Key::table).collect::<BTreeSet<_>>().into_iter().map(enlisted_name).collect()
+}
+
+fn locked_tables(locks: &Locks, resource: &str) -> BTreeSet<String> {
+    names_of(locks.iter().filter(|(at, key, _)| *at == resource && !key.is_fence()).map(|(_, key, _)| key))
+}
+
+impl State {
+    /// The enlisted tables of all resources.
+    pub fn enlistments(&self) -> &Enlistments {
+        &self.enlistments
+    }
+
+    /// Completes a state that was read from a snapshot.
+    pub fn add_enlistments(&mut self, stored: Enlistments) {
+        self.enlistments = stored;
+    }
+
+    pub(super) fn change_enlistment(&mut self, resource: String, change: EnlistmentChange) -> Reply {
+        let (now, locks) = (self.clock, &self.locks);
+        let set = self.enlistments.entry(resource.clone()).or_insert_with(|| {
+            let mut set = Enlistment { version: 1, tables: BTreeMap::new(), holders: BTreeSet::new() };
+            locked_tables(locks, &resource).into_iter().for_each(|name| set.add(name, now));
+            set
+        });
+        match change {
+            EnlistmentChange::Enlist(names) => names.into_iter().for_each(|name| set.add(name, now)),
+            EnlistmentChange::Acknowledged(tables) => {
+                for (name, version) in tables {
+                    if let Some(table) = set.tables.get_mut(&name) {
+                        table.pending.take_if(|pending| *pending == version);
+                    }
+                }
+            }
+            EnlistmentChange::Lease(holder) => drop(set.holders.insert(holder)),
+            EnlistmentChange::LeaseEnded(holder) => drop(set.holders.remove(&holder)),
+            EnlistmentChange::Retire => {
+                locked_tables(locks, &resource).into_iter().for_each(|name| set.add(name, now));
+                let before = set.tables.len();
+                set.tables.retain(|_, table| !table.is_idle(now));
+                set.version += u64::from(set.tables.len() < before);
+            }
+        }
+        Reply::Done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EnlistmentChange as Change, *};
+    use crate::state::Entry;
+    use atone_protocol::{BranchId, LockKey, Xid};
+
+    const START: Millis = 1_000_000;
+
+    fn change(state: &mut State, at: Millis, change: Change) -> Vec<String> {
+        state.apply(at, Entry::Enlistment { resource: "db".into(), change });
+        state.enlistments["db"].tables.keys().cloned().collect()
+    }
+
+    fn lock(state: &mut State, number: u128, table: &str) -> Reply {
+        let xid = Xid::new(START, number);
+        state.apply(START, Entry::Begin { xid, name: String::new(), timeout_ms: 1_000 });
+        let key =
+            LockKey { table: table.into(), index: "PRIMARY".into(), key: vec![1], shown: String::new() };
+        let (branch, resource) = (BranchId::new(1), "db".into());
+        state.apply(START, Entry::Register { xid, branch, resource, keys: vec![key] }).0
+    }
+
+    #[test]
+    fn a_new_table_is_locked_only_after_the_holders_acknowledge_it() {
+        let mut state = State::default();
+        assert_eq!(lock(&mut state, 1, "shop.Early"), Reply::Registered(1));
+        assert_eq!(change(&mut state, START, Change::Lease(7)), ["early"]);
+        let refused = Reply::Unenlisted("db".into(), vec!["late".into()]);
+        assert_eq!(lock(&mut state, 2, "shop.late"), refused);
+        let version = state.enlistments["db"].version;
+        change(&mut state, START, Change::Acknowledged(vec![("late".into(), version - 1)]));
+        assert_eq!((lock(&mut state, 2, "shop.late"), state.locks.len()), (refused, 1));
+        change(&mut state, START, Change::Acknowledged(vec![("late".into(), version)]));
+        assert_eq!(lock(&mut state, 2, "shop.late"), Reply::Registered(1));
+        change(&mut state, START, Change::LeaseEnded(7));
+        assert_eq!(lock(&mut state, 3, "shop.unleased"), Reply::Registered(1));
+    }
+
+    #[test]
+    fn an_idle_table_leaves_unless_it_has_a_lock() {
+        let mut state = State::default();
+        change(&mut state, START, Change::Enlist(vec!["idle".into()]));
+        lock(&mut state, 1, "shop.locked");
+        let (idle, version) = (START + RETIRE_AFTER.as_millis() as u64, state.enlistments["db"].version);
+        assert_eq!(change(&mut state, idle, Change::Retire), ["idle", "locked"]);
+        assert_eq!(change(&mut state, 3 * idle, Change::Retire), ["locked"]);
+        assert!(state.enlistments["db"].version > version);
+    }
+}
