@@ -44,6 +44,15 @@ impl Session {
         }
     }
 
+    /// Has a global transaction write no row of these tables, so that local writes to them are checked from now on.
+    pub async fn enlist(&mut self, tables: &[&str]) -> std::result::Result<(), ServerError> {
+        self.query("SELECT atone_begin()").await?;
+        for table in tables {
+            self.query(&format!("DELETE FROM {table} WHERE 1 = 0")).await?;
+        }
+        self.query("SELECT atone_commit()").await.map(drop)
+    }
+
     /// Prepares and executes a statement that returns no rows.
     pub async fn execute(&mut self, sql: &str) -> std::result::Result<(), ServerError> {
         match self {

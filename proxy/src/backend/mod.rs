@@ -51,6 +51,7 @@ use atone_protocol::{Client, Lineage};
 use pool_limits::PoolLimits;
 use primary::Server;
 use std::{
+    num::NonZeroU64,
     sync::{Arc, atomic::AtomicBool},
     time::{Duration, Instant},
 };
@@ -292,14 +293,15 @@ impl Backend {
     }
 
     /// The name of a table whose columns, triggers or foreign keys have changed since it was first written,
-    /// if any. The caller has held their locks since `locked`.
+    /// if any. The caller has held their locks since `locked`, and while MySQL had `opened` this many tables.
     pub async fn changed(
         &self,
         tables: &[Arc<Entry>],
         locked: Instant,
+        opened: Option<NonZeroU64>,
     ) -> Result<Option<String>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.changed(tables, locked).await,
+            Side::MySql(mysql) => mysql.changed(tables, locked, opened).await,
             Side::Postgres(postgres) => postgres.changed(tables).await,
         }
     }

@@ -3,12 +3,22 @@
 //! Each server has a cheap value that changes with the definition: the schema version. An entry remembers the version
 //! that was read just before its definition was last read or confirmed. While the version is the same, so is the table.
 
+use super::Entry;
+use quick_cache::sync::Cache;
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
-    sync::atomic::{AtomicU64, Ordering},
-    time::Instant,
+    num::NonZeroU64,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
 };
 use tokio::sync::Mutex;
+
+const UNDO_ENTRIES: usize = 1_000;
+/// A version does not cover privileges and types, so an entry is read again after this long.
+const UNDO_TTL: Duration = Duration::from_secs(1);
 
 /// A digest of the server's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,15 +35,60 @@ impl Version {
 
 /// The version at which an entry was last known to be accurate.
 #[derive(Debug, Default)]
-pub struct Confirmed(AtomicU64);
+pub struct Confirmed {
+    version: AtomicU64,
+    /// MySQL: the server's count of opened tables, which changes at least as often.
+    opened: AtomicU64,
+}
 
 impl Confirmed {
+    pub(super) fn is_at_count(&self, opened: Option<NonZeroU64>) -> bool {
+        opened.is_some_and(|opened| self.opened.load(Ordering::Relaxed) == opened.get())
+    }
+
+    pub(super) fn set_count(&self, opened: Option<NonZeroU64>) {
+        self.opened.store(opened.map_or(0, NonZeroU64::get), Ordering::Relaxed);
+    }
+
     pub(super) fn is_at(&self, version: Option<Version>) -> bool {
-        version.is_some_and(|version| self.0.load(Ordering::Relaxed) == version.0)
+        version.is_some_and(|version| self.version.load(Ordering::Relaxed) == version.0)
     }
 
     pub(super) fn set(&self, version: Option<Version>) {
-        self.0.store(version.map_or(0, |version| version.0), Ordering::Relaxed);
+        self.version.store(version.map_or(0, |version| version.0), Ordering::Relaxed);
+    }
+}
+
+/// The entries that undos have read, each with the version that was read just before it.
+pub(super) struct UndoEntries<K>(Cache<K, (Instant, Version, Arc<Entry>)>);
+
+impl<K: Eq + Hash + Clone> Default for UndoEntries<K> {
+    fn default() -> Self {
+        Self(Cache::new(UNDO_ENTRIES))
+    }
+}
+
+impl<K: Eq + Hash + Clone> UndoEntries<K> {
+    /// The table's entry at this version, which the caller has read under the table's lock.
+    pub async fn get<E>(
+        &self,
+        (table, version): (K, Option<Version>),
+        read: impl Future<Output = Result<Option<Entry>, E>>,
+    ) -> Result<Option<Arc<Entry>>, E> {
+        let known =
+            self.0.get(&table).filter(|(at, then, _)| at.elapsed() < UNDO_TTL && Some(*then) == version);
+        if let Some((_, _, entry)) = known {
+            return Ok(Some(entry));
+        }
+        let (asked, entry) = (Instant::now(), read.await?.map(Arc::new));
+        // An entry that blocks the undo is read again, because a grant may be the fix.
+        if let (Some(entry), Some(version)) = (&entry, version)
+            && entry.table.is_ok()
+            && entry.triggers.is_empty()
+        {
+            self.0.insert(table, (asked, version, entry.clone()));
+        }
+        Ok(entry)
     }
 }
 
@@ -56,7 +111,6 @@ impl SharedVersion {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[tokio::test]
     async fn only_a_later_query_is_shared() {

@@ -79,7 +79,7 @@ impl Tx {
         on!(&mut self.side, tx => tx.mark_undone(xid, branch).await)
     }
 
-    /// The table's current entry, bypassing the cache. None if it does not exist.
+    /// The table's current entry. None if it does not exist.
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
         on!(&mut self.side, tx => tx.entry(schema, table).await)
     }

@@ -18,6 +18,7 @@ mod interrupt;
 mod isolation;
 mod joining;
 mod multi_statement;
+mod opened_tables;
 mod prepared;
 mod relay;
 mod reset;

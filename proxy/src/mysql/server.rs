@@ -1,7 +1,7 @@
 //! A session's connection to the server, and the proxy's own queries on it. They run between the client's
 //! statements, and the client never sees their results.
 
-use super::{tracking::StateTracker, xa::OpenXa};
+use super::{opened_tables::OpenedTables, tracking::StateTracker, xa::OpenXa};
 use crate::{
     isolation::interrupt::InterruptGate,
     net::Packets,
@@ -73,6 +73,7 @@ pub struct ServerConnection {
     turns_on: bool,
     /// FOUND_ROWS() as the client must see it, if the proxy's queries may have changed it.
     pub found: Option<i64>,
+    pub opened: OpenedTables,
     /// Transaction state tracking.
     pub tracked: StateTracker,
     /// The most rows in one result.
@@ -107,6 +108,7 @@ impl ServerConnection {
             server_multi,
             turns_on: false,
             found: None,
+            opened: OpenedTables::Unwanted,
             executed: false,
             sequence: 0,
             tracked: StateTracker::default(),
@@ -176,6 +178,9 @@ impl ServerConnection {
     }
 
     async fn send_queries(&mut self, queries: &[&str], at_once: bool) -> io::Result<Vec<QueryResult>> {
+        if at_once && !queries.is_empty() && matches!(self.opened, OpenedTables::Wanted) {
+            return self.query_counting_opens(queries).await;
+        }
         if at_once {
             self.write(&self.frames_of(queries)).await?;
             return self.results(queries.len()).await;

@@ -5,6 +5,7 @@ use atone_protocol::BranchId;
 use atone_undo_log::table::{Canonical, Captured, Table};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    num::NonZeroU64,
     sync::Arc,
     time::Instant,
 };
@@ -55,6 +56,10 @@ pub struct Branch {
     pub locked: Option<Instant>,
     /// Set once it has writes that are not captured, and so must be prepared: the tables that those may have changed.
     pub xa: Option<LockRequest>,
+    /// MySQL: the server's count of opened tables since then, if that is known.
+    pub opened: Option<NonZeroU64>,
+    /// MySQL: all after images, if they were read with the last statement.
+    pub after: Option<AfterImages>,
     statements: usize,
     savepoints: Vec<(String, usize)>,
 }
@@ -131,6 +136,8 @@ impl Branch {
             orphans: BTreeSet::new(),
             locked: None,
             xa: None,
+            opened: None,
+            after: None,
             statements: 0,
             savepoints: Vec::new(),
         }
@@ -147,7 +154,7 @@ impl Branch {
 
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
-        self.locked = None;
+        (self.locked, self.opened, self.after) = (None, None, None);
         let known = self.tables.iter().position(|t| t.name == entry.name && t.table == entry.table);
         known.unwrap_or_else(|| {
             self.tables.push(entry.clone());

@@ -231,7 +231,6 @@ impl<L: Local> PhaseOne<'_, L> {
         let locks = Locks::of(branch, read.as_ref());
         failpoint::reach("proxy.before_register").await;
         *registered = true;
-        let tables = branch.tables.clone();
         let (request, coordinator) = (self.request(branch.id, key, locks), self.coordinator);
         let metrics = self.backend.metrics();
         let mut register = pin!(async {
@@ -240,16 +239,17 @@ impl<L: Local> PhaseOne<'_, L> {
             metrics.register.observe(begun.elapsed());
             answer
         });
-        let same = self.backend.changed(&tables, branch.locked.unwrap_or_else(Instant::now));
-        let images = async {
-            match read {
+        let looks = async {
+            let locked = branch.locked.unwrap_or_else(Instant::now);
+            let after = match read {
                 Some(read) => Ok(read),
                 None => self.local.images(branch).await,
-            }
+            };
+            (after, self.backend.changed(&branch.tables, locked, branch.opened).await)
         };
         let mut answered = None;
         let (after, same) = {
-            let mut looks = pin!(async { tokio::join!(images, same) });
+            let mut looks = pin!(looks);
             loop {
                 tokio::select! {
                     answer = &mut register, if answered.is_none() => answered = Some(answer),

@@ -4,6 +4,7 @@ mod activity;
 mod blocked_rollbacks;
 mod cluster;
 mod common;
+mod enlistment;
 mod fences;
 mod http_api;
 mod lineages;

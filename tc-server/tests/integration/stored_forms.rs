@@ -10,7 +10,7 @@ use openraft::{CommittedLeaderId, EntryPayload, LogId, Vote};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const T0: u64 = 1_800_000_000_000;
+pub const T0: u64 = 1_800_000_000_000;
 
 /// The entries of version 1.
 fn command() -> Command {
@@ -118,7 +118,7 @@ fn of_a_tenant() -> Command {
 }
 
 /// The entries that version 5 adds.
-fn signed() -> Command {
+pub fn signed() -> Command {
     let [active, committed, rolled_back] = [12, 13, 14].map(|number| Xid::new(T0, number));
     let mut entries = vec![Entry::Upgrade { format: 5 }];
     entries.extend([active, committed, rolled_back].map(|xid| Entry::Begin {
@@ -179,7 +179,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Reads a sample. With `ATONE_GOLDEN=write`, first creates it if it is missing.
-fn golden(name: &str, now: &[u8]) -> Vec<u8> {
+pub fn golden(name: &str, now: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("ATONE_GOLDEN").is_some() && !path.exists() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -290,7 +290,7 @@ fn log_version_5_is_read_for_ever() {
 }
 
 /// The state that these commands make.
-fn image(commands: &[Command]) -> Image {
+pub fn image(commands: &[Command]) -> Image {
     let mut state = State::default();
     for entry in commands.iter().flat_map(|command| command.entries.clone()) {
         state.apply(T0, entry);
@@ -300,7 +300,7 @@ fn image(commands: &[Command]) -> Image {
     image
 }
 
-fn is_read(sample: &[u8], image: &Image) {
+pub fn is_read(sample: &[u8], image: &Image) {
     let read = Image::decode(sample).unwrap();
     assert_eq!(read.meta.last_log_id, Some(id(9)));
     assert_eq!(read.state.hash(), image.state.hash(), "the format has changed without a new version");

@@ -6,6 +6,7 @@ use crate::report::Report;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Database, Proxy};
+use atone_tests::session::Session;
 use atone_tests::{Context, Result, install};
 
 /// 100,000 accounts per unit. There must be more bank branches than clients, or clients would queue for them.
@@ -17,16 +18,15 @@ const CLIENTS: &str = "4";
 /// How long each runs.
 const SECONDS: &str = "1";
 
-const SCRIPTS: [&str; 3] = ["select-only", "simple-update", "tpcb-like"];
 const PROTOCOLS: [&str; 3] = ["simple", "extended", "prepared"];
 
 /// Measures each script in each protocol.
-pub fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Report) -> Result<()> {
-    let rounds = if size.rounds > 1 { 4 } else { 1 };
-    let relay = Relay::start(database.port())?;
-    let paths = [database.port(), relay.port, proxy.port(database.kind())];
+pub async fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Report) -> Result<()> {
+    let rounds = if size.rounds > 1 { 3 } else { 1 };
+    let (kind, relay) = (database.kind(), Relay::start(database.port())?);
+    let paths = [database.port(), relay.port, proxy.port(kind)];
     run(database, database.port(), &["--initialize", "--quiet", "--scale", SCALE])?;
-    for script in SCRIPTS {
+    let mut compare = |script: &str, label: &str| -> Result<()> {
         for protocol in PROTOCOLS {
             let arguments = ["-n", "-b", script, "-M", protocol, "-c", CLIENTS, "-j", "1", "-T", SECONDS];
             for round in 0..rounds {
@@ -36,13 +36,21 @@ pub fn measure(database: &Database, proxy: &Proxy, size: Size, report: &mut Repo
                     let path = (round + step) % paths.len();
                     all[path] = tps(database, paths[path], &arguments)?;
                 }
-                let [direct, relay, proxy] = all;
-                report.throughput(&format!("pgbench {script}, {protocol}: relay / direct"), relay / direct);
-                report.throughput(&format!("pgbench {script}, {protocol}: proxy / direct"), proxy / direct);
+                let ([direct, relay, proxy], name) = (all, format!("pgbench {script}{label}, {protocol}"));
+                report.throughput(&format!("{name}: relay / direct"), relay / direct);
+                report.throughput(&format!("{name}: proxy / relay"), proxy / relay);
             }
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    compare("select-only", "")?;
+    compare("simple-update", "")?;
+    let mut app = Session::open(kind, proxy.port(kind), APP.0).await?;
+    app.enlist(&["pgbench_accounts", "pgbench_history"])
+        .await
+        .map_err(|(_, why)| why)
+        .or_fail("enlisting")?;
+    compare("simple-update", ", enlisted tables")
 }
 
 fn tps(database: &Database, port: u16, arguments: &[&str]) -> Result<f64> {

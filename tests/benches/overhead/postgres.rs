@@ -46,7 +46,7 @@ pub async fn measure(mut servers: Servers, size: Size, report: &mut Report) -> R
     }
     flush_commits(&servers, false).await?;
     local(&mut servers, size, report).await?;
-    pgbench::measure(&servers.ledger, &servers.proxy, size, report)?;
+    pgbench::measure(&servers.ledger, &servers.proxy, size, report).await?;
     flush_commits(&servers, true).await?;
     global(&mut servers, size, report).await
 }

@@ -43,6 +43,25 @@ impl RoundTripCounter {
         each
     }
 
+    /// The round trips of `work` in a session that `connect` has just opened. The handshake and the close, whose counts
+    /// depend on timing, are left out.
+    pub async fn in_new_session<S>(
+        &self,
+        connect: impl AsyncFn() -> S,
+        work: impl AsyncFnOnce(S) -> S,
+    ) -> usize {
+        // The proxy may open a service connection at the same time.
+        let (connection, session) = loop {
+            let (connection, session) = (self.connections(), connect().await);
+            if self.connections() == connection + 1 {
+                break (connection, session);
+            }
+        };
+        let before = self.of_connection(connection);
+        let _open = work(session).await;
+        self.of_connection(connection) - before
+    }
+
     /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
         let port = super::ports::free();

@@ -1,6 +1,7 @@
 //! Checks that run the same way on MySQL, MariaDB and PostgreSQL, and need whole servers to themselves.
 
 mod distributed_deadlocks;
+mod enlisted_tables;
 mod fences;
 mod hidden_side_effects;
 mod indirect_writes;

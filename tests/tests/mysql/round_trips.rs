@@ -3,10 +3,11 @@
 use crate::case::schema;
 use crate::differential::connect;
 use atone_tests::fixture::Schema;
-use atone_tests::mysql::raw::Capabilities;
+use atone_tests::mysql::raw::{Capabilities, Raw};
 use atone_tests::mysql::script::play;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::{Kind, Proxy, RoundTripCounter};
+use atone_tests::session::Session;
 use std::fmt::Write;
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT, w INT, KEY (w));
@@ -168,6 +169,8 @@ async fn guarded_writes_cost_what_is_promised() {
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
     let mut wrong = Vec::new();
     for (kind, round_trips) in &round_trips {
+        let mut app = Session::open(*kind, proxy.port(*kind), &schema.name).await.unwrap();
+        app.enlist(&["t", "s", "f", "a", "n", "g"]).await.unwrap();
         let more = if *kind == Kind::Maria { RETURNING } else { &[] };
         for (shape, extra) in SHAPES.iter().chain(more) {
             let port = proxy.port(*kind);
@@ -194,21 +197,15 @@ async fn a_new_session_pays_no_more() {
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
     for (kind, round_trips) in &round_trips {
         let port = proxy.port(*kind);
-        let session = async |say: &str| {
-            let before = round_trips.connections();
-            play(say, async || connect(&schema, port, Capabilities::Old).await).await.unwrap();
-            round_trips.most_since(before)
+        Session::open(*kind, port, &schema.name).await.unwrap().enlist(&["t"]).await.unwrap();
+        let connect = async || connect(&schema, port, Capabilities::Old).await.unwrap();
+        let write = async |mut raw: Raw| {
+            raw.command(&raw.query(b"UPDATE t SET v = v + 1 WHERE id = 1")).await.unwrap();
+            assert_eq!(raw.message().await.unwrap()[0].body[0], 0);
+            raw
         };
-        let (mut read, mut written) = (usize::MAX, usize::MAX);
-        // The count may include the proxy's background queries, especially on a busy machine.
-        for _ in 0..10 * RoundTripCounter::ATTEMPTS {
-            read = read.min(session("Q SELECT v FROM t WHERE id = 1").await);
-            written = written.min(session("Q UPDATE t SET v = v + 1 WHERE id = 1").await);
-            if written == read + 1 {
-                break;
-            }
-        }
-        assert_eq!(written, read + 1, "{kind:?}");
+        write(connect().await).await;
+        assert_eq!(round_trips.in_new_session(connect, write).await, 2, "{kind:?}");
     }
 }
 

@@ -7,6 +7,7 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Kind, Proxy, RoundTripCounter};
+use atone_tests::session::Session;
 use std::fmt::Write;
 
 const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int, w int); INSERT INTO t SELECT n, 0, n FROM generate_series(0, 99) n;
@@ -104,6 +105,12 @@ async fn connect(schema: &PgSchema<'_>, port: u16) -> atone_tests::Result<Raw> {
     Raw::connect(port, APP, SHOP, &[("options", &options)]).await.map(Raw::gathering)
 }
 
+/// Only writes to enlisted tables are checked.
+async fn enlist(kind: Kind, port: u16, schema: &PgSchema<'_>) {
+    let mut app = Session::open(kind, port, &schema.name).await.unwrap();
+    app.enlist(&["t", "s", "f", "n", "e"]).await.unwrap();
+}
+
 /// Counts the round trips of this many rounds in a new session.
 async fn trips(kind: Kind, round_trips: &RoundTripCounter, port: u16, shape: &str, rounds: usize) -> usize {
     let schema = schema(kind, "round_trips", TABLES).await;
@@ -128,6 +135,7 @@ async fn guarded_writes_cost_what_is_promised() {
         Proxy::start_at(Profile::Debug, Some(&first.fixture.coordinator.grpc()), &databases, "").unwrap();
     let mut wrong = Vec::new();
     for (kind, round_trips) in &round_trips {
+        enlist(*kind, proxy.port(*kind), &schema(*kind, "round_trips", TABLES).await).await;
         for (shape, extra) in SHAPES {
             let port = proxy.port(*kind);
             let commands = shape.lines().filter(|line| line.starts_with('Q') || *line == "S").count();
@@ -151,17 +159,14 @@ async fn a_new_session_pays_no_more() {
         let round_trips = RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap();
         let (coordinator, databases) = (schema.fixture.coordinator.grpc(), [(kind, round_trips.port())]);
         let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
-        let session = async |say: &str| {
-            let before = round_trips.connections();
-            play(say, async || connect(&schema, proxy.port(kind)).await).await.unwrap();
-            round_trips.most_since(before)
+        enlist(kind, proxy.port(kind), &schema).await;
+        let connect = async || connect(&schema, proxy.port(kind)).await.unwrap();
+        let write = async |mut raw: Raw| {
+            assert_eq!(raw.one("UPDATE t SET v = 7 WHERE id = 1 RETURNING v").await.unwrap(), "7");
+            raw
         };
-        let (mut read, mut written) = (usize::MAX, usize::MAX);
-        for _ in 0..RoundTripCounter::ATTEMPTS {
-            read = read.min(session("Q SELECT v FROM t WHERE id = 1").await);
-            written = written.min(session("Q UPDATE t SET v = v + 1 WHERE id = 1").await);
-        }
-        assert_eq!(written, read + 1, "{kind:?}");
+        write(connect().await).await;
+        assert_eq!(round_trips.in_new_session(connect, write).await, 2, "{kind:?}");
     }
 }
 
@@ -173,6 +178,7 @@ async fn an_idle_session_pays_no_more() {
         let round_trips = RoundTripCounter::to(schema.fixture.database(kind).port()).unwrap();
         let (coordinator, databases) = (schema.fixture.coordinator.grpc(), [(kind, round_trips.port())]);
         let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
+        enlist(kind, proxy.port(kind), &schema).await;
         let block = "Q BEGIN\nQ UPDATE t SET v = 5 WHERE id = 1\nQ UPDATE s SET v = 5 WHERE code = 'k1'\nQ UPDATE e SET v = 5 WHERE id = 1\nQ COMMIT\n";
         let session = async |pause: &str| {
             let before = round_trips.connections();

@@ -2,7 +2,10 @@
 
 use super::{derived, footprint::Footprint, foreign_keys::of_table, version, writers::Writers};
 use crate::backend::{
-    Entry, ForeignKeys, Reference, load_turns::LoadTurns, schema_version::SharedVersion, ttl_cache::TtlCache,
+    Entry, ForeignKeys, Reference,
+    load_turns::LoadTurns,
+    schema_version::{SharedVersion, UndoEntries},
+    ttl_cache::TtlCache,
 };
 use atone_undo_log::{
     mysql::sql::{hex, identifier, without_escapes},
@@ -31,6 +34,7 @@ pub struct Catalog {
     tables: Cache<(String, String), Known<Arc<Entry>>>,
     pub(super) turns: LoadTurns,
     pub(super) version: SharedVersion,
+    pub(super) for_undo: UndoEntries<(String, String)>,
     /// Names through which a read may write.
     pub(super) writers: TtlCache<Writers>,
     /// The dependencies between tables, views and routines.
@@ -40,8 +44,8 @@ pub struct Catalog {
 impl Catalog {
     pub(super) fn new(mariadb: bool) -> Self {
         let (writers, footprint) = (TtlCache::new(TTL), TtlCache::new(TTL));
-        let (turns, version) = Default::default();
-        Self { mariadb, tables: Cache::new(CAPACITY), turns, version, writers, footprint }
+        let (turns, version, for_undo) = Default::default();
+        Self { mariadb, tables: Cache::new(CAPACITY), turns, version, for_undo, writers, footprint }
     }
 
     /// Whether the entry is still accurate. Call it while the local transaction holds the table's metadata

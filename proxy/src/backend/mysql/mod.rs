@@ -40,6 +40,7 @@ pub use reads::Visibility;
 use requirements::ServerSettings;
 use server::Pools;
 use std::{
+    num::NonZeroU64,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -239,7 +240,11 @@ impl MySql {
         &self,
         tables: &[Arc<Entry>],
         locked: Instant,
+        opened: Option<NonZeroU64>,
     ) -> Result<Option<String>, BackendError> {
+        if tables.iter().all(|entry| entry.confirmed.is_at_count(opened)) {
+            return Ok(None);
+        }
         let version = self.schema_version(locked).await;
         for entry in tables.iter().filter(|entry| !entry.confirmed.is_at(version)) {
             let (mut conn, _) = self.query_connection().await?;
@@ -249,6 +254,7 @@ impl MySql {
             }
             entry.confirmed.set(version);
         }
+        tables.iter().for_each(|entry| entry.confirmed.set_count(opened));
         Ok(None)
     }
 

@@ -12,7 +12,7 @@ use atone_undo_log::{
     table::{Captured, Row, Table},
 };
 use mysql_async::{Conn, Value, prelude::Queryable};
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 /// Server errors that the data causes, so that a retry cannot help.
 pub const DATA_ERRORS: [u16; 18] = [
@@ -21,11 +21,16 @@ pub const DATA_ERRORS: [u16; 18] = [
 ];
 /// The subset that a different order of steps may avoid: duplicate keys and foreign key violations.
 pub const ORDER_ERRORS: [u16; 6] = [1022, 1062, 1216, 1217, 1451, 1452];
+/// The schema or table is missing, or hidden from the service account. The catalog then tells what is there.
+const UNOPENABLE: [u16; 5] = [1044, 1049, 1142, 1146, 1356];
 
 /// An open transaction; the pool rolls back one that is not ended.
 pub struct Tx {
-    name: String,
-    mariadb: bool,
+    mysql: Arc<MySql>,
+    /// The record that was read with its status, if it has only one part.
+    record: Option<Vec<u8>>,
+    has_one_part: bool,
+    checks_foreign_keys: bool,
     /// It neither writes nor locks.
     reading: bool,
     pub(super) conn: Conn,
@@ -33,7 +38,7 @@ pub struct Tx {
 
 impl MySql {
     /// Begins a transaction, and returns the primary's identity.
-    pub async fn begin(&self, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
+    pub async fn begin(self: &Arc<Self>, reading: bool) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut conn, primary) = self.connection().await?;
         let begin: &[&str] = match reading {
             false => &["START TRANSACTION"],
@@ -45,16 +50,25 @@ impl MySql {
         for statement in begin {
             conn.query_drop(*statement).await.map_err(|e| self.wrap(e))?;
         }
-        Ok((Tx { name: self.name.clone(), mariadb: self.mariadb, reading, conn }, primary))
+        Ok((Tx { reading, ..self.tx(conn) }, primary))
     }
-}
 
-impl MySql {
+    fn tx(self: &Arc<Self>, conn: Conn) -> Tx {
+        Tx {
+            mysql: self.clone(),
+            record: None,
+            has_one_part: false,
+            checks_foreign_keys: true,
+            reading: false,
+            conn,
+        }
+    }
+
     /// Begins a transaction for a hold.
-    pub async fn begin_holding(&self) -> Result<(Tx, Arc<str>), BackendError> {
+    pub async fn begin_holding(self: &Arc<Self>) -> Result<(Tx, Arc<str>), BackendError> {
         let (mut conn, primary) = self.connect(|pools| self.get(pools.holds)).await?;
         conn.query_drop("START TRANSACTION").await.map_err(|e| self.wrap(e))?;
-        Ok((Tx { name: self.name.clone(), mariadb: self.mariadb, reading: false, conn }, primary))
+        Ok((self.tx(conn), primary))
     }
 }
 
@@ -64,7 +78,7 @@ impl Tx {
     }
 
     pub(super) fn wrap(&self, source: mysql_async::Error) -> BackendError {
-        BackendError::database(&self.name, source)
+        BackendError::database(&self.mysql.name, source)
     }
 
     pub async fn insert_guard(&mut self, xid: Xid, branch: BranchId) -> Result<bool, BackendError> {
@@ -77,13 +91,21 @@ impl Tx {
     }
 
     pub async fn status(&mut self, xid: Xid, branch: BranchId) -> Result<Option<String>, BackendError> {
-        let query =
-            format!("SELECT status FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? AND part = 0 FOR UPDATE");
-        let status = self.conn.exec_first(query, (xid.to_string(), branch.as_u64())).await;
-        status.map_err(|e| self.wrap(e))
+        let query = format!(
+            "SELECT status, parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? AND part = 0 FOR UPDATE"
+        );
+        let row = self.conn.exec_first(query, (xid.to_string(), branch.as_u64())).await;
+        let Some((status, parts, record)): Option<(_, u16, _)> = row.map_err(|e| self.wrap(e))? else {
+            return Ok(None);
+        };
+        (self.has_one_part, self.record) = (parts == 1, (parts == 1).then_some(record));
+        Ok(Some(status))
     }
 
     pub async fn parts(&mut self, xid: Xid, branch: BranchId) -> Result<Vec<(u16, Vec<u8>)>, BackendError> {
+        if let Some(record) = self.record.take() {
+            return Ok(vec![(1, record)]);
+        }
         let query = format!(
             "SELECT parts, record FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? ORDER BY part FOR UPDATE"
         );
@@ -97,13 +119,27 @@ impl Tx {
             "UPDATE {UNDO_LOG} SET status = 'UNDONE', record = '' WHERE xid = ? AND branch_id = ? AND part = 0"
         );
         self.conn.exec_drop(mark, &named).await.map_err(|e| self.wrap(e))?;
+        if self.has_one_part {
+            return Ok(());
+        }
         let rest = format!("DELETE FROM {UNDO_LOG} WHERE xid = ? AND branch_id = ? AND part > 0");
         self.conn.exec_drop(rest, &named).await.map_err(|e| self.wrap(e))
     }
 
     pub async fn entry(&mut self, schema: &str, table: &str) -> Result<Option<Arc<Entry>>, BackendError> {
-        let entry = super::catalog::read(&mut self.conn, self.mariadb, schema, table).await;
-        Ok(entry.map_err(|e| self.wrap(e))?.map(Arc::new))
+        // This takes the metadata lock.
+        let open = format!("SELECT 1 FROM {}.{} LIMIT 0", identifier(schema), identifier(table));
+        let locked = !self.reading
+            && match self.conn.query_drop(open).await {
+                Ok(()) => true,
+                Err(mysql_async::Error::Server(error)) if UNOPENABLE.contains(&error.code) => false,
+                Err(error) => return Err(self.wrap(error)),
+            };
+        let version = if locked { self.mysql.schema_version(Instant::now()).await } else { None };
+        let read = Box::pin(super::catalog::read(&mut self.conn, self.mysql.mariadb, schema, table));
+        let entry =
+            self.mysql.catalog.for_undo.get(((schema.to_owned(), table.to_owned()), version), read).await;
+        entry.map_err(|e| self.wrap(e))
     }
 
     pub async fn rows(
@@ -200,7 +236,7 @@ impl Tx {
             return Ok(false);
         };
         let named = (table.schema.as_str(), table.name.as_str());
-        let all = super::foreign_keys::of_table(&mut self.conn, self.mariadb, named).await;
+        let all = super::foreign_keys::of_table(&mut self.conn, self.mysql.mariadb, named).await;
         let all = all.map_err(|e| self.wrap(e))?.children;
         if !all.iter().any(|reference| is_own(table, reference)) {
             return Ok(false);
@@ -216,14 +252,19 @@ impl Tx {
 
     async fn set_foreign_key_checks(&mut self, on: bool) -> Result<(), BackendError> {
         let set = format!("SET foreign_key_checks = {}", u8::from(on));
-        self.conn.query_drop(set).await.map_err(|e| self.wrap(e))
+        self.checks_foreign_keys = false;
+        self.conn.query_drop(set).await.map_err(|e| self.wrap(e))?;
+        self.checks_foreign_keys = on;
+        Ok(())
     }
 
     /// Fails if the server has become read-only. The service account may still be able to write there, but
     /// the commit may be too late to reach the new primary.
     pub async fn commit(mut self) -> Result<(), BackendError> {
         self.conn.query_drop("COMMIT").await.map_err(|e| self.wrap(e))?;
-        if self.reading { Ok(()) } else { writable(&mut self.conn, &self.name).await }
+        // Nothing is left of the transaction, and a reset would drop the prepared statements.
+        self.conn.reset_connection(!self.checks_foreign_keys);
+        if self.reading { Ok(()) } else { writable(&mut self.conn, &self.mysql.name).await }
     }
 
     pub async fn rollback(mut self) -> Result<(), BackendError> {

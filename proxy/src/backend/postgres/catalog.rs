@@ -1,7 +1,7 @@
 //! Table descriptions, cached for a second.
 
 use super::{footprint::CatalogObject, neighborhoods::Neighborhoods};
-use crate::backend::{Entry, load_turns::LoadTurns, ttl_cache::TtlCache};
+use crate::backend::{Entry, load_turns::LoadTurns, schema_version::UndoEntries, ttl_cache::TtlCache};
 use atone_undo_log::postgres::IndexValues;
 use quick_cache::sync::Cache;
 use std::{
@@ -22,6 +22,7 @@ pub(super) struct Catalog {
     /// Whether any trigger is deferrable.
     deferrable: Mutex<Option<(Instant, bool)>>,
     pub neighborhoods: Neighborhoods,
+    pub for_undo: Arc<UndoEntries<u32>>,
     pub procedures: TtlCache<Vec<CatalogObject>>,
 }
 
@@ -29,8 +30,16 @@ impl Catalog {
     pub fn new() -> Self {
         let (tables, expressions, deferrable) =
             (Cache::new(CAPACITY), Cache::new(CAPACITY), Mutex::default());
-        let (turns, neighborhoods) = Default::default();
-        Self { tables, turns, expressions, deferrable, neighborhoods, procedures: TtlCache::new(TTL) }
+        let (turns, neighborhoods, for_undo) = Default::default();
+        Self {
+            tables,
+            turns,
+            expressions,
+            deferrable,
+            neighborhoods,
+            for_undo,
+            procedures: TtlCache::new(TTL),
+        }
     }
 
     pub fn recent(&self, oid: u32) -> Option<Option<Arc<Entry>>> {

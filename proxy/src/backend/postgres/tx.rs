@@ -6,7 +6,7 @@ use super::{
     owners::qualified,
     pool::{Param, Session},
 };
-use crate::backend::UNDO_LOG;
+use crate::backend::{UNDO_LOG, schema_version::UndoEntries};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
     postgres::{Layout, Matching, before_images, hold_rows},
@@ -121,6 +121,7 @@ pub struct Tx {
     /// Steps with the same SQL are prepared once.
     prepared: HashMap<String, Statement>,
     trusted_owners: Arc<[String]>,
+    entries: Arc<UndoEntries<u32>>,
     /// For each table that it has locked: the role that runs its statements. None stands for the service account.
     roles: HashMap<String, Option<String>>,
     /// The role whose code may have queued deferred triggers.
@@ -157,6 +158,7 @@ impl Postgres {
             quiet: false,
             prepared,
             trusted_owners,
+            entries: self.catalog.for_undo.clone(),
             roles,
             last_owner: None,
             deferred: false,
@@ -214,7 +216,10 @@ impl Tx {
         // The lock comes first, so that no trigger or index is added after the description.
         self.role((schema, table), if self.reading { "ACCESS SHARE" } else { "ROW EXCLUSIVE" }).await?;
         match self.session.number(schema, table).await? {
-            Some(oid) => Ok(self.session.describe(oid).await?.map(Arc::new)),
+            Some(oid) => {
+                let version = if self.reading { None } else { self.session.schema_version(oid).await? };
+                self.entries.get((oid, version), Box::pin(self.session.describe(oid))).await
+            }
             None => Ok(None),
         }
     }

@@ -1,6 +1,6 @@
 //! The MySQL steps of phase one.
 
-use super::images::{after_images, read_inserts};
+use super::images::read_after_images;
 use crate::{
     backend::{MySql, UNDO_LOG},
     mysql::{QueryResult, ServerConnection},
@@ -32,8 +32,10 @@ impl Local for LocalTransaction<'_> {
     }
 
     async fn images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let fresh = read_inserts(self.server, branch, None).await?;
-        let after = after_images(self.server, branch, fresh).await?;
+        let after = match branch.after.take() {
+            Some(after) => after,
+            None => read_after_images(self.server, branch).await?,
+        };
         let relinked = branch.relinked_rows(&after);
         let rows: Vec<_> = relinked.iter().map(|(table, row)| (&*branch.tables[*table], &row.row)).collect();
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;

@@ -37,6 +37,11 @@ impl Session {
             // This write may change rows that were inserted earlier.
             images::read_inserts(&mut self.server, branch, Some(table)).await.map_err(write_error)?;
         }
+        if self.captures_by_key(branch, description, job)
+            && let Some(ran) = self.capture_by_key(branch, job).await?
+        {
+            return Ok(ran);
+        }
         let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
         let mut results = self.first_queries(&[&plan.entry], job.autocommit, &queries).await?;
         let (mut captured, mut computed, mut keys, mut unread) = (Vec::new(), Vec::new(), Vec::new(), None);

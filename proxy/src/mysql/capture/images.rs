@@ -1,7 +1,7 @@
 //! Reads row images on the session's own connection.
 
 use crate::{
-    mysql::{QueryResult, ServerConnection},
+    mysql::{QueryResult, ServerConnection, opened_tables::OpenedTables},
     txn::{AfterImages, BRANCH_BYTES, Branch, Change, CommitError},
 };
 use atone_undo_log::{
@@ -40,6 +40,23 @@ pub async fn read_keys(
     keys: &[Vec<String>],
 ) -> Result<Vec<Captured>, CommitError> {
     read(server, table, &capture::image_of_inserts(table, keys)).await
+}
+
+/// Reads the after image of every written row, and with the first query the server's count of opened tables.
+pub async fn read_after_images(
+    server: &mut ServerConnection,
+    branch: &mut Branch,
+) -> Result<AfterImages, CommitError> {
+    server.opened = OpenedTables::Wanted;
+    let after = async {
+        let fresh = read_inserts(server, branch, None).await?;
+        after_images(server, branch, fresh).await
+    };
+    let after = after.await;
+    if let OpenedTables::Counted(opened) = std::mem::take(&mut server.opened) {
+        branch.opened = opened;
+    }
+    after
 }
 
 /// Reads the after image of every written row that is not in `fresh`.

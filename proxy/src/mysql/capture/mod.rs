@@ -7,6 +7,7 @@
 pub mod analysis_cache;
 pub mod auto_increment;
 pub mod bulk;
+mod by_key;
 pub mod cascades;
 pub mod commit;
 pub mod compare;

@@ -25,6 +25,8 @@ pub async fn check(shop: &mut Shop) {
     assert_eq!(trips(1, "SELECT 1", &[&read]).await, 1);
     assert_eq!(trips(3, "SELECT 1", &["BEGIN", &read, "COMMIT"]).await, 3);
     let write = "UPDATE t SET v = v + 1 WHERE id = 1";
-    let bound = trips(0, &format!("SELECT atone_join('{xid}')"), &[write]).await;
+    let bound = trips(2, &format!("SELECT atone_join('{xid}')"), &[write]).await;
+    // The write with its images, then the undo record with the commit.
+    assert_eq!(bound, 2);
     assert_eq!(trips(bound, "SELECT 1", &[&format!("{write} {}", tag(&xid))]).await, bound);
 }
