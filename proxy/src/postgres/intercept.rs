@@ -29,9 +29,15 @@ const QUEUE_LIMIT: usize = 4 << 20;
 impl Session {
     /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
     pub async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
+        self.replay.forbid();
+        let mut first = !self.state.awaits_sync() && !self.skip_locked.bound_unseen;
         loop {
-            let message = self.next_message(stop).await?;
+            let message = match self.replay.queued.pop_front() {
+                None => self.next_message(stop).await?,
+                replayed => replayed,
+            };
             let Some(message) = message else { continue };
+            self.record_for_replay(&message, first);
             self.binding.show(Phase::Active);
             let (tag, ends) = (message.tag, matches!(message.tag, b'S' | b'Q' | b'F'));
             if !self.before_message(&message).await? {
@@ -41,6 +47,7 @@ impl Session {
                 }
             }
             self.after_message(tag);
+            first = ends && !self.state.awaits_sync();
             if ends {
                 self.lift_fences().await;
                 self.refresh_catalog().await;
@@ -54,6 +61,7 @@ impl Session {
                 && !self.state.skipping
                 && self.state.due.is_none()
                 && self.fences.standing.is_empty()
+                && self.replay.queued.is_empty()
                 && !portals;
             if ends && between && !self.binding.is_bound() {
                 return Ok(());
@@ -122,6 +130,7 @@ impl Session {
     pub async fn flush_reply(&mut self) -> Result<(), End> {
         let bytes = self.reply.take();
         if !bytes.is_empty() {
+            self.replay.forbid();
             self.client.write(&bytes).await?;
         }
         Ok(())

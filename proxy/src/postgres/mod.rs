@@ -26,6 +26,7 @@ mod pipeline;
 mod prepared;
 mod query;
 mod relay;
+mod replay;
 mod reply;
 mod reply_action;
 mod rules;

@@ -154,6 +154,9 @@ impl Session {
             self.pipeline.close(b'S', "");
         }
         self.state.last = statements.len() == 1;
+        if statements.len() > 1 {
+            self.replay.forbid();
+        }
         for (at, statement) in statements.iter().enumerate() {
             if at == 0 {
                 self.note_first();

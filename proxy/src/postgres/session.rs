@@ -8,6 +8,7 @@ use super::{
     joining::Joining,
     pipeline::Pipeline,
     relay::Relay,
+    replay::Replay,
     reply::Reply,
     server::ServerConnection,
     settings::{SessionSettings, fit},
@@ -56,6 +57,7 @@ pub struct Session {
     pub relay: Relay,
     pub pipeline: Pipeline,
     pub reply: Reply,
+    pub replay: Replay,
     pub writes: WriteSet,
     pub unchecked: UncheckedWrites,
     /// What the table names in local writes resolve to.
@@ -84,6 +86,7 @@ impl Session {
             relay: Relay::default(),
             pipeline: Pipeline::of_client(),
             reply: Reply::default(),
+            replay: Replay::default(),
             writes: WriteSet::default(),
             unchecked: UncheckedWrites::default(),
             targets: Targets::new(&startup, frontend.name_cache.clone()),

@@ -138,6 +138,11 @@ impl Session {
                 self.after_sync(Some(IDLE));
             }
             Err(FailedCommit { response, lost, by_database }) => {
+                if !lost && self.queue_replay().await {
+                    self.after_sync(Some(IDLE));
+                    self.state.querying = false;
+                    return Ok(());
+                }
                 let mut internal = 0;
                 if by_database && !self.binding.is_bound() {
                     // The server's own error takes its usual place.

@@ -1,6 +1,6 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
-use super::ClientError;
+use super::{ClientError, Retry};
 use crate::{
     activity::{Activity, Phase},
     isolation::{deadlock, hot_rows::Turn},
@@ -31,6 +31,8 @@ pub struct Binding {
     tag: Option<Xid>,
     /// The open local transaction has published a message.
     published: AtomicBool,
+    /// Of the running write.
+    pub retry: Retry,
 }
 
 /// How long a binding lasts.
@@ -58,7 +60,15 @@ struct Bound {
 impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
         let activity = Activity::new(resource.backend.name(), connection);
-        Self { resource, connection, activity, bound: None, tag: None, published: AtomicBool::new(false) }
+        Self {
+            resource,
+            connection,
+            activity,
+            bound: None,
+            tag: None,
+            published: AtomicBool::new(false),
+            retry: Retry::default(),
+        }
     }
 
     /// What operators see of the session.

@@ -7,6 +7,7 @@ mod hidden_side_effects;
 mod indirect_writes;
 mod large_statements;
 mod orms;
+mod retried_writes;
 mod rights;
 mod schema_changes;
 mod shop;

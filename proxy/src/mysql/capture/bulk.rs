@@ -62,7 +62,7 @@ impl Session {
         let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let ran = self.run_atomically(&mut branch, &planned, sql, &settings, autocommit).await;
-        self.finish_write(branch, ran, opened_before, autocommit).await
+        self.finish_write(branch, ran, opened_before, autocommit).await.map(drop)
     }
 
     async fn run_atomically(

@@ -16,10 +16,7 @@ use crate::{
         server::FOUND_ROWS,
     },
     txn::{AfterImages, BRANCH_BYTES, Branch, ClientError},
-    wire::{
-        mysql::{capability::MORE_RESULTS, changes, command, reply::OkPacket},
-        text::mentions,
-    },
+    wire::mysql::{capability::MORE_RESULTS, changes, command, reply::OkPacket},
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
@@ -58,11 +55,10 @@ impl Session {
         let (table, description) =
             (branch.table(&plan.entry), plan.entry.table.as_ref().map_err(|_| altered())?);
         // The after image clears the statement's warnings. To get them it must be run again.
-        let repeatable = !write.assigns_variable
-            && ![&b"NEXT"[..], b"SETVAL", b"_LOCK", b"LAST_INSERT_ID"]
-                .iter()
-                .any(|w| mentions(job.sql.as_bytes(), w));
-        let key = plan.named.as_ref().filter(|_| job.autocommit && write.verb == Verb::Update && repeatable);
+        let key = plan
+            .named
+            .as_ref()
+            .filter(|_| job.autocommit && write.verb == Verb::Update && job.is_repeatable());
         let after =
             key.and_then(|key| capture::image_of_inserts(description, std::slice::from_ref(key)).pop());
         let counts = self.server.found.is_none();

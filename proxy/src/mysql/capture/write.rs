@@ -13,8 +13,11 @@ use crate::{
         Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
         isolation::local_writes::outside,
     },
-    txn::{BRANCH_BYTES, Branch, ClientError},
-    wire::mysql::{capability::DEPRECATE_EOF, params::Param, reply::OkPacket},
+    txn::{BRANCH_BYTES, Branch, ClientError, Retry},
+    wire::{
+        mysql::{capability::DEPRECATE_EOF, params::Param, reply::OkPacket},
+        text::mentions,
+    },
 };
 use atone_undo_log::{
     Unsupported,
@@ -72,6 +75,24 @@ pub struct Job<'a> {
     pub autocommit: bool,
 }
 
+impl Job<'_> {
+    /// Whether it can run again after a rollback, without the client noticing the first run.
+    pub fn is_repeatable(&self) -> bool {
+        const STATEFUL: [&[u8]; 6] =
+            [b"NEXT", b"SETVAL", b"_LOCK", b"LAST_INSERT_ID", b"ROW_COUNT", b"FOUND_ROWS"];
+        !self.plan.write.assigns_variable && !STATEFUL.iter().any(|word| mentions(self.sql.as_bytes(), word))
+    }
+}
+
+/// How one run of a write ended.
+#[derive(PartialEq, Eq)]
+pub enum Attempt {
+    /// The client has its reply.
+    Answered,
+    /// It was rolled back, and must run again.
+    Repeat,
+}
+
 impl Session {
     pub async fn write(
         &mut self,
@@ -88,10 +109,22 @@ impl Session {
         self.resource.enlist(&plan.entry.name).await;
         self.take_turn(&plan).await?;
         let autocommit = self.state.autocommits();
-        let opened_before = self.branch.is_some();
-        let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
+        // The server discards long data with the first execution.
+        let long =
+            || self.statements.long_parameters(&command.payload).is_none_or(|long| long.contains(&true));
+        let repeatable =
+            autocommit && job.is_repeatable() && (matches!(execution, Execution::Text) || !long());
+        self.binding.retry = Retry::new(repeatable);
+        while self.attempt_write(&text, job).await? == Attempt::Repeat {}
+        self.binding.retry = Retry::default();
+        Ok(())
+    }
+
+    async fn attempt_write(&mut self, text: &Bytes, job: Job<'_>) -> Result<Attempt, End> {
+        let (autocommit, opened_before) = (job.autocommit, self.branch.is_some());
+        let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
         let ran = self.capture_and_run(&mut branch, job).await;
         if matches!(&ran, Err(WriteError::StatementError(StatementError::Refused(why))) if self.runs_uncaptured(why))
         {
@@ -99,7 +132,9 @@ impl Session {
             if autocommit {
                 self.roll_back_local().await?;
             }
-            return Box::pin(self.run_uncaptured(&text, command)).await;
+            return Box::pin(self.run_uncaptured(text, job.command.clone()))
+                .await
+                .map(|()| Attempt::Answered);
         }
         self.finish_write(branch, ran, opened_before, autocommit).await
     }
@@ -125,7 +160,7 @@ impl Session {
         ran: Result<Ran, WriteError>,
         opened_before: bool,
         autocommit: bool,
-    ) -> Result<(), End> {
+    ) -> Result<Attempt, End> {
         self.binding.finish_write(!branch.is_empty());
         match ran {
             Ok(ran) if !autocommit => {
@@ -134,13 +169,13 @@ impl Session {
                 self.send_rows(ran.given.as_ref()).await?;
                 self.send_last_packet(&ran.payload, self.end_of(&ran)).await?;
                 self.diagnostics.saved = ran.diagnostics;
-                Ok(())
+                Ok(Attempt::Answered)
             }
             Ok(ran) => self.commit_autocommit_write(branch, ran).await,
             Err(WriteError::End(end)) => Err(end),
             Err(WriteError::StatementError(stopped)) => {
                 self.branch = (!autocommit && (opened_before || !branch.is_empty())).then_some(branch);
-                self.stop(stopped, autocommit).await
+                self.stop(stopped, autocommit).await.map(|()| Attempt::Answered)
             }
         }
     }
@@ -287,7 +322,7 @@ impl Session {
     }
 
     /// Commits an autocommit write's branch, then replies.
-    async fn commit_autocommit_write(&mut self, branch: Branch, mut ran: Ran) -> Result<(), End> {
+    async fn commit_autocommit_write(&mut self, branch: Branch, mut ran: Ran) -> Result<Attempt, End> {
         self.state.status = outside(ran.ok.status);
         let diagnostics = match ran.diagnostics.take() {
             Some(diagnostics) => diagnostics,
@@ -297,20 +332,24 @@ impl Session {
         if branch.changes.is_empty() {
             self.roll_back_local().await?;
             self.diagnostics.saved = Some(diagnostics);
-            return self.send_autocommit_reply(&ran, None).await;
+            return self.send_autocommit_reply(&ran, None).await.map(|()| Attempt::Answered);
         }
         match self.commit_branch(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
             Ok(Some(commit)) => {
                 self.diagnostics.saved = Some(diagnostics);
-                self.send_autocommit_reply(&ran, Some(&commit)).await
+                self.send_autocommit_reply(&ran, Some(&commit)).await.map(|()| Attempt::Answered)
             }
             Ok(None) => {
                 self.send_autocommit_reply(&ran, None).await?;
                 Err(End::Done)
             }
             Err((failure, lost)) => {
+                let lock_wait = self.lock_wait();
+                if self.binding.retry.is_due(&self.resource.coordinator, lock_wait).await {
+                    return Ok(Attempt::Repeat);
+                }
                 self.fail(&failure).await?;
-                if lost { Err(End::Done) } else { Ok(()) }
+                if lost { Err(End::Done) } else { Ok(Attempt::Answered) }
             }
         }
     }

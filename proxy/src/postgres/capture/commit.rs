@@ -178,6 +178,7 @@ impl Session {
                 Ok(told)
             }
             Err(error) => {
+                self.binding.retry.note(&error);
                 let lost = error.ends_session();
                 let by_database = matches!(error, CommitError::Database(_));
                 Err(FailedCommit { response: commit_error_response(Some(xid), error), lost, by_database })

@@ -110,6 +110,7 @@ impl Session {
             return self.refuse(&ClientError::unsupported(&Unsupported::new(what))).await;
         }
         if bound {
+            self.note_for_replay(prepared.class());
             self.enlist_targets(prepared).await;
         }
         if let Class::Write(write) = prepared.class()
@@ -243,6 +244,9 @@ impl Session {
         let RunResult { kept, seen, overflow, writes, error, last_complete, .. } = ran;
         let RunResult { mut rest, suspended, refused, flushed, .. } = ran;
         self.state.refused |= refused;
+        if flushed {
+            self.replay.forbid();
+        }
         self.reply.complete = last_complete.or(self.reply.complete.filter(|_| !flushed));
         if let (Some((error, true)), true, Some(at)) =
             (&error, self.state.querying && refused, self.reply.complete)

@@ -1,0 +1,77 @@
+//! Keeps the messages of an implicit transaction that is one write, so that it can run again.
+
+use super::Session;
+use crate::{txn::Retry, wire::postgres::message::Message};
+use atone_undo_log::postgres::Class;
+use std::collections::VecDeque;
+
+/// Parse, Describe, Bind, Describe, Execute and Sync.
+const MAX_MESSAGES: usize = 6;
+
+/// The client's messages since the last ReadyForQuery.
+#[derive(Default)]
+pub struct Replay {
+    /// `None`: they cannot be repeated.
+    seen: Option<Vec<Message>>,
+    /// How many statements among them were queued as repeatable writes.
+    writes: usize,
+    /// Messages to handle before the client's next.
+    pub queued: VecDeque<Message>,
+    /// The messages that are being handled come from `queued`.
+    again: bool,
+}
+
+impl Replay {
+    /// Starts over, at the first message after a ReadyForQuery.
+    fn restart(&mut self) {
+        (self.seen, self.writes) = (Some(Vec::new()), 0);
+    }
+
+    /// The client has got a part of the reply, or a statement has effects that a rollback leaves.
+    pub fn forbid(&mut self) {
+        self.seen = None;
+    }
+}
+
+impl Session {
+    /// Records an intercepted message. `first`: it follows a ReadyForQuery, with nothing relayed in between.
+    pub fn record_for_replay(&mut self, message: &Message, first: bool) {
+        if first {
+            self.replay.restart();
+            if !std::mem::take(&mut self.replay.again) {
+                self.binding.retry = Retry::new(true);
+            }
+        }
+        let Some(seen) = &mut self.replay.seen else { return };
+        let repeatable = match message.tag {
+            // A named statement or portal would exist already.
+            b'P' | b'B' => message.body().first() == Some(&0),
+            b'E' | b'Q' => seen.iter().all(|earlier| earlier.tag != b'E'),
+            tag => matches!(tag, b'D' | b'S'),
+        };
+        if repeatable && seen.len() < MAX_MESSAGES {
+            seen.push(message.clone())
+        } else {
+            self.replay.forbid()
+        }
+    }
+
+    /// Records a statement that is queued for capture.
+    pub fn note_for_replay(&mut self, class: &Class) {
+        match class {
+            Class::Write(write) if !write.returning && !write.calls => self.replay.writes += 1,
+            _ => self.replay.forbid(),
+        }
+    }
+
+    /// After a failed phase one, queues the messages again if the write is to be retried.
+    pub async fn queue_replay(&mut self) -> bool {
+        let (resource, lock_wait) = (self.resource.clone(), self.lock_wait());
+        let Some(seen) = self.replay.seen.take().filter(|_| self.replay.writes == 1) else { return false };
+        self.replay.again = self.binding.retry.is_due(&resource.coordinator, lock_wait).await;
+        if self.replay.again {
+            self.replay.queued = seen.into();
+        }
+        self.replay.again
+    }
+}
