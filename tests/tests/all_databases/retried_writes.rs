@@ -28,7 +28,7 @@ async fn contend(shop: &Shop, prepared: bool) -> Result<(), String> {
     let roll_back = async {
         let api = shop.proxy.coordinator_api();
         let waiters = async || {
-            api.locks("").unwrap().first().filter(|lock| lock["waiters"] == 1).map(drop).ok_or("none")
+            api.locks("").unwrap().first().filter(|lock| lock["waiting"] == 1).map(drop).ok_or("none")
         };
         wait::until("the write waits", waiters).await;
         holder.query("SELECT atone_rollback()").await.unwrap();

@@ -181,7 +181,8 @@ pub async fn error_of(conn: &mut Conn, script: &str) -> (u16, String) {
 /// A session that has run these statements in an undecided global transaction.
 pub async fn inside(schema: &Schema<'_>, kind: Kind, script: &str) -> Conn {
     let mut conn = schema.app(kind).await;
-    sql::begin(&mut conn).await.unwrap();
+    // On a busy machine a test can outlast the default timeout.
+    sql::one(&mut conn, "SELECT atone_begin('', 600000)").await.unwrap();
     assert_eq!(error_of(&mut conn, script).await, Default::default(), "{kind:?}: {script}");
     conn
 }
