@@ -3,6 +3,7 @@
 //! `services` holds the shop's programs, `web` its web service, `shop` its tables, `servers` its servers, and `output` the formatting.
 
 mod checkout;
+mod kinds;
 mod output;
 mod scene;
 mod servers;
@@ -26,6 +27,7 @@ pub async fn run(keep: bool) -> Result<()> {
     step("the client crash", client_crash(&servers, &shop).await)?;
     step("the retry", retry(&servers, &shop).await)?;
     step("the gateway", gateway(&servers, &shop).await)?;
+    step("the kinds of branch", kinds::show(&servers, &shop).await)?;
     step("the consistency check", check_consistency(&servers, &shop).await)?;
     if keep {
         keep_running(&servers).await?;

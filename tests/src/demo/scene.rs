@@ -39,12 +39,12 @@ pub(super) async fn start(servers: &Servers) -> Result<()> {
     Ok(())
 }
 
-async fn open(kind: Kind, port: u16) -> Result<Session> {
+pub(super) async fn open(kind: Kind, port: u16) -> Result<Session> {
     Session::open(kind, port, if kind.is_postgres() { "public" } else { SCHEMA }).await
 }
 
 /// Runs a statement, and returns its first value.
-async fn run(session: &mut Session, statement: &str) -> Result<String> {
+pub(super) async fn run(session: &mut Session, statement: &str) -> Result<String> {
     let rows =
         session.query(statement).await.map_err(|(_, error)| Failure::new(format!("{statement}: {error}")))?;
     Ok(rows.into_iter().flatten().next().unwrap_or_default())

@@ -1,9 +1,11 @@
 //! The demo's servers: the distribution's MariaDB and PostgreSQL, a coordinator and a proxy.
 
 use super::output;
+use crate::servers::atone::Section;
 use crate::servers::binaries::{Profile, binaries};
+use crate::servers::target::Target;
 use crate::servers::{Coordinator, Database, Durability, Kind, Proxy, ports, temp_dir};
-use crate::{Result, install};
+use crate::{Context, Result, install};
 use std::path::PathBuf;
 
 const KINDS: [Kind; 2] = [Kind::Maria, Kind::Pg15];
@@ -13,6 +15,8 @@ pub(super) struct Servers {
     pub postgres: Database,
     pub coordinator: Coordinator,
     pub proxy: Proxy,
+    /// The payment service and the event consumer.
+    pub target: Target,
     /// The ports of the proxy's HTTP gateway, and of the web service behind it.
     pub gateway: u16,
     pub web: u16,
@@ -31,19 +35,23 @@ impl Servers {
         let cli = binaries(profile)?.atone;
         install::step("starting private servers in a temporary directory");
         let [mariadb, postgres] = Database::each(KINDS, |kind| Database::start_with(kind, Durability::Full))?;
-        let coordinator = Coordinator::start(profile)?;
+        let target = Target::start().or_fail("starting the payment service")?;
+        let targets = target.section("payments", "") + &target.section("events", "");
+        let coordinator = Coordinator::start_with(profile, &targets)?;
         let (gateway, web) = (ports::free(), ports::free());
         let section = format!(
             "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{web}\"\nroutes = [\"POST /reviews/*\"]"
         );
-        let proxy = Proxy::start_with(profile, Some(&coordinator.grpc()), &[&mariadb, &postgres], &section)?;
+        let databases = [(&mariadb, "mode = \"auto\""), (&postgres, "outbox = true")]
+            .map(|(database, keys)| Section::new(database.kind().resource(), &database.url(), keys));
+        let proxy = Proxy::launch(profile, Some(&coordinator.grpc()), &databases, &section)?;
         for (installation, database) in installations.iter().zip([&mariadb, &postgres]) {
             let ports = format!("port {}, proxied on port {}", database.port(), proxy.port(database.kind()));
             output::event(&installation.to_string(), &ports);
         }
         output::event("atone-tc", &format!("the coordinator, with its HTTP API at {}", coordinator.url()));
         output::note("The shop's services use ordinary drivers, and connect only to the proxy's ports.");
-        Ok(Self { mariadb, postgres, coordinator, proxy, gateway, web, cli })
+        Ok(Self { mariadb, postgres, coordinator, proxy, target, gateway, web, cli })
     }
 
     /// The proxy's ports for MariaDB and PostgreSQL.

@@ -21,11 +21,15 @@ const MARIADB_TABLES: &[&str] = &[
     "CREATE TABLE review (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20), stars INT)",
     "CREATE TABLE voucher (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20))",
     "CREATE TABLE visit (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20))",
+    "CREATE TABLE points (customer VARCHAR(20) PRIMARY KEY, n INT NOT NULL)",
+    "CREATE TABLE points_log (id INT AUTO_INCREMENT PRIMARY KEY, customer VARCHAR(20), n INT)",
+    "CREATE TRIGGER logs AFTER INSERT ON points FOR EACH ROW INSERT INTO points_log (customer, n) VALUES (NEW.customer, NEW.n)",
 ];
 
 const POSTGRES_TABLES: &str = "
     CREATE TABLE stock (item text PRIMARY KEY, quantity int NOT NULL CHECK (quantity >= 0));
     INSERT INTO stock VALUES ('teapot', 10), ('lamp', 5);
+    CREATE TABLE member (customer text PRIMARY KEY);
     CREATE TABLE parcel (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, item text, quantity int,
         packed timestamptz DEFAULT clock_timestamp())";
 
@@ -76,10 +80,17 @@ impl Shop {
         Ok([sql::dump(&mut mariadb, SCHEMA).await?, pg::dump(&postgres, "public").await?])
     }
 
-    /// Checks which customers have a row in a table of the web service.
+    /// Checks which customers have a row in a table of MariaDB.
     pub async fn check_customers(&self, table: &str, expected: &str) -> Result<String> {
         let query = format!("SELECT GROUP_CONCAT(customer ORDER BY customer SEPARATOR ', ') FROM {table}");
         verify((&format!("the rows in {table}"), self.mariadb_value(&query).await?, expected.to_owned()))
+    }
+
+    /// Checks the members in PostgreSQL.
+    pub async fn check_members(&self, expected: &str) -> Result<String> {
+        let members =
+            self.postgres_value("SELECT string_agg(customer, ', ' ORDER BY customer) FROM member").await?;
+        verify(("the rows in member", members, expected.to_owned()))
     }
 
     /// Checks that no money or item was created or lost. Returns one line per check.

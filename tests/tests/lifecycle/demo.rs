@@ -38,6 +38,8 @@ fn the_demo_shows_every_step_and_keep_prints_working_commands() {
         "atone locks list",
         "both databases are restored, byte for byte",
         "rolled back by the gateway",
+        "the calls for customer-2: /payments/cancel",
+        "the rows in points_log: customer-1",
         "no global lock is held",
     ] {
         assert!(text.contains(expected), "'{expected}' is missing from:\n{text}");
