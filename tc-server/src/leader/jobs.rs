@@ -66,6 +66,9 @@ pub(super) fn wanted(
     let target = |b: &crate::state::Branch| TaskTarget::of(tx, b);
     let task = |kind: TaskKind| move |(id, b): (BranchId, &crate::state::Branch)| (id, (kind, target(b)));
     let of = |kind: Kind| tx.registered().filter(move |(_, b)| b.kind == kind);
+    // A prepared branch may hold the row locks that an undo needs, or the rows of messages.
+    let after_xa =
+        |(_, b): &(BranchId, &crate::state::Branch)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource);
     match &tx.decision {
         None if committing && tx.rollback_only.is_none() => {
             let unknown = |kind| of(kind).filter(|(id, b)| !is_committed(*id, &b.resource));
@@ -75,20 +78,15 @@ pub(super) fn wanted(
         None => BTreeMap::new(),
         Some(Decision::Commit) => of(Kind::At)
             .map(task(TaskKind::Forget))
-            // A message may be a row of a prepared branch.
-            .chain(
-                of(Kind::Messages)
-                    .filter(|(_, b)| of(Kind::Xa).all(|(_, xa)| xa.resource != b.resource))
-                    .map(task(TaskKind::Release)),
-            )
             .chain(of(Kind::Xa).map(task(TaskKind::CommitXa)))
+            .chain(of(Kind::Messages).filter(after_xa).map(task(TaskKind::Release)))
             .collect(),
         Some(Decision::Rollback(_)) => newest_of_each_resource(tx)
             .into_iter()
+            .filter(after_xa)
             .filter_map(|(id, b)| Some((id, (undo(b.status)?, target(b)))))
-            .chain(of(Kind::Messages).map(task(TaskKind::Discard)))
-            // These wait for no other branch: an undo may need their row locks.
             .chain(of(Kind::Xa).map(task(TaskKind::RollBackXa)))
+            .chain(of(Kind::Messages).filter(after_xa).map(task(TaskKind::Discard)))
             .collect(),
     }
 }
@@ -260,5 +258,42 @@ impl Jobs {
     /// The oldest queued job of a database.
     pub fn first_ready(&self, target: &TaskTarget) -> Option<Key> {
         self.ready.get(target)?.first_key_value().map(|(_, key)| *key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leader::proxies::Proxies;
+    use crate::state::{Entry, State};
+    use atone_protocol::{Resource, SIGNED_UNDO};
+
+    #[test]
+    fn an_xa_branch_is_rolled_back_first_and_never_by_an_older_proxy() {
+        let (now, mut state) = (1_800_000_000_000, State::default());
+        let (xid, resource, [xa, at]) = (Xid::new(now, 1), || "db".to_owned(), [1, 2].map(BranchId::new));
+        for entry in [
+            Entry::Begin { xid, name: String::new(), timeout_ms: 1000 },
+            Entry::Enlist { xid, branch: xa, resource: resource(), lineage: None, kind: Kind::Xa },
+            Entry::Register { xid, branch: at, resource: resource(), keys: Vec::new() },
+            Entry::Rollback { xid, reason: String::new() },
+        ] {
+            state.apply(now, entry);
+        }
+        let tasks = |state: &State| {
+            Vec::from_iter(wanted(state.transaction(xid).unwrap(), false, |_, _| false).into_values())
+        };
+        let [(TaskKind::RollBackXa, target)] = &tasks(&state)[..] else { panic!("{:?}", tasks(&state)) };
+
+        let (mut proxies, (outbox, _tasks)) = (Proxies::default(), tokio::sync::mpsc::channel(1));
+        for version in [SIGNED_UNDO - 1, SIGNED_UNDO] {
+            let served =
+                Resource { name: resource(), primary: "p".into(), lineage: None, address: String::new() };
+            let id =
+                proxies.connect((String::new(), "".into(), version), vec![served], outbox.clone()).unwrap();
+            assert_eq!(proxies.choose(target, None), (version == SIGNED_UNDO).then_some(id));
+        }
+        state.apply(now, Entry::Done { xid, branches: vec![xa] });
+        assert!(matches!(tasks(&state)[..], [(TaskKind::RollBack, _)]));
     }
 }

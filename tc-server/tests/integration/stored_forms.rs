@@ -403,6 +403,8 @@ fn kinds_in_version_5_are_read_for_ever() {
     let read = Image::decode(&sample).unwrap().state;
     assert_eq!(read.transaction(xid), image.state.transaction(xid));
     assert_eq!(read.saga("t", "s").map(|(xid, _)| xid), Some(xid));
+    let sample = golden("entry-v5-xa.hex", &postcard::to_stdvec(&enlist(10, Kind::Xa)).unwrap());
+    assert_eq!(postcard::from_bytes::<Entry>(&sample).unwrap(), enlist(10, Kind::Xa));
 }
 
 #[test]
