@@ -57,9 +57,10 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
     let catalog = Catalog { by_name, dialect: account.dialect, rules };
     let names = || catalog.by_name.keys();
     let is_unknown = |listed: &&String| !names().any(|name| WriteRules::names(listed, name));
+    let needs_capture = |entry: &&&Entry| !account.mode.may_prepare() || entry.non_transactional;
     Ok(Coverage {
         tables: entries.len(),
-        gaps: catalog.by_name.values().flat_map(|entry| catalog.gaps(entry)).collect(),
+        gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
         unknown_excluded: rules.excluded().iter().filter(is_unknown).cloned().collect(),
     })

@@ -123,6 +123,11 @@ impl Session {
         if !open {
             (self.beginning.has_read, self.beginning.pinned) = (false, false);
         }
+        // Most statements outside global transactions end here, before they are lexed.
+        let plain = !may_be_multi_statement(&text) && (kind::is_read(&text) || kind::writes(&text));
+        if plain && self.state.autocommits() && self.beginning.level.is_none() {
+            return Ok(false);
+        }
         if command.code() == command::QUERY && self.server.multi_statements && may_be_multi_statement(&text) {
             let concerned = self.server.xa.is_some() || self.binding.joined().is_some();
             if concerned {

@@ -93,6 +93,10 @@ impl Session {
             return Ok(());
         }
         let ends = matches!(prepared.class(), Class::Rollback { .. } | Class::Commit { .. });
+        if ends && std::mem::take(&mut self.state.text_block) {
+            // The client ends the block that the proxy opened for a procedure.
+            self.state.block = true;
+        }
         if let (Some(why), false) = (self.state.ended.clone(), ends) {
             return self.refuse(&why).await;
         }

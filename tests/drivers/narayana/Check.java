@@ -35,7 +35,8 @@ public final class Check {
       throw new AssertionError("the vetoed transaction has committed");
     } catch (RollbackException expected) {
       if (prepared[0] != 1) {
-        throw new AssertionError("recovery saw " + prepared[0] + " prepared transactions", expected);
+        throw new AssertionError(
+            "recovery saw " + prepared[0] + " prepared transactions", expected);
       }
     }
     System.out.println("ok");

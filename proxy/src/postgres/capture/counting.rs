@@ -258,6 +258,12 @@ impl Session {
                 Some("EXECUTE of a read that locks rows (FOR UPDATE, FOR SHARE)".to_owned())
             }
             Counted::Procedure if self.state.block || self.state.text_block => None,
+            // In a block the server refuses a procedure's own COMMIT.
+            Counted::Procedure if self.resource.backend.mode().may_prepare() => {
+                self.end_block("BEGIN", ReplyAction::Drop);
+                self.state.text_block = true;
+                None
+            }
             Counted::Procedure => {
                 Some("CALL or DO, which could commit by itself, outside BEGIN … COMMIT".to_owned())
             }

@@ -2,6 +2,7 @@
 
 use super::{Setup, fails};
 use crate::deployment::{roll_back, run};
+use atone_tests::api::atone;
 use atone_tests::servers::Kind;
 use atone_tests::session::Session;
 use atone_tests::wait;
@@ -14,6 +15,7 @@ const MYSQL: &[&str] = &[
     "CREATE TRIGGER adds AFTER INSERT ON special FOR EACH ROW UPDATE t SET v = v + 5 WHERE id = 2",
     "CREATE PROCEDURE doubles() BEGIN UPDATE t SET v = v * 2; SELECT 'done'; END",
     "CREATE PROCEDURE commits() BEGIN UPDATE t SET v = 0; COMMIT; END",
+    "CREATE PROCEDURE stages() BEGIN CREATE TEMPORARY TABLE s SELECT 7 AS v; UPDATE t, s SET t.v = s.v; DROP TEMPORARY TABLE s; END",
     "CREATE FUNCTION bump() RETURNS INT MODIFIES SQL DATA BEGIN UPDATE t SET v = v + 1; RETURN 1; END",
     "CREATE TABLE unsafe (id INT PRIMARY KEY) ENGINE = MyISAM",
 ];
@@ -39,6 +41,8 @@ pub async fn check(setup: &mut Setup) {
     for statement in if postgres { POSTGRES } else { MYSQL } {
         session.query(statement).await.unwrap();
     }
+    let (_, report, _) = atone("", &["check", "--config", proxy.config().to_str().unwrap()]).unwrap();
+    assert!(report.contains("shop.unsafe") && !report.contains("shop.special"), "{report}");
     let many = (3..=60).map(|id| format!("({id}, 0)")).collect::<Vec<_>>().join(", ");
     let too_many = format!("BEGIN; INSERT INTO t VALUES {many}; DELETE FROM t WHERE id > 1; COMMIT");
     let mut cases = vec![
@@ -47,14 +51,14 @@ pub async fn check(setup: &mut Setup) {
         ("SPECIAL", "xa", "10 25"),
         ("prepared TAG SPECIAL", "xa", "10 25"),
         ("BEGIN; PLAIN; INSERT INTO t VALUES (3, 30); SPECIAL; PLAIN; COMMIT", "xa", "12 25 30"),
-        // The undo of the first branch waits for the rollback of the second.
+        // Both branches write the second row.
         ("UPDATE t SET v = v + 1; SPECIAL", "at xa", "11 26"),
         (&too_many, "xa", "10"),
     ];
     cases.extend(match postgres {
         true => [
             ("UPDATE seen SET v = v + 1", "at", "11 21"),
-            ("BEGIN; CALL doubles(); COMMIT", "at", "20 40"),
+            ("CALL doubles()", "at", "20 40"),
             ("BEGIN ISOLATION LEVEL REPEATABLE READ; CALL doubles(); COMMIT", "xa", "20 40"),
         ],
         false => [
@@ -63,6 +67,7 @@ pub async fn check(setup: &mut Setup) {
             ("SELECT bump()", "xa", "11 21"),
         ],
     });
+    cases.extend((setup.kind == Kind::Maria).then_some(("CALL stages()", "xa", "7 7")));
     for (work, kinds, committed) in cases {
         setup
             .both_ways(
@@ -88,6 +93,7 @@ async fn what_cannot_be_rolled_back_is_refused(setup: &mut Setup, session: &mut 
         fails(session, "INSERT INTO special (n) VALUES (0)", "row-level security").await;
         run(session, "BEGIN; CALL defines()").await;
         fails(session, "COMMIT", "system catalog").await;
+        fails(session, "DO 'BEGIN UPDATE t SET v = 0; COMMIT; END'", "invalid transaction termination").await;
     } else {
         fails(session, "LOAD DATA LOCAL INFILE 'rows' INTO TABLE unsafe", "shop.unsafe").await;
         fails(session, "CALL commits()", "XAER_RMFAIL").await;
@@ -162,7 +168,6 @@ async fn loads_data(setup: &mut Setup, session: &mut Session) {
     }
     setup.reset().await;
     if setup.kind == Kind::Maria {
-        // The driver sends a batch as one bulk execution.
         run(session, "SELECT atone_begin()").await;
         let Session::MySql(conn) = session else { unreachable!() };
         conn.exec_batch("INSERT INTO special (n) VALUES (?)", [(1,), (2,)]).await.unwrap();

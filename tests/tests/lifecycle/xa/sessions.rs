@@ -36,7 +36,9 @@ async fn local_transactions_become_prepared(setup: &mut Setup, session: &mut Ses
         ),
     ];
     match setup.kind.is_postgres() {
-        true => cases.push(("ONE;TWO", "xa", "11 21")),
+        true => {
+            cases.extend([("ONE;TWO", "xa", "11 21"), ("prepared TAG DO 'BEGIN ONE;END'", "xa", "11 20")])
+        }
         false => cases.extend([
             ("SET autocommit = 0; SELECT v FROM t; ONE; COMMIT; TWO; SET autocommit = 1", "xa xa", "11 21"),
             ("BEGIN; ONE; BEGIN; TWO; ROLLBACK", "xa", "11 20"),
