@@ -43,6 +43,49 @@ pub enum Bug {
     UnansweredIsDelivered,
     /// The messages of one key are delivered in any order.
     AnyMessageOrder,
+    /// An XA branch is prepared without a check of global locks.
+    XaWithoutCheck,
+    /// The sweep rolls back a prepared branch whose transaction is undecided.
+    SweepUndecided,
+    /// An application gets its xid before the leader has accepted the begin.
+    XidBeforeAccepted,
+    /// A proxy acknowledges an enlisted table while an unchecked statement still runs on it.
+    AcknowledgeWhileBusy,
+    /// A proxy skips lock checks after its lease has run out.
+    ExpiredLease,
+}
+
+/// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Mix {
+    pub xa: bool,
+    /// TCC branches, sagas and messages.
+    pub targets: bool,
+    /// Leases on the enlisted tables, and tables that are enlisted late.
+    pub leases: bool,
+}
+
+impl Mix {
+    /// Any eight seeds in a row have all mixes. A run with a planted bug has the part that the bug is in.
+    pub fn of(seed: u64, bug: Option<Bug>) -> Self {
+        use Bug::*;
+        let Some(bug) = bug else {
+            return Self { xa: seed & 1 == 0, targets: seed & 2 == 0, leases: seed & 4 == 0 };
+        };
+        Self {
+            xa: matches!(bug, XaWithoutCheck | SweepUndecided),
+            targets: matches!(
+                bug,
+                TryBeforeRegister
+                    | TryAfterCancel
+                    | FailedStepStays
+                    | DeliverBeforeDecision
+                    | UnansweredIsDelivered
+                    | AnyMessageOrder
+            ),
+            leases: matches!(bug, AcknowledgeWhileBusy | ExpiredLease),
+        }
+    }
 }
 
 /// All bugs, with their command-line names.
@@ -67,4 +110,9 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("deliver_before_decision", Bug::DeliverBeforeDecision),
     ("unanswered_is_delivered", Bug::UnansweredIsDelivered),
     ("any_message_order", Bug::AnyMessageOrder),
+    ("xa_without_check", Bug::XaWithoutCheck),
+    ("sweep_undecided", Bug::SweepUndecided),
+    ("xid_before_accepted", Bug::XidBeforeAccepted),
+    ("acknowledge_while_busy", Bug::AcknowledgeWhileBusy),
+    ("expired_lease", Bug::ExpiredLease),
 ];

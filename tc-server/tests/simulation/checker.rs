@@ -6,8 +6,9 @@
 //! replies to clients are true, that a guard stops its branch, that undo records match the writes, that replicas agree,
 //! and that all work finishes. The checks of TCC branches, sagas and messages are in `targets`.
 
+use crate::begins::Begins;
 use crate::coordinators::Coordinators;
-use crate::database::{Branch, Database, Image, Undo, Value, Writer, brief};
+use crate::database::{Branch, Database, Image, Undo, Value, Writer, brief, table};
 use crate::environment::Env;
 use atone_protocol::{LockKey, Xid};
 use atone_tc_server::state::{BranchStatus, Decision, Kind, State, Transaction};
@@ -21,7 +22,7 @@ const REST: Duration = Duration::from_millis(20);
 
 /// The lock key of a row.
 pub fn key(row: usize) -> LockKey {
-    let (table, index) = ("t".to_owned(), "PRIMARY".to_owned());
+    let (table, index) = (table(row), "PRIMARY".to_owned());
     LockKey { table, index, key: vec![row as u8], shown: row.to_string() }
 }
 
@@ -39,6 +40,8 @@ struct Memory {
     failed: BTreeSet<Branch>,
     /// A guard was committed for these branches.
     guarded: BTreeSet<Branch>,
+    /// The XA branches that were prepared.
+    prepared: BTreeSet<Branch>,
     /// The state hash after each log entry.
     hashes: BTreeMap<u64, u32>,
     /// For each node: its last seen log index, since when, and whether its state was compared there.
@@ -52,6 +55,7 @@ struct Memory {
 
 /// The invariant checker.
 pub struct Checker {
+    pub begins: Begins,
     env: Arc<Env>,
     coordinators: Arc<Coordinators>,
     databases: OnceLock<Vec<Weak<Database>>>,
@@ -65,7 +69,13 @@ fn decision(tx: &Transaction) -> Option<bool> {
 impl Checker {
     pub fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>) -> Arc<Self> {
         let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
-        Arc::new(Self { env, coordinators, databases: OnceLock::new(), memory: Mutex::default() })
+        Arc::new(Self {
+            begins: Begins::new(&env),
+            env,
+            coordinators,
+            databases: OnceLock::new(),
+            memory: Mutex::default(),
+        })
     }
 
     /// Sets the databases to check.
@@ -138,6 +148,11 @@ impl Checker {
         }
     }
 
+    /// An XA branch is prepared. It must commit after its transaction, and not before.
+    pub fn prepared(&self, branch: Branch) {
+        self.memory().prepared.insert(branch);
+    }
+
     /// Whether no decision or report depends on the branch yet.
     pub fn may_be_lost(&self, branch: Branch) -> bool {
         let memory = self.memory();
@@ -158,9 +173,13 @@ impl Checker {
         }
         let Some((xid, branch)) = of else { return };
         let adds = after.last() == Some(&Writer::Branch(xid, branch)) && after.len() > before.len();
-        if adds && self.decided(xid) == Some(true) {
-            let by = Writer::Branch(xid, branch);
-            self.env.violate(|| format!("{by} commits in {database} after its transaction did"));
+        let is_xa = self.memory().prepared.contains(&(xid, branch));
+        if adds && (self.decided(xid) == Some(true)) != is_xa {
+            let (by, when) = (
+                Writer::Branch(xid, branch),
+                if is_xa { "without its transaction" } else { "after its transaction did" },
+            );
+            self.env.violate(|| format!("{by} commits in {database} {when}"));
         }
         if !adds && after.len() + 1 != before.len() {
             self.env.violate(|| format!("row {row} of {database} becomes {after:?} from {before:?}"));
@@ -238,10 +257,9 @@ impl Checker {
             let Some(committed) = decision(tx) else { continue };
             match memory.decided.insert(xid, committed) {
                 None if committed => {
-                    let real = tx
-                        .branches
-                        .iter()
-                        .filter(|(_, b)| b.status != BranchStatus::Failed && b.kind == Kind::At);
+                    let real = tx.branches.iter().filter(|(_, b)| {
+                        b.status != BranchStatus::Failed && matches!(b.kind, Kind::At | Kind::Xa)
+                    });
                     fresh.push((xid, real.map(|(id, _)| (xid, *id)).collect()));
                 }
                 Some(before) if before != committed => {
@@ -268,7 +286,10 @@ impl Checker {
         self.env.log(|| format!("{} is committed, {} branches", brief(xid), branches.len()));
         for (xid, branch) in branches {
             let by = Writer::Branch(*xid, *branch);
-            let there = |db: Arc<Database>| db.inspect(|rows, _| rows.iter().any(|row| row.contains(&by)));
+            let there = |db: Arc<Database>| {
+                db.prepared_now().contains(&(*xid, *branch))
+                    || db.inspect(|rows, _| rows.iter().any(|row| row.contains(&by)))
+            };
             if !self.databases().any(there) {
                 self.env.violate(|| format!("{} is committed without {by}", brief(*xid)));
             }
@@ -319,7 +340,8 @@ impl Checker {
                     database.inspect(|_, undo| undo.iter().next().map(|(key, undo)| (*key, undo.clone())));
                 let left =
                     left.map(|((xid, branch), undo)| format!("{}: {undo:?}", Writer::Branch(xid, branch)));
-                let left = left.or_else(|| (database.open() > 0).then(|| "a session is open".to_owned()));
+                let left = left
+                    .or_else(|| (database.open() > 0).then(|| "a session is open or prepared".to_owned()));
                 let left = left.or_else(|| database.has_messages().then(|| "a message is left".to_owned()));
                 left.map(|what| format!("{}: {what}", database.name()))
             })
@@ -327,8 +349,9 @@ impl Checker {
         open.or_else(locked).or_else(left)
     }
 
-    /// The final check: each row holds exactly the committed writes. Returns the numbers of commits and rollbacks.
-    pub fn final_check(&self) -> (usize, usize) {
+    /// The final check: each row holds exactly the committed writes. Returns the numbers of commits, rollbacks and
+    /// prepared branches.
+    pub fn final_check(&self) -> (usize, usize, usize) {
         self.check();
         let memory = self.memory();
         let mut found: BTreeMap<Writer, Vec<(usize, usize)>> = BTreeMap::new();
@@ -353,6 +376,6 @@ impl Checker {
             }
         }
         let committed = memory.decided.values().filter(|committed| **committed).count();
-        (committed, memory.decided.len() - committed)
+        (committed, memory.decided.len() - committed, memory.prepared.len())
     }
 }

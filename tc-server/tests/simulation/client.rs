@@ -1,12 +1,14 @@
 //! A proxy's connection to the leader: requests with retries under the same ids, tasks, and branch reports.
 
+use crate::checker::Checker;
 use crate::coordinators::{Coordinators, Running};
 use crate::environment::{Env, Place, while_alive};
-use atone_protocol::Task;
 use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
+use atone_protocol::{Task, Xid};
 use atone_tc_server::parts::{LeaderRef, SessionId};
 use atone_tc_server::state::State;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -18,6 +20,30 @@ pub const BUDGET: Duration = Duration::from_secs(5);
 pub const DECISION: Duration = Duration::from_secs(15);
 /// A partition is detected after this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+/// How long an accepted begin is sent again to new leaders.
+const RESEND_ACCEPTED: Duration = Duration::from_secs(30);
+
+/// The begins that are accepted and not known to be logged, each with the time of its acceptance.
+#[derive(Default)]
+struct Unlogged(Mutex<BTreeMap<Xid, (Request, Instant)>>);
+
+impl Unlogged {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Xid, (Request, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn observe(&self, request: &Request, answer: &Answer) {
+        let Request::PipelinedBegin { xid, .. } = request else { return };
+        match answer {
+            Answer::Accepted => {
+                self.lock().entry(*xid).or_insert_with(|| (request.clone(), Instant::now()));
+            }
+            Answer::NotLeader(_) | Answer::Unavailable(_) => {}
+            _ => drop(self.lock().remove(xid)),
+        }
+    }
+}
 
 /// One stream to one leader.
 pub struct Stream {
@@ -37,14 +63,32 @@ pub struct Stream {
 pub struct CoordinatorClient {
     env: Arc<Env>,
     coordinators: Arc<Coordinators>,
+    checker: Arc<Checker>,
+    unlogged: Arc<Unlogged>,
     proxy: usize,
     stream: watch::Sender<Option<Arc<Stream>>>,
 }
 
 impl CoordinatorClient {
-    pub fn new(env: &Arc<Env>, coordinators: &Arc<Coordinators>, proxy: usize) -> Self {
+    pub fn new(
+        (env, checker): (&Arc<Env>, &Arc<Checker>),
+        coordinators: &Arc<Coordinators>,
+        proxy: usize,
+    ) -> Self {
         let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
-        Self { env, coordinators, proxy, stream: watch::channel(None).0 }
+        Self {
+            env,
+            coordinators,
+            checker: Arc::clone(checker),
+            unlogged: Arc::default(),
+            proxy,
+            stream: watch::channel(None).0,
+        }
+    }
+
+    /// The leader that it has a stream to.
+    pub fn leader(&self) -> Option<LeaderRef> {
+        self.stream.borrow().as_ref().map(|stream| Arc::clone(&stream.leader))
     }
 
     fn here(&self) -> Place {
@@ -92,6 +136,10 @@ impl CoordinatorClient {
             ended.noticed.cancel();
             ended.leader.disconnect(id);
         });
+        self.unlogged.lock().retain(|_, (_, accepted)| accepted.elapsed() < RESEND_ACCEPTED);
+        for (begin, _) in self.unlogged.lock().values() {
+            drop(self.request(&stream, begin.clone()));
+        }
         self.stream.send_replace(Some(Arc::clone(&stream)));
         let mut silent: Option<Instant> = None;
         loop {
@@ -130,12 +178,22 @@ impl CoordinatorClient {
                 Ok(Ok(stream)) => stream.clone()?,
                 Ok(Err(_)) | Err(_) => return None,
             };
-            let asked = self.request(&stream, request.clone());
+            let answer = self.request(&stream, request.clone());
+            // A broken stream gives no reply. The caller notices that the stream closed.
+            let asked = async {
+                match answer.await {
+                    Ok(answer) => answer,
+                    Err(_) => std::future::pending().await,
+                }
+            };
             match timeout_at(deadline, while_alive(&stream.open, asked)).await {
-                Ok(Some(Some(Answer::NotLeader(_) | Answer::Unavailable(_)))) | Ok(None | Some(None)) => {
+                Ok(Some(Answer::NotLeader(_) | Answer::Unavailable(_)) | None) => {
                     sleep(Duration::from_millis(20)).await;
                 }
-                Ok(Some(answer)) => return answer,
+                Ok(Some(answer)) => {
+                    self.checker.begins.observe(&request, &answer, &stream.leader);
+                    return Some(answer);
+                }
                 Err(_) => return None,
             }
         }
@@ -143,7 +201,7 @@ impl CoordinatorClient {
     }
 
     /// Sends a request once. A message in flight arrives even if its sender dies.
-    async fn request(&self, stream: &Arc<Stream>, request: Request) -> Option<Answer> {
+    fn request(&self, stream: &Arc<Stream>, request: Request) -> oneshot::Receiver<Answer> {
         let (reply, answer) = oneshot::channel();
         let twice = !self.env.faults_stopped() && self.env.with_percent(5);
         if twice {
@@ -151,26 +209,34 @@ impl CoordinatorClient {
             let (env, late, request) = (Arc::clone(&self.env), Arc::clone(stream), request.clone());
             tokio::spawn(async move {
                 sleep(env.ms(1..1_500)).await;
-                late.answer(request).await;
+                if late.accept_begin(&request).is_none() {
+                    late.answer(request).await;
+                }
             });
         }
         let (there, back) = (self.carry(stream, true), Arc::clone(stream));
-        let (env, proxy) = (Arc::clone(&self.env), self.proxy);
+        let (env, proxy, unlogged) = (Arc::clone(&self.env), self.proxy, Arc::clone(&self.unlogged));
         tokio::spawn(async move {
             if !there.await {
                 return;
             }
-            if let Some(said) = back.answer(request).await
-                && carry(env, proxy, back, false).await
+            let logged = back.accept_begin(&request);
+            let said =
+                if logged.is_some() { Some(Answer::Accepted) } else { back.answer(request.clone()).await };
+            if let Some(said) = said
+                && carry(Arc::clone(&env), proxy, Arc::clone(&back), false).await
             {
+                unlogged.observe(&request, &said);
                 let _ = reply.send(said);
             }
+            if let Some(logged) = logged
+                && let Some(said) = while_alive(&back.running.alive, logged).await
+                && carry(env, proxy, back, false).await
+            {
+                unlogged.observe(&request, &said);
+            }
         });
-        // A broken stream gives no reply. The caller notices that the stream closed.
-        match answer.await {
-            Ok(answer) => Some(answer),
-            Err(_) => std::future::pending().await,
-        }
+        answer
     }
 
     /// Inspects the state of a random node, leader or not.
@@ -238,6 +304,12 @@ fn carry(
 }
 
 impl Stream {
+    /// If the leader accepts a begin before the log, returns the second reply.
+    fn accept_begin(&self, request: &Request) -> Option<impl Future<Output = Answer> + use<>> {
+        let is_open = !self.noticed.is_cancelled() && !self.running.alive.is_cancelled();
+        is_open.then(|| self.leader.accept_begin("", request)).flatten()
+    }
+
     /// The leader's reply, unless the leader dies or the stream closes first.
     async fn answer(&self, request: Request) -> Option<Answer> {
         let answer = while_alive(&self.noticed, self.leader.answer_for("", request));

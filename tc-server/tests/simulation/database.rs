@@ -6,6 +6,7 @@
 
 mod connection;
 mod outbox;
+mod prepared;
 
 pub use connection::Connection;
 pub use outbox::{Due, Published};
@@ -22,12 +23,19 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// Rows per database. There are few, to cause conflicts.
-pub const ROWS: usize = 8;
+/// The rows of each database's first table. There are few, to cause conflicts.
+pub const HOT_ROWS: usize = 8;
+/// Rows per database. Each of the others is a table of its own, so that tables are enlisted throughout a run.
+pub const ROWS: usize = HOT_ROWS + 12;
 /// How long a statement waits for a row lock.
 const ROW_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 /// How long a guard insert waits before it kills the blocking session.
 const ZOMBIE_AFTER: Duration = Duration::from_secs(2);
+
+/// The table of a row.
+pub fn table(row: usize) -> String {
+    if row < HOT_ROWS { "t".to_owned() } else { format!("t{row}") }
+}
 
 /// A branch of a transaction.
 pub type Branch = (Xid, BranchId);
@@ -106,10 +114,13 @@ struct Session {
 }
 
 /// The previous values of what a commit changed, so that a failover can lose the commit.
+#[derive(Default)]
 struct Commit {
     rows: Vec<(usize, Value)>,
     undo: Vec<(Branch, Option<Undo>)>,
     messages: Vec<Xid>,
+    /// It prepares its branch, and changes nothing yet.
+    prepares: bool,
     /// Its branch, if it belongs to exactly one.
     of: Option<Branch>,
 }
@@ -122,9 +133,21 @@ struct State {
     undo: BTreeMap<Branch, Undo>,
     outbox: Outbox,
     sessions: BTreeMap<u64, Session>,
+    /// The sessions that are prepared.
+    prepared: BTreeMap<Branch, u64>,
     next: u64,
     locks: BTreeMap<Lock, u64>,
     commits: Vec<Commit>,
+}
+
+impl State {
+    /// A prepared session stays.
+    fn end(&mut self, session: u64) {
+        if !self.prepared.values().any(|prepared| *prepared == session) {
+            self.sessions.remove(&session);
+            self.locks.retain(|_, holder| *holder != session);
+        }
+    }
 }
 
 /// A database.
@@ -146,6 +169,7 @@ impl Database {
             undo: BTreeMap::new(),
             outbox: Outbox::default(),
             sessions: BTreeMap::new(),
+            prepared: BTreeMap::new(),
             next: 1,
             locks: BTreeMap::new(),
             commits: Vec::new(),
@@ -251,10 +275,7 @@ impl Database {
 
     /// Ends a session and discards its uncommitted changes.
     fn end(&self, session: u64) {
-        let mut state = self.state();
-        state.sessions.remove(&session);
-        state.locks.retain(|_, holder| *holder != session);
-        drop(state);
+        self.state().end(session);
         self.freed.notify_waiters();
     }
 
@@ -289,7 +310,7 @@ impl Database {
             for (branch, undo) in undo.iter().filter_map(|(branch, undo)| Some((*branch, undo.as_ref()?))) {
                 self.checker.recorded(branch, undo, &does);
             }
-            let mut commit = Commit { rows: Vec::new(), undo: Vec::new(), messages: Vec::new(), of };
+            let mut commit = Commit { of, ..Commit::default() };
             for (id, message, waiting) in messages {
                 state.outbox.commit(id, message, waiting);
                 commit.messages.push(id);
@@ -313,13 +334,13 @@ impl Database {
         Ok(())
     }
 
-    /// Crashes, and loses all uncommitted changes.
+    /// Crashes, and loses all changes that are neither committed nor prepared.
     pub fn die(&self) {
         self.env.log(|| format!("{} dies", self.name()));
         let mut state = self.state();
         state.up = false;
-        state.sessions.clear();
-        state.locks.clear();
+        let sessions: Vec<u64> = state.sessions.keys().copied().collect();
+        sessions.into_iter().for_each(|session| state.end(session));
         drop(state);
         self.freed.notify_waiters();
     }
@@ -345,8 +366,13 @@ impl Database {
             return;
         }
         for _ in 0..most {
-            let losable = state.commits.last().and_then(|c| c.of).filter(|of| self.checker.may_be_lost(*of));
-            let Some((branch, lost)) = losable.zip(state.commits.pop()) else { break };
+            let losable = |commit: &mut Commit| commit.of.is_some_and(|of| self.checker.may_be_lost(of));
+            let Some(lost @ Commit { of: Some(branch), .. }) = state.commits.pop_if(losable) else { break };
+            if lost.prepares
+                && let Some(session) = state.prepared.remove(&branch)
+            {
+                state.end(session);
+            }
             for (row, before) in lost.rows {
                 state.rows[row] = before;
             }

@@ -3,7 +3,7 @@
 //! Time is tokio's paused clock, which advances only when all tasks are idle. All randomness comes from one seed, and
 //! one thread runs everything, so the same seed gives the same run.
 
-use crate::bugs::Bug;
+use crate::bugs::{Bug, Mix};
 use atone_protocol::Xid;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::StdRng;
@@ -36,6 +36,7 @@ pub enum Place {
 pub struct Env {
     /// The planted bug.
     pub bug: Option<Bug>,
+    pub mix: Mix,
     rng: Mutex<StdRng>,
     begun: Instant,
     /// Partitions: messages from the first endpoint to the second are dropped.
@@ -73,6 +74,7 @@ impl Env {
         let record = Record { verbose, last: VecDeque::new(), hash, lines: 0, violation: None };
         Arc::new(Self {
             bug,
+            mix: Mix::of(seed, bug),
             rng: Mutex::new(StdRng::seed_from_u64(seed)),
             begun: Instant::now(),
             cut: Mutex::default(),

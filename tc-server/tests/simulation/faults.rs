@@ -63,7 +63,7 @@ async fn all_faults(scenario: &Arc<Scenario>) {
     loop {
         sleep(scenario.env.ms(100..3_000)).await;
         let scenario = Arc::clone(scenario);
-        let fault = scenario.env.random(0..106);
+        let fault = scenario.env.random(0..if scenario.env.mix.targets { 106 } else { 100 });
         tokio::spawn(async move { inject_one(&scenario, fault).await });
     }
 }

@@ -5,6 +5,7 @@
 //! found. After `--`: `--seeds 10000` sets the number of seeds, `--seed 7 --trace` prints one run, `--planted NAME`
 //! enables a bug, and `--successions` injects only leader crashes. The same seed always gives the same trace.
 
+mod begins;
 mod bugs;
 mod checker;
 mod client;

@@ -1,17 +1,21 @@
 //! A proxy model without SQL: phase one of a branch, phase two, and local readers and writers. It follows the proxy's
 //! `txn` and `phase_two` modules, and talks to the real coordinators.
 
+mod enlistment;
 mod local;
+mod phase_two;
 mod relay;
+mod xa;
 
 use crate::bugs::Bug;
 use crate::checker::{Checker, key};
 use crate::client::{BUDGET, CoordinatorClient};
 use crate::coordinators::Coordinators;
-use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer};
+use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer, table};
 use crate::environment::{Env, while_alive};
 use atone_protocol::messages::{Answer, Request, Resource};
-use atone_protocol::{BranchId, Lineage, Register, Task, TaskKind, TaskOutcome, TxStatus, UndoMark, Xid};
+use atone_protocol::{BranchId, Lineage, Register, TxStatus, UndoMark, Xid};
+use enlistment::Enlistment;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,6 +56,8 @@ pub struct Proxy {
     /// order.
     overtook: Arc<[AtomicU64]>,
     client: CoordinatorClient,
+    /// By database.
+    enlistments: Vec<Enlistment>,
     /// The mark from the last read check.
     mark: Mutex<Option<UndoMark>>,
 }
@@ -73,7 +79,8 @@ impl Proxy {
             databases: databases.to_vec(),
             seen: Mutex::new(databases.iter().map(|db| db.epoch().unwrap_or_default()).collect()),
             overtook: databases.iter().map(|_| AtomicU64::new(0)).collect(),
-            client: CoordinatorClient::new(env, coordinators, number),
+            client: CoordinatorClient::new((env, checker), coordinators, number),
+            enlistments: databases.iter().map(|db| Enlistment::new(env, db.name())).collect(),
             mark: Mutex::default(),
         });
         let (tasks, mut given) = mpsc::channel(512);
@@ -91,8 +98,17 @@ impl Proxy {
         let sweeper = Arc::clone(&me);
         me.run(async move { sweeper.sweep().await });
         for database in 0..databases.len() {
-            me.run(Arc::clone(&me).relay(database));
-            me.run(Arc::clone(&me).watch_waiting(database));
+            if env.mix.targets {
+                me.run(Arc::clone(&me).relay(database));
+                me.run(Arc::clone(&me).watch_waiting(database));
+            }
+            if env.mix.xa {
+                me.run(Arc::clone(&me).sweep_prepared(database));
+            }
+            if env.mix.leases {
+                let holder = Arc::clone(&me);
+                me.run(async move { holder.enlistments[database].keep_lease(&holder.client).await });
+            }
         }
         me
     }
@@ -192,12 +208,31 @@ impl Proxy {
         self.client.call(request, budget).await
     }
 
-    /// Runs a branch that writes these rows, and sometimes publishes a message.
+    /// Begins a global transaction. Returns whether the application gets the xid.
+    pub async fn begin(self: &Arc<Self>, xid: Xid, timeout: Duration) -> bool {
+        let name = String::new();
+        let request = match self.env.with_percent(80) {
+            true => Request::PipelinedBegin { xid, name, timeout },
+            false => Request::Begin { xid, name, timeout },
+        };
+        if let Some(leader) = self.client.leader().filter(|_| self.env.has(Bug::XidBeforeAccepted)) {
+            self.checker.begins.accepted(xid, &leader);
+            let me = Arc::clone(self);
+            self.run(async move { drop(me.call(request, BUDGET).await) });
+            return true;
+        }
+        matches!(self.call(request, BUDGET).await, Some(Answer::Accepted | Answer::Done))
+    }
+
+    /// Runs an AT or an XA branch that writes these rows, and sometimes publishes a message.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
         let db = &self.databases[database];
         let Ok(connection) = db.begin(self.number).await else { return Ended::Failed };
         let mut images = Vec::new();
         for row in rows {
+            if self.env.mix.leases && self.env.with_percent(80) {
+                self.enlistments[database].enlist(&self.client, table(*row)).await;
+            }
             let Ok(before) = connection.lock(*row).await else {
                 connection.roll_back().await;
                 return Ended::Failed;
@@ -209,7 +244,10 @@ impl Proxy {
             }
             images.push(Image { row: *row, before, after });
         }
-        if self.env.with_percent(15) && self.publish(&connection, database, Some(of.0)).await.is_err() {
+        if self.env.mix.targets
+            && self.env.with_percent(15)
+            && self.publish(&connection, database, Some(of.0)).await.is_err()
+        {
             connection.roll_back().await;
             return Ended::Failed;
         }
@@ -217,34 +255,46 @@ impl Proxy {
         if self.env.with_percent(20) {
             sleep(self.env.ms(1..400)).await;
         }
+        if self.env.mix.xa && self.env.with_percent(35) {
+            return self.prepare(connection, of, database, images).await;
+        }
         let register = self.register(of, database, rows);
         if self.env.has(Bug::CommitBeforeRegister) {
             let committed = self.commit(&connection, of, images).await;
             return match self.call(register, BUDGET).await {
-                Some(Answer::Registered(_)) => self.finish_commit(committed, of, database, connection).await,
+                Some(Answer::Registered(_)) => {
+                    self.finish_commit(committed, of, (database, false), connection).await
+                }
                 _ => Ended::Failed,
             };
         }
         match self.call(register, BUDGET + LOCK_WAIT).await {
             Some(Answer::Registered(_)) => {}
-            answer => {
-                connection.roll_back().await;
-                // Without a reply, the branch may still be registered.
-                if answer.is_none() {
-                    self.failed(of).await;
-                }
-                return Ended::Failed;
-            }
+            answer => return self.give_up(connection, of, answer).await,
         }
-        // The whole process stalls, and then continues.
-        if !self.env.faults_stopped() && self.env.with_percent(4) {
-            sleep(self.env.ms(500..7_000)).await;
-        }
+        self.stall().await;
         if self.env.has(Bug::ReportBeforeCommit) {
             self.report_commit(of, database, connection.epoch);
         }
         let committed = self.commit(&connection, of, images).await;
-        self.finish_commit(committed, of, database, connection).await
+        self.finish_commit(committed, of, (database, false), connection).await
+    }
+
+    /// Ends a branch after this answer to its Register.
+    async fn give_up(&self, connection: Connection, of: Branch, answer: Option<Answer>) -> Ended {
+        connection.roll_back().await;
+        // Without a reply, the branch may still be registered.
+        if answer.is_none() {
+            self.failed(of).await;
+        }
+        Ended::Failed
+    }
+
+    /// Sometimes the whole process stalls, and then continues.
+    async fn stall(&self) {
+        if !self.env.faults_stopped() && self.env.with_percent(4) {
+            sleep(self.env.ms(500..7_000)).await;
+        }
     }
 
     fn register(&self, (xid, branch): Branch, database: usize, rows: &[usize]) -> Request {
@@ -270,12 +320,12 @@ impl Proxy {
         connection.commit_with(of, images, anyway).await
     }
 
-    /// Handles the result of the COMMIT.
+    /// Handles the result of the COMMIT or PREPARE.
     async fn finish_commit(
         &self,
         committed: Result<(), Refused>,
         of: Branch,
-        database: usize,
+        (database, is_xa): (usize, bool),
         connection: Connection,
     ) -> Ended {
         match committed {
@@ -295,16 +345,18 @@ impl Proxy {
             Err(Refused::Lost) => {
                 let epoch = connection.epoch;
                 drop(connection);
-                self.resolve_in_doubt(of, database, epoch).await
+                self.resolve_in_doubt(of, (database, is_xa), epoch).await
             }
         }
     }
 
     /// The COMMIT's reply was lost. Only the guard insert can determine the outcome.
-    async fn resolve_in_doubt(&self, of: Branch, database: usize, epoch: u64) -> Ended {
+    async fn resolve_in_doubt(&self, of: Branch, (database, is_xa): (usize, bool), epoch: u64) -> Ended {
         let begun = Instant::now();
         while begun.elapsed() < IN_DOUBT {
-            match self.resolve(of, database).await {
+            let resolved =
+                if is_xa { self.resolve_xa(of, database).await } else { self.resolve(of, database).await };
+            match resolved {
                 Ok((true, now)) => {
                     self.report_commit(of, database, now);
                     return Ended::Committed;
@@ -349,90 +401,6 @@ impl Proxy {
         };
         connection.commit(Some(of)).await?;
         Ok((committed, epoch))
-    }
-
-    async fn perform(&self, task: Task) {
-        let of = (task.xid, task.branch);
-        let Some(database) = self.databases.iter().position(|db| db.name() == task.resource) else { return };
-        let done = match task.kind {
-            TaskKind::Resolve => self.resolve(of, database).await.map(|(committed, epoch)| {
-                (if committed { TaskOutcome::Committed } else { TaskOutcome::Guarded }, epoch)
-            }),
-            TaskKind::Forget => {
-                self.databases[database].forget(self.number, of).await.map(|epoch| (TaskOutcome::Done, epoch))
-            }
-            TaskKind::RollBack | TaskKind::Restore | TaskKind::Keep => self.undo(of, database, task.id).await,
-            TaskKind::Release | TaskKind::Discard => {
-                let settled = self.settle(database, task.xid, task.kind == TaskKind::Release).await;
-                settled.map(|epoch| (TaskOutcome::Done, epoch))
-            }
-            TaskKind::Inspect { .. } | TaskKind::ResolveXa | TaskKind::CommitXa | TaskKind::RollBackXa => {
-                return;
-            }
-        };
-        let (outcome, epoch) = done.unwrap_or((TaskOutcome::Retry("not now".to_owned()), 0));
-        self.report(of, task.id, outcome, epoch);
-    }
-
-    fn report(&self, of: Branch, task: atone_protocol::TaskId, outcome: TaskOutcome, epoch: u64) {
-        if let TaskOutcome::Blocked(why) = &outcome {
-            self.env.violate(|| format!("the undo of {} is blocked: {why}", Writer::Branch(of.0, of.1)));
-        }
-        if !matches!(outcome, TaskOutcome::Retry(_)) {
-            self.checker.reports(of);
-        }
-        let primary = self.primary(epoch);
-        self.client.send(move |leader, id| leader.report(id, task, outcome, &primary));
-    }
-
-    /// Another branch of the transaction in this database, if there is one.
-    fn another(&self, of: Branch, database: usize) -> Branch {
-        let other = |(key, undo): (&Branch, &Undo)| {
-            (key.0 == of.0 && *key != of && matches!(undo, Undo::Normal(_))).then_some(*key)
-        };
-        self.databases[database].inspect(|_, undo| undo.iter().find_map(other)).unwrap_or(of)
-    }
-
-    /// Undoes a branch in one local transaction.
-    async fn undo(
-        &self,
-        of: Branch,
-        database: usize,
-        task: atone_protocol::TaskId,
-    ) -> Result<(TaskOutcome, u64), Refused> {
-        let connection = self.databases[database].begin(self.number).await?;
-        let epoch = connection.epoch;
-        let of = if self.env.has(Bug::AnyOrder) { self.another(of, database) } else { of };
-        if self.env.has(Bug::NoGuard) {
-            let record = connection.record(of).await?;
-            if record.is_none() {
-                connection.roll_back().await;
-                return Ok((TaskOutcome::Done, epoch));
-            }
-        }
-        if !connection.guard(of).await?
-            && let Some(Undo::Normal(images)) = connection.record(of).await?
-        {
-            for Image { row, before, after } in images {
-                let now = connection.lock(row).await?;
-                if now == before {
-                    continue;
-                }
-                if now != after {
-                    connection.roll_back().await;
-                    let why = format!("row {row} is {now:?}, and was left as {after:?}");
-                    return Ok((TaskOutcome::Blocked(why), epoch));
-                }
-                connection.write(row, before).await?;
-            }
-            connection.set_record(of, Some(Undo::Undone)).await?;
-        }
-        if self.env.has(Bug::DoneBeforeUndone) {
-            self.report(of, task, TaskOutcome::Done, epoch);
-            sleep(Duration::from_millis(30)).await;
-        }
-        connection.commit(Some(of)).await?;
-        Ok((TaskOutcome::Done, epoch))
     }
 
     /// A new branch id.

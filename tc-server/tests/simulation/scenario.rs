@@ -6,7 +6,7 @@ use crate::bugs::Bug;
 use crate::checker::Checker;
 use crate::client::{BUDGET, DECISION};
 use crate::coordinators::Coordinators;
-use crate::database::{Database, ROWS, Writer};
+use crate::database::{Database, HOT_ROWS, ROWS, Writer};
 use crate::environment::Env;
 use crate::faults::{self, Faults};
 use crate::proxy::{Ended, Proxy};
@@ -28,6 +28,8 @@ pub const DATABASES: usize = 2;
 /// Proxies. Each reaches all databases.
 const PROXIES: usize = 2;
 const CLIENTS: usize = 8;
+/// Global transactions start to write to another table this often.
+const NEW_TABLE_EVERY: Duration = Duration::from_millis(1_300);
 /// How long faults are injected, in milliseconds.
 const FAULT_PERIOD: std::ops::Range<u64> = 6_000..16_000;
 const SUCCESSIONS: Duration = Duration::from_secs(90);
@@ -55,6 +57,7 @@ pub struct Scenario {
 pub struct Work {
     pub committed: usize,
     pub rolled_back: usize,
+    pub xa_branches: usize,
     pub tcc_branches: usize,
     pub sagas: usize,
     pub messages: usize,
@@ -62,10 +65,11 @@ pub struct Work {
 
 impl Work {
     /// Each count with its name.
-    pub fn counts(&self) -> [(usize, &'static str); 5] {
+    pub fn counts(&self) -> [(usize, &'static str); 6] {
         [
             (self.committed, "commits"),
             (self.rolled_back, "rollbacks"),
+            (self.xa_branches, "XA branches"),
             (self.tcc_branches, "TCC branches"),
             (self.sagas, "sagas"),
             (self.messages, "messages"),
@@ -120,11 +124,12 @@ impl Scenario {
             members: tokio::sync::Mutex::default(),
         });
         scenario.clone().drive(fault_mode).await;
-        let (committed, rolled_back) = scenario.checker.final_check();
+        let (committed, rolled_back, xa_branches) = scenario.checker.final_check();
         let (tcc_branches, sagas) = scenario.targets.participant.final_check();
         Work {
             committed,
             rolled_back,
+            xa_branches,
             tcc_branches,
             sagas,
             messages: scenario.targets.consumer.final_check(),
@@ -146,7 +151,10 @@ impl Scenario {
             let client = Arc::clone(&self);
             tokio::spawn(async move { client.run_client().await })
         });
-        let clients: Vec<_> = clients.collect();
+        let mut clients: Vec<_> = clients.collect();
+        clients.extend(
+            (0..DATABASES).map(|database| tokio::spawn(Arc::clone(&self).run_local_writer(database))),
+        );
         tokio::spawn(Arc::clone(&self).run_operator());
         let workload = async {
             let long = match fault_mode {
@@ -199,13 +207,36 @@ impl Scenario {
         self.proxies.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// The row of the table that global transactions have started to write to last.
+    fn newest_row(&self) -> usize {
+        (HOT_ROWS + self.env.age().div_duration_f64(NEW_TABLE_EVERY) as usize).min(ROWS - 1)
+    }
+
+    fn any_row(&self) -> usize {
+        if self.env.mix.leases && self.env.with_percent(20) {
+            self.newest_row()
+        } else {
+            self.env.random(0..HOT_ROWS)
+        }
+    }
+
+    /// Writes to the newest table, before and after it is enlisted.
+    async fn run_local_writer(self: Arc<Self>, database: usize) {
+        while self.env.mix.leases && !self.closed.load(Ordering::Relaxed) {
+            sleep(self.env.ms(1..200)).await;
+            let (proxy, by, row) = (self.proxy(), self.env.random(0..1 << 40), self.newest_row());
+            let writer = Arc::clone(&proxy);
+            through(&proxy, async move { writer.write(by, database, row).await }).await;
+        }
+    }
+
     async fn run_client(self: Arc<Self>) {
         let mut number = 0;
         while !self.closed.load(Ordering::Relaxed) {
             sleep(self.env.ms(1..150)).await;
             number += 1;
-            let (database, row) = (self.env.random(0..DATABASES), self.env.random(0..ROWS));
-            let what = self.env.random(0..116);
+            let (database, row) = (self.env.random(0..DATABASES), self.any_row());
+            let what = self.env.random(0..if self.env.mix.targets { 120 } else { 100 });
             let proxy = self.proxy();
             match what {
                 0..70 => self.global_transaction().await,
@@ -218,8 +249,8 @@ impl Scenario {
                     let reader = Arc::clone(&proxy);
                     through(&proxy, async move { reader.lock_and_read(database, row).await }).await;
                 }
-                100..108 => self.run_saga().await,
-                108.. => {
+                100..110 => self.run_saga().await,
+                110.. => {
                     let publisher = Arc::clone(&proxy);
                     through(&proxy, async move { publisher.post(database, None).await }).await;
                 }
@@ -233,18 +264,21 @@ impl Scenario {
 
     /// Runs one global transaction.
     async fn global_transaction(&self) {
-        let xid = self.env.new_xid();
-        let begin = Request::Begin { xid, name: String::new(), timeout: self.env.ms(1_000..8_000) };
-        let begun = self.request(begin, BUDGET).await;
-        if begun != Some(Answer::Done) {
+        let (xid, timeout, proxy) = (self.env.new_xid(), self.env.ms(1_000..8_000), self.proxy());
+        let beginner = Arc::clone(&proxy);
+        if through(&proxy, async move { beginner.begin(xid, timeout).await }).await != Some(true) {
             return;
         }
-        if self.env.with_percent(8) {
+        // Another session joins. The proxy's client checks the answer.
+        if self.env.with_percent(30) {
+            self.request(Request::StatusOf { xid }, BUDGET).await;
+        }
+        if self.env.mix.targets && self.env.with_percent(10) {
             // The client does not wait for this local transaction.
             let (proxy, database) = (self.proxy(), self.env.random(0..DATABASES));
             Arc::clone(&proxy).run(async move { proxy.post(database, Some(xid)).await });
         }
-        let may_commit = !self.env.with_percent(25) || self.run_tcc(xid).await;
+        let may_commit = !(self.env.mix.targets && self.env.with_percent(30)) || self.run_tcc(xid).await;
         for _ in 0..self.env.random(1..=3) {
             if !self.run_branch(xid).await && self.env.with_percent(70) {
                 break;
@@ -304,8 +338,7 @@ impl Scenario {
         let mut id = self.proxy().new_branch_id();
         for _ in 0..3 {
             let database = self.env.random(0..DATABASES);
-            let rows: BTreeSet<usize> =
-                (0..self.env.random(1..=2)).map(|_| self.env.random(0..ROWS)).collect();
+            let rows: BTreeSet<usize> = (0..self.env.random(1..=2)).map(|_| self.any_row()).collect();
             let rows: Vec<usize> = rows.into_iter().collect();
             let wrote: Vec<_> = rows.iter().map(|row| (database, *row)).collect();
             let proxy = self.proxy();

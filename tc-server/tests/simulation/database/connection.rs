@@ -92,6 +92,21 @@ impl Connection {
         .await
     }
 
+    /// Sends the row for the undo table and the PREPARE in one message. Only the checker reads the images.
+    pub async fn prepare_with(&self, branch: Branch, images: Vec<Image>) -> Result<(), Refused> {
+        self.request(|db, session| {
+            Box::pin(async move {
+                db.lock(session, Lock::Undo(branch), Duration::from_secs(60)).await?;
+                if db.record(session, branch)?.is_some() {
+                    return Err(Refused::No);
+                }
+                db.set_record(session, branch, Some(Undo::Normal(images)))?;
+                db.prepare(session, branch)
+            })
+        })
+        .await
+    }
+
     /// Commits.
     pub async fn commit(mut self, of: Option<Branch>) -> Result<(), Refused> {
         let done = self.request(|db, session| Box::pin(async move { db.commit(session, of) })).await;

@@ -4,15 +4,16 @@ use super::{Ended, LOCK_WAIT, Proxy, READ_ATTEMPTS};
 use crate::bugs::Bug;
 use crate::checker::key;
 use crate::client::BUDGET;
-use crate::database::{Refused, Writer};
+use crate::database::{ROWS, Refused, Writer, table};
 use atone_protocol::messages::{Answer, Request};
-use atone_protocol::{Check, CheckRead};
+use atone_protocol::{Check, CheckRead, Xid};
 use std::sync::PoisonError;
+use tokio::time::sleep;
 
 impl Proxy {
-    fn check(&self, database: usize, rows: &[usize]) -> Request {
+    pub(super) fn check(&self, xid: Option<Xid>, database: usize, rows: &[usize]) -> Request {
         Request::Check(Check {
-            xid: None,
+            xid,
             resource: self.databases[database].name(),
             keys: rows.iter().map(|row| key(*row)).collect(),
             shared: Vec::new(),
@@ -30,7 +31,7 @@ impl Proxy {
             let name = self.databases[database].name();
             return self.client.inspect_any_node(move |state| state.locks().hold(&name, &key(row)).is_none());
         }
-        matches!(self.call(self.check(database, &[row]), BUDGET).await, Some(Answer::Done))
+        matches!(self.call(self.check(None, database, &[row]), BUDGET).await, Some(Answer::Done))
     }
 
     /// A local write.
@@ -40,12 +41,19 @@ impl Proxy {
             return Ended::Failed;
         }
         let Ok(connection) = self.databases[database].begin(self.number).await else { return Ended::Failed };
+        let unchecked = self.enlistments[database].admit(table(row));
+        // The statement runs for a while before it reaches the row.
+        if unchecked.is_some() && self.env.with_percent(50) {
+            sleep(self.env.ms(1..600)).await;
+        }
         let Ok(mut value) = connection.lock(row).await else { return Ended::Failed };
+        // The real proxy does not check a statement that outlasts its lease. That known limit is left out here.
+        let is_exempt = early || unchecked.is_some_and(|statement| statement.end());
         value.push(Writer::Local(number));
         if connection.write(row, value).await.is_err() {
             return Ended::Failed;
         }
-        if !early && !self.is_free(database, row).await {
+        if !is_exempt && !self.is_free(database, row).await {
             connection.roll_back().await;
             return Ended::Failed;
         }
@@ -76,7 +84,7 @@ impl Proxy {
             let check = Request::CheckRead(CheckRead {
                 xid: None,
                 resource: self.databases[database].name(),
-                tables: vec!["t".to_owned()],
+                tables: (0..ROWS).map(table).collect(),
                 everything: false,
                 since,
                 wait: LOCK_WAIT,
