@@ -116,7 +116,7 @@ async fn messages_per_second(target: &Target, sessions: &mut [Session], time: Du
         }
         Ok::<_, Failure>(())
     };
-    try_join_all(sessions.iter_mut().map(|session| client(session))).await?;
+    try_join_all(sessions.iter_mut().map(client)).await?;
     let ended = target.until(before + published.get()).await?;
     Ok(published.get() as f64 / (ended - begun).as_secs_f64())
 }
