@@ -30,11 +30,15 @@ pub fn check(attempts: &[Attempt], effects: &Effects, is_committed: impl Fn(&str
         if messages.len() != usize::from(committed && message_key.is_some()) {
             violate(Rule::Message, format!("delivered {} messages; committed: {committed}", messages.len()));
         }
-        // One client uses a key. Its acknowledged transactions do not overlap.
-        if let (Seen::Committed, Some(key), [(number, _)]) = (seen, message_key, &messages[..])
-            && latest.insert(key, **number).is_some_and(|before| before > **number)
-        {
-            violate(Rule::Message, format!("overtook an older message with the key {key}"));
+        // One client uses a key, so its acknowledged transactions do not overlap. The exception is an XA branch, which
+        // can stay prepared after the acknowledgement while its database is down.
+        if let (Seen::Committed, Some(key), [(number, _)]) = (seen, message_key, &messages[..]) {
+            if latest.get(key.as_str()).is_some_and(|before| before > number) {
+                violate(Rule::Message, format!("overtook an older message with the key {key}"));
+            }
+            if !matches!(work, Work::Transfer { xa: true, .. }) {
+                latest.insert(key, **number);
+            }
         }
     }
     violations
