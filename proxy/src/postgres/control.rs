@@ -1,7 +1,7 @@
 //! Control statements on PostgreSQL. The result is one `text` column, which is the same in text and binary
 //! format.
 
-use super::{End, Session, prepared::Prepared};
+use super::{End, IDLE, Session, prepared::Prepared};
 use crate::{
     txn::{
         Binding, ClientError, ErrorKind,
@@ -26,14 +26,14 @@ const TEXT: u32 = 25;
 /// in binary.
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
+/// Execute of all rows of the unnamed portal, and Sync.
+const EXECUTE_AND_SYNC: &[u8] = b"E\0\0\0\x09\0\0\0\0\0S\0\0\0\x04";
+const BIND_COMPLETE: &[u8] = b"2\0\0\0\x04";
+
 /// The placeholder that is prepared on the server instead: the same parameters and one `text` column.
 /// Parameters are `text` unless the client declared an integer type.
 pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
-    let params = control.arguments.iter().filter_map(|a| match a {
-        Argument::Param(at) => Some(at + 1),
-        Argument::Text(_) | Argument::Null => None,
-    });
-    let count = params.max().unwrap_or(0);
+    let count = parameter_count(control);
     let list: String = (1..=count).map(|n| format!(", ${n}::pg_catalog.text")).collect();
     let text =
         format!("SELECT pg_catalog.concat(''::pg_catalog.text{list}) AS {}", quote(control.column_name()));
@@ -41,14 +41,49 @@ pub fn placeholder(control: &Control, types: &[u32]) -> (String, Vec<u32>) {
     (text, (0..count).map(kind).collect())
 }
 
+fn parameter_count(control: &Control) -> usize {
+    let params = control.arguments.iter().filter_map(|a| match a {
+        Argument::Param(at) => Some(at + 1),
+        Argument::Text(_) | Argument::Null => None,
+    });
+    params.max().unwrap_or(0)
+}
+
 fn is_integer(types: &[u32], at: usize) -> bool {
     types.get(at).is_some_and(|kind| INTEGERS.contains(kind))
 }
 
 impl Session {
+    /// Whether this is a control statement that the server need not hear of, because no transaction is open there.
+    fn needs_no_server(&self, prepared: &Prepared) -> bool {
+        let own =
+            |control: &Control| control.function != Function::SetXid && !control.function.carries_data();
+        matches!(prepared.class(), Class::Control(control) if own(control))
+            && self.state.status == IDLE
+            && !self.state.block
+            && !self.state.begun
+            && !self.writes.counters.known()
+            && self.pipeline.is_empty()
+    }
+
+    /// Completes the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
+    pub fn bind_locally(&mut self, bind: &Bind) -> bool {
+        let Some(prepared) = self.statements.statement(&bind.statement) else { return false };
+        let Class::Control(control) = prepared.class() else { return false };
+        self.state.local = self.needs_no_server(&prepared)
+            && bind.portal.is_empty()
+            && self.client.arrived().starts_with(EXECUTE_AND_SYNC)
+            && bind.values.len() == parameter_count(control);
+        if self.state.local {
+            self.reply.bytes.extend(BIND_COMPLETE);
+        }
+        self.state.local
+    }
+
     /// Executes a control statement.
     pub async fn execute_control(&mut self, prepared: &Arc<Prepared>, bind: &Bind) -> Result<(), End> {
         let Class::Control(control) = prepared.class() else { return Ok(()) };
+        let local = std::mem::take(&mut self.state.local);
         let arguments: Vec<Option<String>> = control
             .arguments
             .iter()
@@ -99,6 +134,9 @@ impl Session {
             Ok(answer) => {
                 build::data_row(&mut self.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
                 build::complete(&mut self.reply.bytes, "SELECT 1");
+                if local && self.pipeline.is_empty() {
+                    self.state.synced = Some(IDLE);
+                }
                 Ok(())
             }
         }
@@ -117,6 +155,7 @@ impl Session {
         if control.function == Function::SetXid {
             return self.execute_control(prepared, &none).await;
         }
+        self.state.local = self.needs_no_server(prepared);
         self.send().await?;
         let at = self.reply.bytes.len();
         build::one_column(&mut self.reply.bytes, control.column_name());

@@ -30,14 +30,13 @@ impl Session {
     /// Intercepts messages until the session is outside a global transaction and nothing needs the proxy.
     pub async fn intercept(&mut self, stop: &CancellationToken) -> Result<(), End> {
         self.replay.forbid();
-        let mut first = !self.state.awaits_sync() && !self.skip_locked.bound_unseen;
         loop {
             let message = match self.replay.queued.pop_front() {
                 None => self.next_message(stop).await?,
                 replayed => replayed,
             };
             let Some(message) = message else { continue };
-            self.record_for_replay(&message, first);
+            self.record_for_replay(&message);
             self.binding.show(Phase::Active);
             let (tag, ends) = (message.tag, matches!(message.tag, b'S' | b'Q' | b'F'));
             if !self.before_message(&message).await? {
@@ -47,7 +46,7 @@ impl Session {
                 }
             }
             self.after_message(tag);
-            first = ends && !self.state.awaits_sync();
+            self.state.begun = !ends || self.state.awaits_sync();
             if ends {
                 self.lift_fences().await;
                 self.refresh_catalog().await;
@@ -167,8 +166,10 @@ impl Session {
                 let Some(bind) = Bind::read(message.body()) else { return self.malformed().await };
                 self.resolve_bound_side_effects(&bind.statement);
                 self.count_planning(self.statements.statement(&bind.statement).as_deref());
+                if !self.bind_locally(&bind) {
+                    self.pipeline.pass(&message.frame, Expected::Bind);
+                }
                 self.statements.bind(bind, self.resource.marks.known());
-                self.pipeline.pass(&message.frame, Expected::Bind);
                 Ok(())
             }
             b'D' => {

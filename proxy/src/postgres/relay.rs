@@ -162,6 +162,7 @@ impl Session {
                 }
                 _ => {}
             }
+            self.state.begun = !matches!(tag, b'S' | b'Q' | b'F') || self.state.awaits_sync();
             self.relay.pending.sent(tag);
             self.relay.passing.0 = length;
         }

@@ -34,9 +34,9 @@ impl Replay {
 }
 
 impl Session {
-    /// Records an intercepted message. `first`: it follows a ReadyForQuery, with nothing relayed in between.
-    pub fn record_for_replay(&mut self, message: &Message, first: bool) {
-        if first {
+    /// Records an intercepted message.
+    pub fn record_for_replay(&mut self, message: &Message) {
+        if !self.state.begun {
             self.replay.restart();
             if !std::mem::take(&mut self.replay.again) {
                 self.binding.retry = Retry::new(true);

@@ -31,6 +31,10 @@ pub struct ProtocolState {
     pub last: bool,
     /// That Sync was already sent with a COMMIT or ROLLBACK, and returned this status.
     pub synced: Option<u8>,
+    /// The client has sent an earlier message since the last ReadyForQuery.
+    pub begun: bool,
+    /// The server has heard nothing of the control statement that runs next.
+    pub local: bool,
     /// A simple Query is running. Its last CommandComplete is sent only after the commit.
     pub querying: bool,
     /// An error occurred, and the client's messages are skipped until its Sync.

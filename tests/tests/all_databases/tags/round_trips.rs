@@ -24,6 +24,8 @@ pub async fn check(shop: &mut Shop) {
     let read = format!("SELECT count(*) FROM t {}", tag(&xid));
     assert_eq!(trips(1, "SELECT 1", &[&read]).await, 1);
     assert_eq!(trips(3, "SELECT 1", &["BEGIN", &read, "COMMIT"]).await, 3);
+    let control = ["SELECT atone_begin()", "SELECT atone_commit()"];
+    assert_eq!(trips(0, "SELECT 1", &control).await, 0);
     let write = "UPDATE t SET v = v + 1 WHERE id = 1";
     let bound = trips(2, &format!("SELECT atone_join('{xid}')"), &[write]).await;
     // The write with its images, then the undo record with the commit.
