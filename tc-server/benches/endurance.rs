@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The numbers of concurrent clients.
 const CROWDS: [u64; 4] = [1, 8, 64, CLIENTS];
 /// The duration of each round.
@@ -46,7 +49,7 @@ fn disk(path: &Path) -> u64 {
 async fn transact(client: &Client, n: u64) -> Result<(), Box<dyn Error + Send + Sync>> {
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
     let (xid, branch) = (Xid::new(now, rand::random()), BranchId::new(rand::random()));
-    client.begin(xid, "endurance", Duration::from_secs(60)).await?;
+    client.begin_pipelined(xid, "endurance", Duration::from_secs(60)).await?;
     let value = n.to_be_bytes().to_vec();
     let key =
         LockKey { table: "shop.orders".into(), index: "PRIMARY".into(), key: value, shown: n.to_string() };
@@ -98,7 +101,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         tls: None,
         tenant: String::new(),
     };
-    let (client, mut tasks, _errands, driver) = Client::new(options);
+    let (client, mut tasks, _deadlock_requests, driver) = Client::new(options);
     let driver = tokio::spawn(driver);
     let reporter = client.clone();
     tokio::spawn(async move {

@@ -8,6 +8,9 @@ use atone_protocol::{BranchId, Client, ClientOptions, Lineage, LockKey, Register
 use std::error::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const KEYS_PER_BRANCH: u64 = 100_000;
 const LIMIT: u64 = 2 << 30;
 

@@ -39,6 +39,8 @@ pub struct Confirmed {
     version: AtomicU64,
     /// MySQL: the server's count of opened tables, which changes at least as often.
     opened: AtomicU64,
+    /// PostgreSQL: the query for its table's version.
+    pub(super) query: SharedVersion,
 }
 
 impl Confirmed {
@@ -92,8 +94,8 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
     }
 }
 
-/// Lets concurrent branches share one query for a server-wide version.
-#[derive(Default)]
+/// Lets concurrent branches share one query for a version.
+#[derive(Debug, Default)]
 pub(super) struct SharedVersion(Mutex<Option<(Instant, Version)>>);
 
 impl SharedVersion {

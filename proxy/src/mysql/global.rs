@@ -369,6 +369,7 @@ impl Session {
             session,
         };
         let settled = Box::pin(phase_one.commit_branch(branch)).await;
+        self.binding.set_paused(false);
         settled.as_ref().err().into_iter().for_each(|error| self.binding.retry.note(error));
         Ok(match settled {
             Ok(CommitOutcome::Committed(payload)) => Ok(Some(payload)),

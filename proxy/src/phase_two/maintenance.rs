@@ -8,6 +8,7 @@ use crate::{
 };
 use atone_protocol::{BranchId, Client, Task, TaskId, TaskKind, TaskOutcome, Xid};
 use std::{
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,6 +20,9 @@ const MAX_QUEUED: usize = 10_000;
 const MAX_CONCURRENT: usize = 16;
 /// How long deletions are collected into a batch.
 const BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// A batch that has reached the first size by then waits for up to this many more windows, or for the second size.
+const BUSY_BATCH: Range<usize> = 4..48;
+const BUSY_WINDOWS: usize = 7;
 const COUNT_EVERY: Duration = Duration::from_secs(15);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
@@ -75,6 +79,11 @@ async fn delete(backend: &Backend, coordinator: &Client, waiting: &mut mpsc::Rec
         batch.push(first);
         // No client waits for this, and a short delay makes the batch larger.
         tokio::time::sleep(BATCH_WINDOW).await;
+        for _ in 0..BUSY_WINDOWS {
+            if BUSY_BATCH.contains(&(1 + waiting.len())) {
+                tokio::time::sleep(BATCH_WINDOW).await;
+            }
+        }
         while batch.len() < forget::BATCH
             && let Ok(next) = waiting.try_recv()
         {

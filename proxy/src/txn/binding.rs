@@ -236,5 +236,12 @@ impl Binding {
         if let Some(bound) = &mut self.bound {
             bound.fresh = false;
         }
+        self.set_paused(true);
+    }
+
+    /// Says whether the statement is past its waits for row locks. The deadlock monitor queries the database for any
+    /// other that takes long.
+    pub fn set_paused(&self, paused: bool) {
+        self.resource.monitor.set_paused(self.connection, paused);
     }
 }

@@ -191,10 +191,12 @@ async fn decide<S: ControlSession>(
     let binding = session.binding();
     let by = format!("{account} on {}", binding.resource().backend.name());
     let coordinator = &binding.resource().coordinator;
+    binding.set_paused(true);
     let outcome = match commit {
         true => coordinator.commit_as(&by, xid).await,
         false => coordinator.rollback_as(&by, xid, "asked by the application", ROLLBACK_WAIT).await,
     };
+    binding.set_paused(false);
     // The session stays bound only if the outcome is unknown, so that it can repeat the request.
     if own && !matches!(outcome, Err(CallError::Unavailable(_))) {
         binding.unbind();

@@ -103,7 +103,7 @@ impl FromStr for Xid {
         }
         let mut number = 0;
         for byte in text.bytes() {
-            let digit = DIGITS.iter().position(|d| *d == byte.to_ascii_uppercase()).ok_or_else(wrong)?;
+            let digit = DIGITS.binary_search(&byte.to_ascii_uppercase()).map_err(|_| wrong())?;
             number = (number << 5) | digit as u128;
         }
         Ok(Self(number))

@@ -8,6 +8,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Atone's coordinator: stores global transactions and global locks in a Raft log.
 ///
 /// Proxies connect over gRPC (`listen`), and operators and monitoring over HTTP (`http`). When both ports are

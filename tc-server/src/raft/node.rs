@@ -344,9 +344,9 @@ impl Node {
     }
 
     /// Takes a snapshot when the log has grown enough, and purges the entries it covers. A large state is not
-    /// written again until the log has grown by a quarter of its size.
+    /// written again until the log has grown by half of its size.
     pub async fn compact(&self) {
-        let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 4);
+        let due = self.snapshot_after.max(snapshot::size(&self.log.directory) / 2);
         // Right after a restart, a snapshot would not cover the entries still being applied.
         if self.log.written.load(Ordering::Relaxed) >= due && !lags(&self.raft.metrics().borrow()) {
             self.log.written.store(0, Ordering::Relaxed);

@@ -35,6 +35,16 @@ impl Key {
         Self { space, body: body.into() }
     }
 
+    /// Converts keys. Neighbors of one index share its name, so that comparing them skips it.
+    pub(super) fn all(keys: Vec<LockKey>) -> impl Iterator<Item = Self> {
+        let mut last: Option<Arc<Space>> = None;
+        keys.into_iter().map(move |LockKey { table, index, key, shown }| {
+            let space = Space { table, index };
+            let space = last.take().filter(|last| **last == space).unwrap_or_else(|| Arc::new(space));
+            Self::new(Arc::clone(last.insert(space)), &key, &shown)
+        })
+    }
+
     /// `schema.table`.
     pub fn table(&self) -> &str {
         &self.space.table

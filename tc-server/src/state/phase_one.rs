@@ -41,8 +41,8 @@ impl State {
         if tx.branches.len() >= MAX_BRANCHES {
             return invalid("the global transaction has reached the limit of 10000 branches");
         }
-        let mut keys = Keys::new(keys.into_iter().map(Key::from).collect());
-        let shared = shared.into_iter().map(Key::from).filter(|key| !keys.has(key));
+        let mut keys = Keys::new(Key::all(keys).collect());
+        let shared = Key::all(shared).filter(|key| !keys.has(key));
         let mut shared = Keys::new(shared.collect());
         let conflict = self.locks.conflict(&resource, &keys, false, xid);
         let conflict = conflict.or_else(|| self.locks.conflict(&resource, &shared, true, xid));

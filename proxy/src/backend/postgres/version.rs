@@ -2,7 +2,7 @@
 
 use super::{Postgres, pool::Session};
 use crate::backend::{BackendError, Entry, schema_version::Version};
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 use tokio_postgres::types::Type;
 
 /// A foreign key of another table shows as triggers. A partitioned table has no version, since it depends on its
@@ -35,13 +35,15 @@ impl Postgres {
     /// The name of a table whose triggers, foreign keys, columns or keys have changed since it was first
     /// written, if any. The local transaction's table locks prevent later changes.
     pub async fn changed(&self, tables: &[Arc<Entry>]) -> Result<Option<String>, BackendError> {
-        let (mut session, _) = self.query_connection().await?;
+        let locked = Instant::now();
         for entry in tables {
             let Some(oid) = entry.layout.as_ref().map(|l| l.oid) else { return Ok(Some(entry.name.clone())) };
             // The version does not cover types, privileges and other tables' names. Only a recent entry has those right.
             let is_recent =
                 self.catalog.recent(oid).flatten().is_some_and(|recent| Arc::ptr_eq(&recent, entry));
-            let version = session.schema_version(oid).await?;
+            // After a failure the whole definition is compared, which reports the error.
+            let read = async { self.query_connection().await.ok()?.0.schema_version(oid).await.ok()? };
+            let version = entry.confirmed.query.get(locked, read).await;
             if is_recent && entry.confirmed.is_at(version) {
                 continue;
             }
@@ -50,7 +52,7 @@ impl Postgres {
                     && now.acts_like(entry)
                     && now.alone >= entry.alone
             };
-            if !session.describe(oid).await?.is_some_and(same) {
+            if !self.query_connection().await?.0.describe(oid).await?.is_some_and(same) {
                 self.catalog.forget();
                 return Ok(Some(entry.name.clone()));
             }

@@ -166,6 +166,7 @@ impl Session {
             activity: &activity,
         };
         let settled = Box::pin(phase_one.commit_branch(branch)).await;
+        self.binding.set_paused(false);
         self.writes.counters.forget();
         Ok(match settled {
             Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),

@@ -20,6 +20,15 @@ use sqlparser::{
     dialect::MySqlDialect,
     parser::{Parser, ParserError},
 };
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
+const MAX_SHAPES: usize = 128;
+const MAX_SHAPE_LENGTH: usize = 1 << 10;
+
+thread_local! {
+    /// The parses of recent normalized texts. Most statements differ only in their literals.
+    static SHAPES: RefCell<BTreeMap<String, Rc<[Statement]>>> = RefCell::default();
+}
 
 /// Interval units that sqlparser does not know. They are reserved words, so none is a name.
 const UNITS: [&str; 11] = [
@@ -40,7 +49,7 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
     let omitted = omissions(sql.as_bytes(), tokens, write)?;
     let statements = read(sql, tokens, &omitted)
         .map_err(|e| Unsupported::new(format!("a statement that the proxy cannot parse ({e})")))?;
-    let [statement] = statements.as_slice() else {
+    let [statement] = &*statements else {
         return Err(Unsupported::new("a multi-statement query"));
     };
     let agreed = match (write.verb, statement) {
@@ -55,10 +64,26 @@ pub(super) fn confirm(sql: &str, tokens: &[Token], write: &Write) -> Result<(), 
 }
 
 /// Parses a small statement, or the outline of a large one.
-pub(super) fn read(sql: &str, tokens: &[Token], omitted: &[Omission]) -> Result<Vec<Statement>, ParserError> {
+pub(super) fn read(
+    sql: &str,
+    tokens: &[Token],
+    omitted: &[Omission],
+) -> Result<Rc<[Statement]>, ParserError> {
     let plain = respell(sql, tokens, omitted);
+    if let Some(known) = SHAPES.with_borrow(|shapes| shapes.get(&plain).cloned()) {
+        return Ok(known);
+    }
     let parser = Parser::new(&MySqlDialect {}).with_recursion_limit(200);
-    parser.try_with_sql(&plain).and_then(|mut parser| parser.parse_statements())
+    let statements: Rc<[Statement]> = parser.try_with_sql(&plain)?.parse_statements()?.into();
+    if plain.len() <= MAX_SHAPE_LENGTH {
+        SHAPES.with_borrow_mut(|shapes| {
+            if shapes.len() >= MAX_SHAPES {
+                shapes.clear();
+            }
+            shapes.insert(plain, statements.clone());
+        });
+    }
+    Ok(statements)
 }
 
 fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
@@ -92,6 +117,7 @@ fn respell(sql: &str, tokens: &[Token], omitted: &[Omission]) -> String {
             Kind::Word if UNITS.iter().any(|unit| text.eq_ignore_ascii_case(unit)) => plain.push_str("DAY"),
             Kind::String => plain.push_str("'s'"),
             Kind::Number if text.contains('\'') => plain.push_str("'s'"),
+            Kind::Number if text.bytes().all(|b| b.is_ascii_digit()) => plain.push('1'),
             Kind::Quoted if text.starts_with('"') => {
                 plain.push_str(&identifier(&text[1..text.len() - 1].replace("\"\"", "\"")));
             }
