@@ -62,6 +62,8 @@ fn tps(database: &Database, port: u16, arguments: &[&str]) -> Result<f64> {
 
 fn run(database: &Database, port: u16, arguments: &[&str]) -> Result<String> {
     let mut command = database.program("pgbench");
+    // Only the proxy offers TLS, so pgbench would encrypt on one path alone.
+    command.env("PGSSLMODE", "disable");
     command.args(arguments).arg(format!("postgres://{}:{}@127.0.0.1:{port}/{SHOP}", APP.0, APP.1));
     install::run(&mut command).or_fail(format!("pgbench {arguments:?}"))
 }

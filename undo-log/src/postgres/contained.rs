@@ -2,7 +2,11 @@
 
 use super::analyze::Tokens;
 use crate::token::Kind;
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::{BTreeSet, HashSet},
+    ops::Range,
+    sync::LazyLock,
+};
 
 /// With more distinct names a statement is not examined.
 const MOST_NAMES: usize = 400;
@@ -16,6 +20,9 @@ const KEYWORDS: &str = "all and any array as between case conflict current_date 
     precision returning set system then true update value values varying when where with without zone";
 const TYPES: &str = "bigint bool boolean bytea char character date decimal double float float4 float8 inet int int2 int4 \
     int8 integer interval json jsonb numeric real smallint text time timestamp timestamptz uuid varchar";
+
+static KEYWORD: LazyLock<HashSet<&str>> = LazyLock::new(|| KEYWORDS.split_ascii_whitespace().collect());
+static TYPE: LazyLock<HashSet<&str>> = LazyLock::new(|| TYPES.split_ascii_whitespace().collect());
 
 impl Tokens<'_> {
     /// The names that must be columns of `table` for the write to be self-contained. None if it is not, anyway. The
@@ -31,14 +38,14 @@ impl Tokens<'_> {
             }
             let name = self.name(at)?;
             let (is_word, qualified) = (token.kind == Kind::Word, self.is_punct(at - 1, b'.'));
-            let among = |words: &str| is_word && !qualified && words.split(' ').any(|word| word == name);
+            let among = |words: &HashSet<&str>| is_word && !qualified && words.contains(&*name);
             let before_string = self.tokens.get(at + 1).is_some_and(|next| next.kind == Kind::String);
-            let is_type = self.is_punct(at - 1, b':') || before_string && !among(KEYWORDS);
-            if is_word && REACHING.contains(&&*name) || is_type && !among(TYPES) || names.len() > MOST_NAMES {
+            let is_type = self.is_punct(at - 1, b':') || before_string && !among(&KEYWORD);
+            if is_word && REACHING.contains(&&*name) || is_type && !among(&TYPE) || names.len() > MOST_NAMES {
                 return None;
             }
             let is_table = own.as_ref() == Some(&name) && !qualified;
-            if !(is_table || among(KEYWORDS) || among(TYPES) || self.is_punct(at + 1, b'(')) {
+            if !(is_table || among(&KEYWORD) || among(&TYPE) || self.is_punct(at + 1, b'(')) {
                 names.insert(name);
             }
         }
