@@ -348,7 +348,7 @@ impl Session {
                     effect = scan::effect(&text);
                 }
                 self.settings.note_effect(effect, Some(&text));
-                self.settings.note_unchecked(Some(&text));
+                self.settings.note_unchecked(Some(&text), || self.frontend.mysql.catalog.had_writing_views());
                 if self.checks_local_writes() {
                     match self.run_local(&text, command, Some(Execution::Text)).await? {
                         Some(left) => command = left,
@@ -369,7 +369,8 @@ impl Session {
                 let statement_text =
                     sets.map(|text| [text, command.payload.get(5..).unwrap_or_default()].concat());
                 self.settings.note_effect(effect, statement_text.as_deref());
-                self.settings.note_unchecked(text.as_deref());
+                self.settings
+                    .note_unchecked(text.as_deref(), || self.frontend.mysql.catalog.had_writing_views());
                 if self.checks_local_writes() {
                     match self.run_local_prepared(text, command).await? {
                         Some(left) => command = left,

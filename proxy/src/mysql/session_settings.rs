@@ -2,6 +2,7 @@
 
 use super::{
     End, Session, Settings,
+    isolation::local_writes::kind::calls,
     settings_cache::{ChangeLog, SettingsCache, joined},
 };
 use crate::wire::{
@@ -116,10 +117,17 @@ impl SessionSettings {
     }
 
     /// Records a statement outside a global transaction. There, a stored function or trigger may create a temporary table.
-    pub fn note_unchecked(&mut self, sql: Option<&[u8]>) {
+    /// `views_call`: some view may call a stored function.
+    pub fn note_unchecked(&mut self, sql: Option<&[u8]>, views_call: impl FnOnce() -> bool) {
         let calls_nothing = |sql: &[u8]| {
             let is = |word: &&str| first_word(sql).eq_ignore_ascii_case(word.as_bytes());
-            ["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"].iter().any(is) && !sql.contains(&b'(')
+            let plain = !sql.contains(&b'(');
+            match is(&"SELECT") {
+                true => {
+                    !views_call() && self.current.as_ref().is_some_and(|now| plain || !calls(sql, now.mode))
+                }
+                false => plain && ["BEGIN", "START", "COMMIT", "ROLLBACK", "SET"].iter().any(is),
+            }
         };
         if !self.real_tables.is_empty() && !sql.is_some_and(calls_nothing) {
             self.real_tables.clear();

@@ -126,17 +126,48 @@ async fn a_mysql_branch_sends_no_catalog_query_and_no_control_statement() {
 }
 
 #[tokio::test]
+async fn a_tagged_read_and_insert_send_no_catalog_query() {
+    let shop = Shop::start(Kind::MySql).await;
+    let (mut first, mut app, mut admin) = (shop.app().await, shop.app().await, shop.admin().await);
+    for setup in
+        ["TRUNCATE mysql.general_log", "SET GLOBAL log_output = 'TABLE'", "SET GLOBAL general_log = ON"]
+    {
+        admin.query(setup).await.unwrap();
+    }
+    let begun = Instant::now();
+    for id in 100..200 {
+        let xid = first.query("SELECT atone_begin()").await.unwrap().remove(0).remove(0);
+        let insert = format!("INSERT INTO t (id, v) VALUES ({id}, 1)");
+        for statement in ["BEGIN", "SELECT COUNT(*) FROM t WHERE id IN (1, 2)", &insert, "COMMIT"] {
+            app.query(&format!("/*atone_xid='{xid}'*/ {statement}")).await.expect(statement);
+        }
+        first.query("SELECT atone_commit()").await.unwrap();
+    }
+    admin.query("SET GLOBAL general_log = OFF, log_output = DEFAULT").await.unwrap();
+    let allowed = 3 * begun.elapsed().as_secs() + 10;
+    for query in ["%information_schema.ROUTINES%", "SHOW CREATE TABLE%"] {
+        let count = format!("SELECT COUNT(*) FROM mysql.general_log WHERE argument LIKE '{query}'");
+        let count: u64 = admin.query(&count).await.unwrap()[0][0].parse().unwrap();
+        assert!((1..=allowed).contains(&count), "{count} times {query}");
+    }
+}
+
+#[tokio::test]
 async fn a_temporary_table_from_a_function_is_noticed() {
     let shop = Shop::start(Kind::MySql).await;
     let function = "CREATE FUNCTION shop.shadow() RETURNS INT DETERMINISTIC \
         BEGIN CREATE TEMPORARY TABLE t (id INT PRIMARY KEY, v INT, s TEXT); RETURN 1; END";
     shop.admin().await.query(function).await.unwrap();
-    let mut app = shop.app().await;
-    for statement in TRANSACTION.iter().chain(&["SELECT shadow()", "SELECT atone_begin()"]) {
-        app.query(statement).await.expect(statement);
+    for (setup, read) in
+        [("DO 0", "SELECT shadow()"), ("CREATE VIEW w AS SELECT shadow()", "SELECT * FROM w")]
+    {
+        let mut app = shop.app().await;
+        for statement in [setup].iter().chain(&TRANSACTION).chain(&[read, "SELECT atone_begin()"]) {
+            app.query(statement).await.expect(statement);
+        }
+        let (_, why) = app.query("INSERT INTO t (id) VALUES (1)").await.unwrap_err();
+        assert!(why.contains("temporary"), "{read}: {why}");
     }
-    let (_, why) = app.query("INSERT INTO t (id) VALUES (1)").await.unwrap_err();
-    assert!(why.contains("temporary"), "{why}");
 }
 
 #[tokio::test]

@@ -69,7 +69,7 @@ impl Session {
         if !self.stays_within(text) {
             self.settings.note_effect(crate::wire::mysql::scan::effect(text), Some(text));
         }
-        self.settings.note_unchecked(Some(text));
+        self.settings.note_unchecked(Some(text), || self.frontend.mysql.catalog.had_writing_views());
         let mut branch = self.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
         // It counts even if it fails: a procedure may have written before its error.
         branch.xa.get_or_insert_default().reach(&reach);

@@ -27,16 +27,21 @@ const MAX_NAMES: usize = 50_000;
 /// The names in a text of any size. None if any cannot be read, or if there are too many.
 pub fn names_in(sql: &[u8], mode: SqlMode) -> Option<Names> {
     let (mut tokens, mut last) = (stream(sql, mode).peekable(), None);
-    let mut found = Names::default();
+    let (mut found, mut after_into) = (Names::default(), false);
     while let Some(token) = tokens.next() {
         let token = token.ok()?;
         let qualified = last.replace(token).is_some_and(|before| before.is_punct(sql, b'.'));
         if !matches!(token.kind, Kind::Word | Kind::Quoted) {
+            after_into &= token.is_punct(sql, b'.');
             continue;
         }
         let name = names::name(sql, &token)?.to_lowercase();
         let next = tokens.peek().and_then(|next| next.as_ref().ok());
-        if next.is_some_and(|t| t.is_punct(sql, b'(')) {
+        // The parenthesis after the table of an INSERT opens its column list.
+        let is_target = after_into;
+        after_into = is_target && next.is_some_and(|t| t.is_punct(sql, b'.'))
+            || !qualified && token.is_word(sql, "INTO");
+        if !is_target && next.is_some_and(|t| t.is_punct(sql, b'(')) {
             // A name is native only if written plainly. Quoted, qualified or followed by a space, it may be a
             // stored function.
             let plain = token.kind == Kind::Word && !qualified;
@@ -129,5 +134,21 @@ mod tests {
         assert_eq!(quoted.called, ["now", "now"]);
         assert!(found.all.contains(&"v".to_owned()) && !found.all.contains(&"x".to_owned()));
         assert_eq!(names_in(b"SELECT f\xe9()", SqlMode::default()), None);
+    }
+
+    #[test]
+    fn a_column_list_is_no_call() {
+        let called = |sql: &str| names_in(sql.as_bytes(), SqlMode::default()).unwrap().called;
+        assert!(called("INSERT INTO t (a) VALUES (1)").is_empty());
+        for sql in [
+            "REPLACE INTO `s` . `t`(a) VALUES (f(1))",
+            "INSERT INTO t SELECT f(1)",
+            "INSERT INTO t (SELECT s.f(1))",
+            "SELECT 1 INTO @a, f(1)",
+            "SELECT t.into f(1)",
+            "SELECT `into` f(1)",
+        ] {
+            assert_eq!(called(sql), ["f"], "{sql}");
+        }
     }
 }
