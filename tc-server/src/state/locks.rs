@@ -5,7 +5,7 @@ use super::UndoCounts;
 use super::key::{Identity, Key, Keys, Space};
 use atone_protocol::{EXISTENCE, LockKey, Xid};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -19,40 +19,43 @@ pub struct Lock {
 }
 
 /// The holders of a key. Any branch of a holding transaction may lock the key again.
+///
+/// The exclusive locks of a branch share one allocation, so each takes only a pointer in the lock table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hold(Holders);
+pub struct Hold(Arc<Holders>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Holders {
-    /// The xid as two halves: the alignment of a `u128` would add 80 MB for ten million locks.
-    Exclusive([u64; 2]),
-    /// Boxed to keep the enum small, since shared locks are rare.
-    #[allow(clippy::box_collection)] // The box keeps the enum small.
-    Shared(Box<BTreeSet<Xid>>),
-}
-
-fn join_halves([high, low]: [u64; 2]) -> Xid {
-    Xid::from_u128(u128::from(high) << 64 | u128::from(low))
+    Exclusive(Xid),
+    Shared(BTreeSet<Xid>),
 }
 
 impl Hold {
-    fn exclusive(xid: Xid) -> Self {
-        let xid = xid.as_u128();
-        Self(Holders::Exclusive([(xid >> 64) as u64, xid as u64]))
+    fn shared(xid: Xid) -> Self {
+        Self(Arc::new(Holders::Shared(BTreeSet::from([xid]))))
+    }
+
+    /// The holders of a shared lock, to change them.
+    fn sharers(&mut self) -> Option<&mut BTreeSet<Xid>> {
+        // An exclusive hold must not be copied.
+        match self.is_shared().then(|| Arc::make_mut(&mut self.0))? {
+            Holders::Shared(all) => Some(all),
+            Holders::Exclusive(_) => None,
+        }
     }
 
     /// All holders.
     pub fn holders(&self) -> impl Iterator<Item = Xid> {
-        let (one, many) = match &self.0 {
-            Holders::Exclusive(xid) => (Some(join_halves(*xid)), None),
+        let (one, many) = match &*self.0 {
+            Holders::Exclusive(xid) => (Some(*xid), None),
             Holders::Shared(all) => (None, Some(all)),
         };
-        one.into_iter().chain(many.into_iter().flat_map(|all| all.iter()).copied())
+        one.into_iter().chain(many.into_iter().flatten().copied())
     }
 
     /// Whether the lock is shared.
     pub fn is_shared(&self) -> bool {
-        matches!(self.0, Holders::Shared(_))
+        matches!(*self.0, Holders::Shared(_))
     }
 
     /// The holders that conflict with a shared or exclusive request by `xid`.
@@ -63,8 +66,8 @@ impl Hold {
 
     /// Whether `xid` is a holder.
     pub fn is_by(&self, xid: Xid) -> bool {
-        match &self.0 {
-            Holders::Exclusive(who) => join_halves(*who) == xid,
+        match &*self.0 {
+            Holders::Exclusive(who) => *who == xid,
             Holders::Shared(all) => all.contains(&xid),
         }
     }
@@ -166,6 +169,7 @@ impl Locks {
             return;
         }
         let locks = self.resources.entry(resource.to_owned()).or_default();
+        let exclusive = Hold(Arc::new(Holders::Exclusive(xid)));
         for key in keys.each_mut() {
             if let Some((held, _)) = locks.get_key_value(key) {
                 *key = held.clone();
@@ -179,16 +183,19 @@ impl Locks {
                 };
                 key.move_to(space);
             }
-            let hold = locks.entry(key.clone()).or_insert_with(|| Hold(Holders::Shared(Box::default())));
-            match &mut hold.0 {
-                Holders::Exclusive(_) => {}
-                Holders::Shared(all) if shared => drop(all.insert(xid)),
-                Holders::Shared(_) => {
-                    *hold = Hold::exclusive(xid);
-                    if key.index().starts_with(EXISTENCE) {
-                        self.existence.entry(resource.to_owned()).or_default().insert(key.clone());
+            match (locks.entry(key.clone()), shared) {
+                (Entry::Occupied(held), _) if !held.get().is_shared() => continue,
+                (Entry::Occupied(mut held), true) => {
+                    if let Some(all) = held.get_mut().sharers() {
+                        all.insert(xid);
                     }
                 }
+                (Entry::Vacant(free), true) => drop(free.insert(Hold::shared(xid))),
+                (Entry::Occupied(mut held), false) => drop(held.insert(exclusive.clone())),
+                (Entry::Vacant(free), false) => drop(free.insert(exclusive.clone())),
+            }
+            if !shared && key.index().starts_with(EXISTENCE) {
+                self.existence.entry(resource.to_owned()).or_default().insert(key.clone());
             }
         }
     }
@@ -197,7 +204,7 @@ impl Locks {
     pub(super) fn free(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let Some(locks) = self.resources.get_mut(resource) else { return false };
         let Some(hold) = locks.get_mut(key).filter(|hold| hold.is_by(xid)) else { return false };
-        if let Holders::Shared(all) = &mut hold.0 {
+        if let Some(all) = hold.sharers() {
             all.remove(&xid);
             if !all.is_empty() {
                 return true;
@@ -215,7 +222,7 @@ impl Locks {
     pub(super) fn share(&mut self, resource: &str, key: &Key, xid: Xid) -> bool {
         let hold = self.resources.get_mut(resource).and_then(|locks| locks.get_mut(key));
         let Some(hold) = hold.filter(|hold| hold.is_by(xid) && !hold.is_shared()) else { return false };
-        *hold = Hold(Holders::Shared(Box::new(BTreeSet::from([xid]))));
+        *hold = Hold::shared(xid);
         self.unindex_existence(resource, key);
         true
     }
