@@ -95,7 +95,17 @@ async fn a_kill_lets_no_prepared_write_pass() {
         for _ in 0..rounds {
             for statement in [&by_condition, &insert, &call] {
                 let refused = writer.exec_drop(statement, (1,)).await;
-                *reported.entry(sql::errno(&refused)).or_insert(0) += 1;
+                // If the settings query is killed, the write is checked against every table. It may then
+                // meet another test's rollback.
+                let met_another_test = refused.as_ref().is_err_and(|error| {
+                    let message = error.to_string();
+                    sql::errno(&refused) == 1213
+                        && message.contains("is locked by global transaction")
+                        && !message.contains(&schema.name)
+                });
+                if !met_another_test {
+                    *reported.entry(sql::errno(&refused)).or_insert(0) += 1;
+                }
             }
             let _ = writer.query_drop("BEGIN").await;
             let _ = writer.exec_drop(&by_condition, (1,)).await;
