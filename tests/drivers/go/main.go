@@ -79,10 +79,10 @@ func main() {
 
 	// A refusal is an ordinary error of the driver, and the connection goes on.
 	text("SELECT atone_begin()")
-	_, err = conn.ExecContext(ctx, "REPLACE INTO driver (id, v) VALUES (?, ?)", 1, 1)
+	_, err = conn.ExecContext(ctx, "ALTER TABLE driver ADD w INT")
 	var refused *mysql.MySQLError
 	if !errors.As(err, &refused) || refused.Number != 1235 {
-		panic(fmt.Sprintf("REPLACE was not refused: %v", err))
+		panic(fmt.Sprintf("DDL was not refused: %v", err))
 	}
 	equal("status", text("SELECT atone_rollback()"), "rolled_back")
 	must(conn.Close())

@@ -40,7 +40,7 @@ async function main() {
 
   // A refusal is an ordinary error of the driver, and the connection goes on.
   await one('SELECT atone_begin()');
-  await assert.rejects(connection.execute('REPLACE INTO driver (id, v) VALUES (?, ?)', [1, 1]), { errno: 1235 });
+  await assert.rejects(connection.execute('ALTER TABLE driver ADD w INT'), { errno: 1235 });
   assert.strictEqual(await one('SELECT atone_rollback()'), 'rolled_back');
   await connection.end();
 

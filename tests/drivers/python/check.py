@@ -50,8 +50,8 @@ assert one("SELECT COUNT(*) FROM driver WHERE id >= %s", (inserted,)) == 0
 # A refusal is an ordinary error of the driver, and the connection goes on.
 xid = one("SELECT atone_begin()")
 try:
-    cursor.execute("REPLACE INTO driver (id, v) VALUES (1, 1)")
-    raise AssertionError("REPLACE was not refused")
+    cursor.execute("ALTER TABLE driver ADD w INT")
+    raise AssertionError("DDL was not refused")
 except pymysql.err.MySQLError as error:
     assert error.args[0] == 1235, error
 assert one("SELECT atone_rollback()") == "rolled_back"
