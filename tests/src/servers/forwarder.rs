@@ -47,10 +47,10 @@ impl Forwarder {
 
     fn start(target: u16, edit: Option<Edit>, hosts: (u8, u8)) -> Result<Self> {
         let port = super::ports::free();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.or_fail("starting a forwarder")?;
         let listener = std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("starting a forwarder")?;
         listener.set_nonblocking(true).or_fail("starting a forwarder")?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.or_fail("starting a forwarder")?;
         let target = Arc::new(AtomicU16::new(target));
         let (cut, held) = (watch::channel(()).0, watch::channel(false).0);
         let (now, cuts, holds) = (target.clone(), cut.clone(), held.clone());

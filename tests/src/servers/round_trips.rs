@@ -65,11 +65,11 @@ impl RoundTripCounter {
     /// Forwards to `target`.
     pub fn to(target: u16) -> Result<Self> {
         let port = super::ports::free();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.or_fail("starting a round-trip counter")?;
         let listener =
             std::net::TcpListener::bind(("127.0.0.1", port)).or_fail("starting a round-trip counter")?;
         listener.set_nonblocking(true).or_fail("starting a round-trip counter")?;
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.or_fail("starting a round-trip counter")?;
         let connections = Arc::new(Mutex::new(Vec::new()));
         let known = connections.clone();
         runtime.spawn(async move {
