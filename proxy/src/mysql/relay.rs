@@ -34,7 +34,7 @@ pub async fn relay_reply(
     command: &Command,
 ) -> Result<Relayed, End> {
     let code = command.code();
-    let Some(expect) = expect(code) else { return Err(copy_both_ways(client, server).await) };
+    let Some(expect) = expect(code) else { return reply_to_unknown(client, server).await };
     if TRACKED_COMMANDS.contains(&code) && !server.tracked.is_quiet() {
         let (relayed, end) = reply_but_end(client, server, expect, false).await?;
         if end.payload.first() == Some(&0xfe) {
@@ -126,7 +126,7 @@ pub async fn relay_large(
     pass_frames(client, server, first).await?;
     match expect {
         Some(expect) => reply(client, server, expect).await,
-        None => Err(copy_both_ways(client, server).await),
+        None => reply_to_unknown(client, server).await,
     }
 }
 
@@ -219,7 +219,17 @@ async fn send_file(client: &mut Packets, server: &mut ServerConnection) -> io::R
     }
 }
 
-/// After an unknown command, such as replication or clone, copies both directions until one side closes.
+/// Relays the reply to an unknown command. Only one that the server accepts, such as replication or clone, ends the
+/// session's inspection. Otherwise any account could escape the proxy's checks by sending an invalid command.
+async fn reply_to_unknown(client: &mut Packets, server: &mut ServerConnection) -> Result<Relayed, End> {
+    server.packets.fill_to(HEADER + 1).await?;
+    match server.packets.arrived()[HEADER] {
+        0xff => reply(client, server, Expect::One).await,
+        _ => Err(copy_both_ways(client, server).await),
+    }
+}
+
+/// Copies both directions until one side closes.
 async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
     loop {
         let (waiting, statement_text) = (client.arrived().len(), server.packets.arrived().len());

@@ -60,5 +60,6 @@ mod tls;
 mod transparent;
 mod types;
 mod undo_table_access;
+mod unknown_commands;
 mod unusual_writes;
 mod upserts;
