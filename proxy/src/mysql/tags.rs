@@ -75,6 +75,8 @@ impl Session {
                     sent = attributes::of_execution(&payload, &long);
                     if self.tags.removes_attributes {
                         plain = attributes::execution_without(&payload, &long);
+                        // The server would misread a command that cannot be converted.
+                        sent = sent.filter(|_| plain.is_some());
                     }
                 }
             }

@@ -117,11 +117,17 @@ async fn warm_schema<'w>(fixture: &'w Fixture, kind: Kind, schema: &str) -> Sche
     schema
 }
 
+/// Sessions with malformed executions. With query attributes they have no direct counterpart on MariaDB, where only
+/// the proxy offers that format.
+const MALFORMED: [&str; 4] =
+    ["too few parameters", "too many parameters", "a time that is cut short", "empty and short commands"];
+
 /// Runs each session with both sets of client capabilities. The quick tier uses one set per server.
 async fn differential(kind: Kind, schema: &str, sessions: &[(&str, &str)]) {
     let play = async |schema: &Schema<'_>, name: &str, script: &str| {
         let one = if kind == Kind::Maria { Capabilities::Old } else { Capabilities::New };
-        for capabilities in tier::pick(vec![one], vec![Capabilities::Old, Capabilities::New]) {
+        let both = tier::is_full() && !(kind == Kind::Maria && MALFORMED.contains(&name));
+        for capabilities in if both { vec![Capabilities::Old, Capabilities::New] } else { vec![one] } {
             if let Err(difference) = compare(schema, kind, capabilities, name, script).await {
                 return Some(difference);
             }

@@ -5,6 +5,7 @@ use crate::shop::Shop;
 use atone_tests::mysql::Raw;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::response::Response;
+use atone_tests::servers::Kind;
 use atone_tests::servers::database::APP;
 
 const STRING: u8 = 0xfe;
@@ -61,6 +62,13 @@ pub async fn check(shop: &Shop) {
     assert_eq!(send(raw, &query(&insert(100), &[parent])).await, 0);
     assert_eq!(send(raw, &execute(&with_parameter, &[("", "101"), parent])).await, 0);
     assert_eq!(send(raw, &execute(&with_parameter, &[("", "40"), ("atone_xid", "x")])).await, 1568);
+    if shop.kind == Kind::Maria {
+        // The server would take the value count of a truncated command for its NULL bitmap.
+        let whole = execute(&prepare(raw, "SELECT ?").await, &[("", "text")]);
+        assert_eq!(send(raw, &whole).await, 0);
+        assert_eq!(send(raw, &whole[..whole.len() - 1]).await, 1568);
+        assert_eq!(send(raw, &whole).await, 0);
+    }
     let blanks = " ".repeat(1 << 20);
     assert_eq!(send(raw, &query(&(insert(41) + &blanks), &[("atone_xid", &xid)])).await, 0);
     assert_eq!(send(raw, &query(&(insert(102) + &blanks), &[parent])).await, 0);
