@@ -7,6 +7,7 @@ import { el, requestRefresh } from "./dom.js";
  * @property {string} label
  * @property {string} text What it will do.
  * @property {string} path
+ * @property {Record<string, string>} [fields] Fixed fields of the request.
  * @property {[value: string, title: string, text: string][]} [choices] The values of `how`.
  */
 
@@ -14,11 +15,12 @@ import { el, requestRefresh } from "./dom.js";
 export function button(action) {
   const allowed = mayOperate();
   const title = allowed ? undefined : "This needs a token with the role operate.";
-  return el("button", { "data-key": action.path, disabled: !allowed, title, onclick: () => ask(action) }, action.label);
+  const key = [action.path, ...Object.values(action.fields ?? {})].join("/");
+  return el("button", { "data-key": key, disabled: !allowed, title, onclick: () => ask(action) }, action.label);
 }
 
 /** @param {Action} action */
-function ask({ label, text, path, choices }) {
+function ask({ label, text, path, fields, choices }) {
   const choice = (/** @type {string[]} */ [value, title, more]) => {
     const input = el("input", { type: "radio", name: "how", value, required: true });
     return el("label", { class: "choice" }, input, el("span", {}, el("strong", {}, title), " ", more));
@@ -42,7 +44,7 @@ function ask({ label, text, path, choices }) {
     event.preventDefault();
     submit.disabled = true;
     try {
-      await post(path, { by: user.name, ...Object.fromEntries(new FormData(form)) });
+      await post(path, { by: user.name, ...fields, ...Object.fromEntries(new FormData(form)) });
       dialog.close();
     } catch (error) {
       Object.assign(failure, { textContent: messageOf(error), hidden: false });

@@ -51,8 +51,11 @@ export function timeline(lanes, total) {
   ]);
   const label = "The branches over time. The tables below have the same facts.";
   const chart = svg("svg", { viewBox: `0 0 ${width} ${bottom + 22}`, role: "img", "aria-label": label }, ticks, rows);
-  const kinds = new Map(lanes.flatMap(([, bars]) => bars.map((bar) => [bar.kind, bar.text])));
-  const legend = [...kinds].map(([kind, text]) => el("li", {}, el("span", { "data-kind": kind }), text));
+  const all = lanes.flatMap(([, bars]) => bars);
+  const legend = [...new Set(all.map((bar) => bar.kind))].map((kind) => {
+    const texts = new Set(all.filter((bar) => bar.kind === kind).map((bar) => bar.text));
+    return el("li", {}, el("span", { "data-kind": kind }), [...texts].join(", "));
+  });
   return el("div", { class: "timeline scroll" }, chart, el("ul", { class: "legend" }, legend));
 }
 

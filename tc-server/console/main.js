@@ -4,6 +4,7 @@ import { el, note } from "./dom.js";
 import audit from "./pages/audit.js";
 import cluster from "./pages/cluster.js";
 import locks from "./pages/locks.js";
+import messages from "./pages/messages.js";
 import overview from "./pages/overview.js";
 import sessions from "./pages/sessions.js";
 import transaction from "./pages/transaction.js";
@@ -20,6 +21,7 @@ const PAGES = [
   ["transactions", "Transactions", transactions],
   ["locks", "Locks", locks],
   ["sessions", "Sessions", sessions],
+  ["messages", "Messages", messages],
   ["cluster", "Cluster", cluster],
   ["audit", "Audit log", audit],
 ];

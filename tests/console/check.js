@@ -67,6 +67,15 @@ try {
   await sees("waiting");
   assert(await button("Kill").first().isDisabled());
   await screenshot("sessions");
+  await open("Messages");
+  const message = page.getByRole("row").filter({ hasText: MARKUP });
+  await message.getByText("HTTP 500").waitFor();
+  assert(await message.getByRole("button").isDisabled());
+  await screenshot("messages");
+  await page.getByRole("row", { name: "waiting" }).getByRole("link").click();
+  await sees("Branch 2 on target:events");
+  await sees("locks held, reserved, held back");
+  await screenshot("transaction-kinds");
   await open("Cluster");
   await sees("atone-proxy-");
   await screenshot("cluster");
@@ -104,7 +113,15 @@ try {
   await button("Theme").click();
   assert.equal(await background(), light);
 
+  await open("Messages");
+  await activate(message.getByRole("button", { name: "Retry" }));
+  await page.keyboard.type("the target is back");
+  await page.keyboard.press("Enter");
+  await message.waitFor({ state: "detached" });
+  await sees("order-8");
+
   await open("Audit log");
+  await sees("the target is back");
   await sees("resolve restore");
   await sees(`counted ${MARKUP}`);
   await screenshot("audit");

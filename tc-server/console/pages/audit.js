@@ -6,7 +6,7 @@ import { el, table, time, warning, xidLink } from "../dom.js";
 const COLUMNS = [
   ["Time", (event) => time(event.at)],
   ["Who", (event) => [event.who, el("small", {}, `${event.peer}, node ${event.node}`)]],
-  ["Action", (event) => event.action],
+  ["Action", (event) => event.action, "text"],
   ["Transaction", (event) => xidLink(event.xid)],
   ["Reason", (event) => event.why, "text"],
   ["Outcome", (event) => event.outcome, "text"],

@@ -3,7 +3,9 @@
 use crate::deployment::{app, create_shop, run};
 use atone_tests::api::atone;
 use atone_tests::install::{self, examples};
+use atone_tests::servers::atone::Section;
 use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::target::Target;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
 use atone_tests::wait;
@@ -25,9 +27,11 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
         token.trim().to_owned()
     });
     std::fs::write(&own, &operate).unwrap();
-    let keys = format!("tokens_file = \"{tokens}\"");
+    let target = Target::start().unwrap();
+    target.answer("/events", 500);
+    let keys = format!("tokens_file = \"{tokens}\"\n{}", target.section("events", "max_attempts = 1"));
     let leader = Coordinator::start_with(Profile::Debug, &keys).unwrap();
-    let follower = Coordinator::start_with(Profile::Debug, &format!("{keys}\njoin = true")).unwrap();
+    let follower = Coordinator::start_with(Profile::Debug, &format!("join = true\n{keys}")).unwrap();
     let added = atone(&leader.url(), &["--token-file", &own, "cluster", "add", &follower.grpc()]).unwrap();
     assert_eq!(added.0, 0, "{added:?}");
     let database = Database::lease(Kind::Maria).unwrap();
@@ -37,11 +41,16 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
         "CREATE TABLE shop.item (id INT PRIMARY KEY, note TEXT); INSERT INTO shop.item VALUES (1, 'new')",
     )
     .await;
-    let proxy =
-        Proxy::start(Profile::Debug, Some(&format!("{},{}", leader.grpc(), follower.grpc())), &[&database])
-            .unwrap();
+    let coordinators = format!("{},{}", leader.grpc(), follower.grpc());
+    let section = Section::new(Kind::Maria.resource(), &database.url(), "outbox = true");
+    let proxy = Proxy::launch(Profile::Debug, Some(&coordinators), &[section], "").unwrap();
 
     let mut session = app(Kind::Maria, proxy.port(Kind::Maria)).await;
+    for (key, payload) in [(MARKUP, "retried"), ("order-8", "left")] {
+        run(&mut session, &format!("SELECT atone_publish('events', '{key}', '{payload}')")).await;
+    }
+    target.until("/events", 2).await;
+    target.answer("/events", 200);
     let xid = run(&mut session, &format!("SELECT atone_begin('order {MARKUP}')")).await;
     run(&mut session, "UPDATE item SET note = 'sold' WHERE id = 1").await;
     run(&mut direct, &format!("UPDATE shop.item SET note = '{MARKUP}'")).await;
@@ -51,6 +60,8 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     })
     .await;
     run(&mut session, "SELECT atone_begin('stocktaking', 600000); UPDATE t SET v = 0").await;
+    run(&mut session, "SELECT atone_tcc('events', '/confirm', '/cancel', '')").await;
+    run(&mut session, "SELECT atone_publish('events', 'stock', 'undecided')").await;
     let mut waiter = app(Kind::Maria, proxy.port(Kind::Maria)).await;
     let waiting = tokio::spawn(async move { while waiter.query("UPDATE t SET v = 1").await.is_err() {} });
 
@@ -59,6 +70,8 @@ async fn an_operator_resolves_a_blocked_rollback_and_a_viewer_cannot() {
     waiting.abort();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(run(&mut direct, "SELECT note FROM shop.item").await, "new");
+    let delivered: Vec<_> = target.calls("/events").into_iter().skip(2).map(|call| call.body).collect();
+    assert_eq!(delivered, ["retried"]);
 }
 
 #[test]
