@@ -1,6 +1,6 @@
 //! Installs Debian packages.
 
-use super::{find, is_root, step};
+use super::{find, is_root, lock, step};
 use crate::{Context, Failure, Result};
 use std::process::{Command, Stdio};
 
@@ -15,6 +15,8 @@ pub fn install(packages: &[&str]) -> Result<()> {
     if !is_root() {
         return Err(Failure::new(format!("missing software: run `sudo apt-get install {wanted}`")));
     }
+    // apt-get fails at once if another one is running.
+    let _lock = lock("apt-get")?;
     step(&format!("installing {wanted}"));
     let args = [&["install", "--yes", "--no-install-recommends"], packages].concat();
     apt_get(&args).or_else(|_| {

@@ -122,17 +122,23 @@ async fn a_request_is_retried_and_counted_after_a_coordinator_crash() {
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
     let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
     let port = proxy.port(Kind::Maria);
-    let mut app = sql::connect_app(port, "shop").await.unwrap();
-    wait::until("a transaction is begun", async || sql::begin(&mut app).await).await;
-    assert_eq!(number(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost"), 0.0);
-    let pid = coordinator.pid().unwrap().to_string();
-    install::run(Command::new("kill").args(["-s", "STOP", &pid])).unwrap();
-    let commit = tokio::spawn(async move { sql::commit(&mut app).await });
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    coordinator.kill9();
-    coordinator.restart().unwrap();
-    assert_eq!(commit.await.unwrap().unwrap(), "committed");
-    moves(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost").await;
+    let retries = || number(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost");
+    assert_eq!(retries(), 0.0);
+    // On a busy machine, the commit may be answered before the pause takes effect, or be sent after the crash.
+    wait::until("a crash interrupts a commit", async || {
+        let mut app = sql::connect_app(port, "shop").await.unwrap();
+        wait::until("a transaction is begun", async || sql::begin(&mut app).await).await;
+        let before = retries();
+        let pid = coordinator.pid().unwrap().to_string();
+        install::run(Command::new("kill").args(["-s", "STOP", &pid])).unwrap();
+        let commit = tokio::spawn(async move { sql::commit(&mut app).await });
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        coordinator.kill9();
+        coordinator.restart().unwrap();
+        assert_eq!(commit.await.unwrap().unwrap(), "committed");
+        (retries() > before).then_some(()).ok_or("no retry")
+    })
+    .await;
 }
 
 #[tokio::test]

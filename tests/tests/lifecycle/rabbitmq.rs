@@ -1,7 +1,7 @@
 //! Messages to a real RabbitMQ.
 
 use crate::deployment::{app, create_shop, port, run, section, start};
-use atone_tests::install::apt;
+use atone_tests::install::{self, apt};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Database, Kind, ports};
@@ -22,9 +22,12 @@ pub struct Broker {
 
 impl Broker {
     pub fn start(port: u16) -> Self {
+        // The file appears before another test has finished installing the package.
+        let installing = install::lock("rabbitmq").unwrap();
         if !Path::new(SERVER).exists() {
             apt::install(&["rabbitmq-server"]).unwrap();
         }
+        drop(installing);
         let directory = TempDir::new("rabbitmq").unwrap();
         let [epmd_port, node_port] = [(); 2].map(|()| ports::free().to_string());
         let mut epmd = Command::new("epmd");

@@ -18,5 +18,5 @@ async fn they_are_restored_in_any_order_of_keys() {
         "INSERT INTO t (a, b) SELECT a, 'new' FROM t WHERE a > 0",
         "DELETE FROM t WHERE a > 100 AND b = 'é'",
     ];
-    check("many_rows", tables, &statements).await;
+    check("merged_undo", tables, &statements).await;
 }

@@ -14,5 +14,5 @@ async fn they_are_restored_in_any_order_of_keys() {
         "INSERT INTO t (a, b) SELECT a, 'new' FROM t ORDER BY a",
         "DELETE FROM t WHERE a > 100 AND b = 'é'",
     ];
-    check("many_rows", tables, &statements).await;
+    check("merged_undo", tables, &statements).await;
 }
