@@ -11,13 +11,14 @@ pub async fn check(shop: &mut Shop) {
     let xid = create(&mut shop.app().await).await;
     let trips = async |expected: usize, first: &str, round: &[&str]| {
         RoundTripCounter::in_a_round(expected, async |rounds| {
-            let since = counter.connections();
-            let mut app = shop.app().await;
-            run(&mut app, &[first]).await;
-            for _ in 0..rounds {
-                run(&mut app, round).await;
-            }
-            counter.of_connection(since)
+            let work = async |mut app| {
+                run(&mut app, &[first]).await;
+                for _ in 0..rounds {
+                    run(&mut app, round).await;
+                }
+                app
+            };
+            counter.in_new_session(async || shop.app().await, work).await
         })
         .await
     };
