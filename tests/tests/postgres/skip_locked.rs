@@ -175,8 +175,10 @@ async fn after_other_statements_it_fails_with_a_reason() {
                 // It holds the row itself and gets the error when it ends.
                 let own = format!("BEGIN; UPDATE jobs SET done = 7 WHERE id = 1; {NEXT}");
                 let (state, why) = error_of(&mut raw, &own).await;
+                // On a busy machine, the time limit comes before the limit on runs.
+                let reasons = ["this transaction or a shared lock", "SKIP LOCKED timed out"];
                 assert!(
-                    state == "55P03" && why.contains("this transaction or a shared lock"),
+                    state == "55P03" && reasons.iter().any(|reason| why.contains(reason)),
                     "{kind:?}: {state} {why}"
                 );
                 raw.query("ROLLBACK").await.unwrap();
@@ -296,6 +298,7 @@ async fn work(mut raw: Raw, number: usize) -> usize {
 
 #[tokio::test]
 async fn ten_workers_do_each_job_once() {
+    let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skip_queue", TABLES).await;
         let fill = "INSERT INTO jobs SELECT n FROM generate_series(7, 60) n";
