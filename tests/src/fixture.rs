@@ -12,6 +12,9 @@ use std::sync::OnceLock;
 
 static SHARED: OnceLock<Fixture> = OnceLock::new();
 
+/// Keywords of the objects through which a statement reaches tables that it does not name.
+const DEPENDENCIES: [&str; 5] = ["TRIGGER", "VIEW", "PROCEDURE", "FUNCTION", "REFERENCES"];
+
 /// The servers.
 pub struct Fixture {
     /// MySQL.
@@ -75,7 +78,8 @@ pub struct Schema<'a> {
 impl Schema<'_> {
     /// Drops and creates the schema in one database, with these tables.
     pub async fn prepare(&self, kind: Kind, tables: &str) -> Result<()> {
-        if SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture)) {
+        let shared = SHARED.get().is_some_and(|shared| std::ptr::eq(shared, self.fixture));
+        if shared {
             schema_owners::claim(&self.name);
         }
         let mut conn = self.service(kind).await?;
@@ -86,7 +90,20 @@ impl Schema<'_> {
         for statement in tables.split(";\n").map(str::trim).filter(|statement| !statement.is_empty()) {
             conn.query_drop(statement.trim_end_matches(';')).await?;
         }
+        if shared && DEPENDENCIES.iter().any(|word| tables.contains(word)) {
+            self.discard_cached_catalog(kind).await?;
+        }
         Ok(conn.disconnect().await?)
+    }
+
+    /// The proxy caches the dependencies of all schemas for a second, and another test may have made it read them while
+    /// this schema was incomplete. Any DDL through the proxy discards them.
+    async fn discard_cached_catalog(&self, kind: Kind) -> Result<()> {
+        let mut app = sql::connect_app(self.fixture.proxy.port(kind), &self.name).await?;
+        app.query_drop("DROP VIEW IF EXISTS no_such_view").await?;
+        // The proxy discards them after it has relayed the reply.
+        app.ping().await?;
+        Ok(app.disconnect().await?)
     }
 
     /// The application's connection through the proxy.

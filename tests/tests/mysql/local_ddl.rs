@@ -172,3 +172,22 @@ async fn a_local_transaction_under_way_is_waited_for_as_well() {
         }
     }
 }
+
+/// Another test can make the proxy cache a schema that is half created. `Schema::prepare` must discard that.
+#[tokio::test]
+async fn a_trigger_of_a_recreated_test_schema_is_known_at_once() {
+    let tables = format!("{TABLES}CREATE VIEW tv AS SELECT * FROM t;\n");
+    let trigger = "CREATE TRIGGER noted AFTER UPDATE ON other FOR EACH ROW UPDATE t SET v = 0";
+    let schema = schema("ddl_recreated", &tables).await;
+    for kind in Kind::MYSQL_FAMILY {
+        // A write through a view loads the dependencies of all tables.
+        schema.app(kind).await.query_drop("UPDATE tv SET v = 2").await.unwrap();
+        schema.prepare(kind, &format!("{tables}{trigger}")).await.unwrap();
+        let mut holder = schema.app(kind).await;
+        sql::begin(&mut holder).await.unwrap();
+        holder.query_drop("UPDATE t SET v = 5 WHERE id = 1").await.unwrap();
+        let (code, message) = sql::error_of(&mut schema.app(kind).await, "UPDATE other SET v = 2").await;
+        assert_eq!(code, 1205, "{kind:?}: {message}");
+        assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
+    }
+}
