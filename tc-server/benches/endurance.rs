@@ -135,29 +135,36 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         }
     }
     next.store(0, Relaxed);
-    println!("{:>12} {:>10} {:>12} {:>10}", "transactions", "per second", "memory, MiB", "disk, MiB");
+    println!(
+        "{:>12} {:>10} {:>12} {:>10} {:>12}",
+        "transactions", "per second", "memory, MiB", "disk, MiB", "slowest, ms"
+    );
     for step in 1..=STEPS {
         let (end, begun) = (all * step / STEPS, Instant::now());
         let workers: Vec<_> = (0..CLIENTS)
             .map(|_| {
                 let (client, next) = (client.clone(), Arc::clone(&next));
                 tokio::spawn(async move {
+                    let mut slowest = Duration::ZERO;
                     while let n = next.fetch_add(1, Relaxed)
                         && n < end
                     {
+                        let begun = Instant::now();
                         transact(&client, n).await?;
+                        slowest = slowest.max(begun.elapsed());
                     }
-                    Ok::<(), Box<dyn Error + Send + Sync>>(())
+                    Ok::<_, Box<dyn Error + Send + Sync>>(slowest)
                 })
             })
             .collect();
+        let mut slowest = 0;
         for worker in workers {
-            worker.await??;
+            slowest = slowest.max(worker.await??.as_millis());
         }
         next.store(end, Relaxed);
         let rate = (all / STEPS) as f64 / begun.elapsed().as_secs_f64();
         let (memory, disk) = (memory(), disk(directory.path()));
-        println!("{end:>12} {rate:>10.0} {memory:>12} {disk:>10}");
+        println!("{end:>12} {rate:>10.0} {memory:>12} {disk:>10} {slowest:>12}");
         if memory > MOST.0 || disk > MOST.1 {
             return Err(format!("it grows beyond {} MiB of memory and {} MiB of disk", MOST.0, MOST.1).into());
         }

@@ -11,6 +11,7 @@ mod entry;
 mod fences;
 mod key;
 mod locks;
+mod outcomes;
 mod phase_one;
 mod phase_two;
 mod resolve;
@@ -75,8 +76,7 @@ pub struct State {
     deadlines: BTreeSet<(Millis, Xid)>,
     /// Finished transactions by the time they may be forgotten.
     expiries: BTreeSet<(Millis, Xid)>,
-    /// The outcomes of transactions that are no longer retained in full. `true` means committed.
-    outcomes: BTreeMap<Xid, bool>,
+    outcomes: outcomes::Outcomes,
     /// Decided transactions that still have open branches.
     unfinished: BTreeSet<Xid>,
     /// The latest begin time of any forgotten transaction. No xid up to this time may begin.
@@ -104,7 +104,7 @@ impl State {
 
     /// The retained transactions whose xid starts with this prefix.
     pub fn starting_with(&self, prefix: XidPrefix) -> impl Iterator<Item = Xid> {
-        let outcomes = self.outcomes.range(prefix.range()).map(|(xid, _)| *xid);
+        let outcomes = self.outcomes.within(prefix.range());
         self.transactions.range(prefix.range()).map(|(xid, _)| *xid).chain(outcomes)
     }
 

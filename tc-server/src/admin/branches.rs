@@ -41,7 +41,7 @@ async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Trans
         let why = format!("global transaction {xid} has no branch {id}; atone tx show {xid} lists them");
         ApiError::new(StatusCode::NOT_FOUND, why)
     })?;
-    Ok((tx, branch))
+    Ok((tx, *branch))
 }
 
 pub(super) async fn rows(

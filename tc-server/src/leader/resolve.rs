@@ -46,7 +46,7 @@ impl Leader {
         loop {
             let now = self.node.read(|state| {
                 let tx = state.transaction(xid)?;
-                let Branch { status, reason, .. } = tx.branches.get(&branch)?;
+                let Branch { status, reason, .. } = tx.branch(branch)?;
                 Some(Resolved { status: tx.status(), branch: *status, reason: reason.clone() })
             });
             let now = now.ok_or(Answer::Refused(Refusal::Unknown))?;
@@ -66,7 +66,7 @@ impl Leader {
             let tx = state.transaction(xid)?;
             // A blocked XA branch is no longer prepared, so giving it up leaves nothing behind.
             let pending = |b: &&Branch| b.kind != Kind::Xa || b.status != BranchStatus::Blocked;
-            let target = TaskTarget::of(tx, tx.branches.get(&branch).filter(pending)?);
+            let target = TaskTarget::of(tx, tx.branch(branch).filter(pending)?);
             let resource = &target.resource;
             memory.proxies.reach(&target).then(|| {
                 format!(

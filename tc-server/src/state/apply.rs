@@ -110,7 +110,7 @@ impl State {
                 Some(_) => finished(tx),
             };
         }
-        if self.outcomes.contains_key(&xid) {
+        if self.outcomes.committed(xid).is_some() {
             return self.ended(xid);
         }
         // A forgotten xid must not begin again: its late branches would join the new transaction.
@@ -160,12 +160,12 @@ impl State {
             let committed = tx.map(|tx| tx.decision == Some(Decision::Commit));
             effects.forgotten.push(xid);
             match committed.filter(|_| !past_horizon(xid, self.clock)) {
-                Some(committed) => drop(self.outcomes.insert(xid, committed)),
+                Some(committed) => self.outcomes.insert(xid, committed),
                 None => self.forgotten = self.forgotten.max(xid.begun_ms()),
             }
         }
         while let Some(xid) = self.next_outcome_to_forget(self.clock) {
-            self.outcomes.remove(&xid);
+            self.outcomes.remove_oldest();
             self.forgotten = self.forgotten.max(xid.begun_ms());
         }
         Reply::Done

@@ -102,7 +102,10 @@ impl Kind {
 impl Transaction {
     /// The steps of its saga, in order. Their ids count up from 1.
     fn saga_steps(&self) -> impl DoubleEndedIterator<Item = (BranchId, &Branch)> {
-        self.branches.iter().filter(|(_, b)| matches!(b.kind, Kind::Saga { .. })).map(|(id, b)| (*id, b))
+        self.branches
+            .iter()
+            .filter(|(_, b)| matches!(b.kind, Kind::Saga { .. }))
+            .map(|(id, b)| (*id, b.as_ref()))
     }
 
     /// What is due now. TCC branches are independent of each other, and saga steps run one at a time.
@@ -206,7 +209,9 @@ impl State {
     pub(super) fn acted(&mut self, xid: Xid, id: BranchId, effects: &mut Effects) -> Reply {
         let undecided = self.transactions.get_mut(&xid).filter(|tx| tx.decision.is_none());
         let Some(tx) = undecided.map(Arc::make_mut) else { return Reply::Done };
-        if let Some(Branch { kind: Kind::Saga { acted: acted @ false, .. }, .. }) = tx.branches.get_mut(&id) {
+        if let Some(Branch { kind: Kind::Saga { acted: acted @ false, .. }, .. }) =
+            tx.branches.get_mut(&id).map(Box::as_mut)
+        {
             *acted = true;
             tx.record_event(self.clock, EventKind::Acted, Some(id), "");
             effects.moved.push(xid);

@@ -86,7 +86,7 @@ impl State {
             shared,
             registered_at,
         };
-        tx.branches.insert(branch, new);
+        tx.branches.insert(branch, Box::new(new));
         self.totals.branches += 1;
         Reply::Registered(sequence)
     }
@@ -105,19 +105,21 @@ impl State {
             return invalid("the global transaction has reached the limit of 10000 branches");
         }
         // An unknown branch is recorded too, so that a late Register is refused.
-        let failed = tx.branches.entry(branch).or_insert_with(|| Branch {
-            resource: String::new(),
-            lineage: None,
-            undo_key: None,
-            origin: None,
-            kind: super::Kind::At,
-            sequence: 0,
-            status: BranchStatus::Registered,
-            reason: String::new(),
-            keys: Keys::default(),
-            registered_keys: 0,
-            shared: Keys::default(),
-            registered_at: self.clock,
+        let failed = tx.branches.entry(branch).or_insert_with(|| {
+            Box::new(Branch {
+                resource: String::new(),
+                lineage: None,
+                undo_key: None,
+                origin: None,
+                kind: super::Kind::At,
+                sequence: 0,
+                status: BranchStatus::Registered,
+                reason: String::new(),
+                keys: Keys::default(),
+                registered_keys: 0,
+                shared: Keys::default(),
+                registered_at: self.clock,
+            })
         });
         if failed.status == BranchStatus::Failed {
             return Reply::Done;
@@ -148,7 +150,7 @@ pub(super) fn release(
     gone.kind.drop_payload();
     let resource = gone.resource.clone();
     let (keys, shared) = (std::mem::take(&mut gone.keys), std::mem::take(&mut gone.shared));
-    let others: Vec<&Branch> = tx.branches.values().filter(|other| other.resource == resource).collect();
+    let others: Vec<_> = tx.branches.values().filter(|other| other.resource == resource).collect();
     if matches!(tx.decision, Some(Decision::Rollback(_))) {
         locks.count_undo(&resource, &keys);
     }

@@ -15,7 +15,7 @@ impl State {
         by: &str,
         effects: &mut Effects,
     ) -> Reply {
-        if self.outcomes.get(&xid) == Some(&true) {
+        if self.outcomes.committed(xid) == Some(true) {
             return self.status_reply(xid);
         }
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
@@ -61,7 +61,7 @@ impl State {
     }
 
     pub(super) fn rollback(&mut self, xid: Xid, reason: String, by: &str, effects: &mut Effects) -> Reply {
-        if self.outcomes.get(&xid) == Some(&false) {
+        if self.outcomes.committed(xid) == Some(false) {
             return self.status_reply(xid);
         }
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
@@ -107,7 +107,7 @@ impl State {
         let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
         let may_block =
             |b: &&super::Branch| rolling_back || tx.decision.is_some() && b.kind.callback().is_some();
-        if tx.branches.get(&branch).filter(may_block).is_some_and(under_way) {
+        if tx.branch(branch).filter(may_block).is_some_and(under_way) {
             let tx = Arc::make_mut(tx);
             tx.record_event(self.clock, EventKind::Blocked, Some(branch), &reason);
             if let Some(branch) = tx.branches.get_mut(&branch) {

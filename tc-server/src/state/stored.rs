@@ -50,7 +50,7 @@ impl State {
     }
 
     pub(super) fn branch_mut(&mut self, xid: Xid, id: BranchId) -> Option<&mut Branch> {
-        self.transactions.get_mut(&xid).map(Arc::make_mut)?.branches.get_mut(&id)
+        self.transactions.get_mut(&xid).map(Arc::make_mut)?.branches.get_mut(&id).map(Box::as_mut)
     }
 }
 
@@ -62,7 +62,8 @@ pub(super) struct StateV4 {
     totals: Totals,
     deadlines: BTreeSet<(Millis, Xid)>,
     expiries: BTreeSet<(Millis, Xid)>,
-    outcomes: BTreeMap<Xid, bool>,
+    /// postcard encodes a map as its pairs.
+    outcomes: Vec<(Xid, bool)>,
     unfinished: BTreeSet<Xid>,
     forgotten: Millis,
     nodes: u64,
@@ -99,7 +100,7 @@ impl From<StateV4> for State {
             totals,
             deadlines,
             expiries,
-            outcomes,
+            outcomes: outcomes.into(),
             unfinished,
             forgotten,
             nodes,
@@ -130,7 +131,7 @@ impl From<StateV3> for State {
             totals: stored.totals,
             deadlines: stored.deadlines,
             expiries: stored.expiries,
-            outcomes: BTreeMap::new(),
+            outcomes: Vec::new(),
             unfinished: stored.unfinished,
             forgotten: stored.forgotten,
             nodes: 0,
@@ -174,7 +175,7 @@ impl<B> TransactionOf<B> {
             decision: self.decision,
             rollback_only: self.rollback_only,
             finished_at: self.finished_at,
-            branches: self.branches.into_iter().map(|(id, old)| (id, branch(id, old))).collect(),
+            branches: self.branches.into_iter().map(|(id, old)| (id, Box::new(branch(id, old)))).collect(),
             next_sequence: self.next_sequence,
             timeline: self.timeline,
             tenant: String::new(),
@@ -223,7 +224,7 @@ impl From<StateV2> for State {
             totals: stored.totals,
             deadlines: stored.deadlines,
             expiries: stored.expiries,
-            outcomes: BTreeMap::new(),
+            outcomes: Vec::new(),
             unfinished: stored.unfinished,
             forgotten: stored.forgotten,
             nodes: 0,
@@ -293,7 +294,7 @@ impl From<StateV1> for State {
             totals: stored.totals,
             deadlines: stored.deadlines,
             expiries: stored.expiries,
-            outcomes: BTreeMap::new(),
+            outcomes: Vec::new(),
             unfinished: stored.unfinished,
             forgotten: stored.forgotten,
             nodes: 0,

@@ -22,8 +22,8 @@ pub struct Transaction {
     pub rollback_only: Option<String>,
     /// When the last branch was done after the decision.
     pub finished_at: Option<Millis>,
-    /// The branches by id.
-    pub branches: BTreeMap<BranchId, Branch>,
+    /// The branches by id. Boxed, because a tree node has room for eleven and most transactions have one or two.
+    pub branches: BTreeMap<BranchId, Box<Branch>>,
     /// The next branch's sequence number, starting at 1.
     pub next_sequence: u64,
     /// Its events, oldest first.
@@ -177,6 +177,11 @@ impl EventKind {
 }
 
 impl Transaction {
+    /// One of its branches.
+    pub fn branch(&self, id: BranchId) -> Option<&Branch> {
+        self.branches.get(&id).map(Box::as_ref)
+    }
+
     /// The externally visible status.
     pub fn status(&self) -> TxStatus {
         match (&self.decision, self.finished_at) {
@@ -210,7 +215,10 @@ impl Transaction {
 
     /// The branches in status `Registered`, by id.
     pub fn registered(&self) -> impl Iterator<Item = (BranchId, &Branch)> {
-        self.branches.iter().filter(|(_, b)| b.status == BranchStatus::Registered).map(|(id, b)| (*id, b))
+        self.branches
+            .iter()
+            .filter(|(_, b)| b.status == BranchStatus::Registered)
+            .map(|(id, b)| (*id, b.as_ref()))
     }
 
     /// Its keys in order, each with its resource and the first branch that needs it.
@@ -229,7 +237,7 @@ impl Transaction {
     /// The first branch that needs a key.
     pub fn first_to_need(&self, resource: &str, key: &Key) -> Option<(BranchId, &Branch)> {
         let all = self.branches.iter().filter(|(_, b)| b.resource == resource && b.needs(key));
-        all.min_by_key(|(_, b)| b.sequence).map(|(id, b)| (*id, b))
+        all.min_by_key(|(_, b)| b.sequence).map(|(id, b)| (*id, b.as_ref()))
     }
 
     /// The number of locks it holds.

@@ -64,7 +64,7 @@ impl State {
         if let Some(tx) = self.transaction(xid) {
             return Some((tx.status(), tx.reason().to_owned()));
         }
-        let committed = *self.outcomes.get(&xid)?;
+        let committed = self.outcomes.committed(xid)?;
         Some((if committed { TxStatus::Committed } else { TxStatus::RolledBack }, String::new()))
     }
 
@@ -83,7 +83,7 @@ impl State {
 
     /// The oldest outcome, if no late message about its transaction can arrive any more.
     pub(super) fn next_outcome_to_forget(&self, now: Millis) -> Option<Xid> {
-        self.outcomes.keys().next().copied().filter(|xid| past_horizon(*xid, now))
+        self.outcomes.oldest().filter(|xid| past_horizon(*xid, now))
     }
 
     /// Decided transactions whose phase two is not finished, oldest first.
