@@ -10,7 +10,7 @@ use std::{
     num::NonZeroU64,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -19,6 +19,8 @@ use tokio::sync::Mutex;
 const UNDO_ENTRIES: usize = 1_000;
 /// A version does not cover privileges and types, so an entry is read again after this long.
 const UNDO_TTL: Duration = Duration::from_secs(1);
+/// From this age on, one undo reads the entry again while the others use it. Otherwise all would read it when it expires.
+const UNDO_REFRESH: Duration = Duration::from_millis(800);
 
 /// A digest of the server's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +64,24 @@ impl Confirmed {
 }
 
 /// The entries that undos have read, each with the version that was read just before it.
-pub(super) struct UndoEntries<K>(Cache<K, (Instant, Version, Arc<Entry>)>);
+pub(super) struct UndoEntries<K>(Cache<K, (Arc<Validity>, Arc<Entry>)>);
+
+/// When and at which version an entry was read.
+struct Validity {
+    asked: Instant,
+    version: Version,
+    refreshing: AtomicBool,
+}
+
+impl Validity {
+    /// False if the caller must read the entry itself.
+    fn admits(&self, version: Option<Version>, now: Instant) -> bool {
+        let age = now - self.asked;
+        Some(self.version) == version
+            && age < UNDO_TTL
+            && (age < UNDO_REFRESH || self.refreshing.swap(true, Ordering::Relaxed))
+    }
+}
 
 impl<K: Eq + Hash + Clone> Default for UndoEntries<K> {
     fn default() -> Self {
@@ -77,9 +96,8 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
         (table, version): (K, Option<Version>),
         read: impl Future<Output = Result<Option<Entry>, E>>,
     ) -> Result<Option<Arc<Entry>>, E> {
-        let known =
-            self.0.get(&table).filter(|(at, then, _)| at.elapsed() < UNDO_TTL && Some(*then) == version);
-        if let Some((_, _, entry)) = known {
+        let known = self.0.get(&table).filter(|(validity, _)| validity.admits(version, Instant::now()));
+        if let Some((_, entry)) = known {
             return Ok(Some(entry));
         }
         let (asked, entry) = (Instant::now(), read.await?.map(Arc::new));
@@ -88,7 +106,8 @@ impl<K: Eq + Hash + Clone> UndoEntries<K> {
             && entry.table.is_ok()
             && entry.triggers.is_empty()
         {
-            self.0.insert(table, (asked, version, entry.clone()));
+            let validity = Validity { asked, version, refreshing: AtomicBool::new(false) };
+            self.0.insert(table, (Arc::new(validity), entry.clone()));
         }
         Ok(entry)
     }
@@ -122,6 +141,15 @@ mod tests {
         assert_eq!(shared.get(early, async { two }).await, one);
         assert_eq!(shared.get(Instant::now(), async { two }).await, two);
         assert_eq!(shared.get(Instant::now(), async { None }).await, None);
+    }
+
+    #[test]
+    fn one_undo_refreshes_an_entry_before_it_expires() {
+        let (asked, version) = (Instant::now(), Version::of(1));
+        let validity = Validity { asked, version, refreshing: AtomicBool::new(false) };
+        let ages = [Duration::ZERO, UNDO_REFRESH, UNDO_REFRESH, UNDO_TTL];
+        assert_eq!(ages.map(|age| validity.admits(Some(version), asked + age)), [true, false, true, false]);
+        assert!(!validity.admits(Some(Version::of(2)), asked) && !validity.admits(None, asked));
     }
 
     #[test]

@@ -28,13 +28,13 @@ use tokio_postgres::{
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
 /// Session settings of a service connection: unambiguous names and values, short lock waits and durable
-/// commits.
+/// commits. Its queries find rows by key; at the default page cost they would scan small catalogs instead.
 pub(super) const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
     SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
     SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
     SET default_transaction_deferrable = off; SET lock_timeout = '3s'; SET statement_timeout = '60s'; \
     SET idle_in_transaction_session_timeout = '15s'; \
-    SET row_security = off; SET jit = off; SET plan_cache_mode = force_generic_plan; \
+    SET row_security = off; SET jit = off; SET plan_cache_mode = force_generic_plan; SET random_page_cost = 1.1; \
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 /// The time until a dead connection is detected.

@@ -204,3 +204,16 @@ async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
     let Err(BackendError::Misconfigured { what, .. }) = open("shop").await else { panic!() };
     assert!(what.contains("does not have the columns"), "{what}");
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
+async fn needs_server_the_schema_version_is_read_by_index() {
+    let scratch = Scratch::new("version_plan").await;
+    let (setup, query) = (super::connect::SETUP, super::version::QUERY);
+    scratch.run(&format!("{setup}; PREPARE version (oid) AS {query}")).await;
+    let rows = scratch.client.query("EXPLAIN EXECUTE version (1)", &[]).await.unwrap();
+    let plan: String = rows.iter().map(|row| row.get::<_, &str>(0)).collect();
+    for catalog in ["pg_class", "pg_attribute", "pg_constraint", "pg_index"] {
+        assert!(plan.contains(catalog) && !plan.contains(&format!("Seq Scan on {catalog}")), "{plan}");
+    }
+}

@@ -7,7 +7,7 @@ use tokio_postgres::types::Type;
 
 /// A foreign key of another table shows as triggers. A partitioned table has no version, since it depends on its
 /// partitions. Nor has a partition, which depends on its ancestors.
-const QUERY: &str = "SELECT concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
+pub(super) const QUERY: &str = "SELECT concat(c.xmin, c.relhassubclass, c.relhastriggers, c.relhasrules, \
         ARRAY(SELECT xmin FROM pg_namespace WHERE oid = c.relnamespace), \
         ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0), \
         ARRAY(SELECT xmin FROM pg_attrdef WHERE adrelid = c.oid), \
