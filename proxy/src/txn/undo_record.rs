@@ -9,7 +9,7 @@ use atone_undo_log::{
     record::{Change as Undo, RowEntry, Shape, UndoRecord},
     table::{Captured, Row, Table},
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// Fails if a row exists although its last change deleted it, or the reverse. That indicates an uncaptured
 /// change.
@@ -18,7 +18,7 @@ pub fn record(branch: &Branch, after: &AfterImages) -> Result<UndoRecord, Commit
         branch,
         after,
         record: UndoRecord::default(),
-        rows: BTreeMap::new(),
+        rows: HashMap::with_capacity(after.len()),
         tables: BTreeMap::new(),
     };
     let mut surplus = surplus(branch);
@@ -88,7 +88,7 @@ struct Builder<'a> {
     after: &'a AfterImages,
     record: UndoRecord,
     /// Each row's index in the record, and whether it exists after its last change.
-    rows: BTreeMap<(usize, Vec<u8>), (u32, bool)>,
+    rows: HashMap<(usize, Vec<u8>), (u32, bool)>,
     tables: BTreeMap<usize, u32>,
 }
 

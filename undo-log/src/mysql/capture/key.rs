@@ -93,6 +93,7 @@ pub(super) fn push_part(bytes: &mut Vec<u8>, kind: &ColumnKind, compared: &[u8],
         (true, ColumnKind::Number) => (code.0, without_zeros(compared)),
         _ => (code.0, compared),
     };
+    bytes.reserve(1 + size_of::<u32>() + compared.len());
     bytes.push(code);
     bytes.extend((compared.len() as u32).to_be_bytes());
     bytes.extend(compared);

@@ -1,21 +1,13 @@
 //! Identifiers and literals that mean the same in every `sql_mode`.
 
-use std::fmt::Write;
-
 /// A name in back quotes.
 pub fn identifier(name: &str) -> String {
-    format!("`{}`", name.replace('`', "``"))
+    ["`", &name.replace('`', "``"), "`"].concat()
 }
 
 /// Any bytes, as `x'…'`.
 pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2 + 3);
-    text.push_str("x'");
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text.push('\'');
-    text
+    ["x'", &::hex::encode(bytes), "'"].concat()
 }
 
 /// A single-quoted string. None if it has characters that some `sql_mode` treats specially.
