@@ -25,10 +25,11 @@ const FUNCTION: &str = "pg_temp.atone_as_owner";
 /// These types and their parts: name, base type of a domain, element type of an array, array type, whether it has code of
 /// its own, and its parts.
 const TYPES: &str = concat!(
-    "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT part.oid FROM types t \
-        JOIN pg_type y ON y.oid = t.oid AND y.oid >= 16384 CROSS JOIN LATERAL (",
+    "WITH RECURSIVE types(oid) AS (SELECT unnest($1) UNION SELECT unnest(ARRAY( \
+        SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
     parts_of_y!(),
-    ") part(oid)) SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
+    ") part(oid) WHERE y.oid = t.oid AND y.oid >= 16384)) FROM types t) \
+    SELECT y.oid, format_type(y.oid, -1), y.typbasetype, y.typelem, y.typarray, ",
     y_has_code!(),
     ", ARRAY(",
     parts_of_y!(),

@@ -9,6 +9,7 @@ use atone_undo_log::{
 use tokio_postgres::{Error, Row, types::Type};
 
 /// One row per column pair of each foreign key whose side `here` is the table or one of its partitions.
+/// `OFFSET 0` keeps the server from converting every foreign key of the database to JSON.
 fn query(here: &str, there: &str, and: &str) -> String {
     format!(
         "{TREE} SELECT f.oid, n.nspname, o.relname, format('%s.%s', rn.nspname, r.relname), f.{here} = $1, \
@@ -17,12 +18,13 @@ fn query(here: &str, there: &str, and: &str) -> String {
             ca.attname, ca.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = ca.atttypid), ca.attgenerated <> '', \
             pa.attname, pa.atttypid, (SELECT typbasetype FROM pg_type WHERE oid = pa.atttypid), pa.attgenerated <> '', \
             f.confdeltype IN ('n', 'd'), o.oid \
-        FROM pg_constraint f JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
+        FROM (SELECT * FROM pg_constraint WHERE contype = 'f' AND {here} = ANY (ARRAY(TABLE tree)) OFFSET 0) f \
+        JOIN pg_class o ON o.oid = f.{there} JOIN pg_namespace n ON n.oid = o.relnamespace \
         JOIN pg_class r ON r.oid = coalesce(pg_partition_root(o.oid), o.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace \
         CROSS JOIN LATERAL unnest(f.conkey, f.confkey) WITH ORDINALITY AS k(child, parent, at) \
         JOIN pg_attribute ca ON ca.attrelid = f.conrelid AND ca.attnum = k.child \
         JOIN pg_attribute pa ON pa.attrelid = f.confrelid AND pa.attnum = k.parent \
-        WHERE f.contype = 'f' AND f.{here} = ANY (ARRAY(TABLE tree)) AND (f.{here} = $1 OR f.conparentid = 0) \
+        WHERE (f.{here} = $1 OR f.conparentid = 0) \
         AND to_jsonb(f) ->> 'conenforced' IS DISTINCT FROM 'false' {and} ORDER BY f.oid, k.at"
     )
 }

@@ -13,6 +13,8 @@ use tokio_postgres::{Error, Row};
 
 /// Every column of every unique index and exclusion constraint, of the table and of single partitions. A
 /// partition's index takes the name of its parent index, so that both routes to a row take the same lock.
+///
+/// The planner expects 1,000 rows from a bare `generate_series`, and would scan whole catalogs for them.
 pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.relname), \
     i.indrelid = $1 AND i.indisvalid AND i.indimmediate AND i.indpred IS NULL, a.attname, \
     coalesce(p.amproc = 'btequalimage'::regproc OR ((p.amproc = 'btvarstrequalimage'::regproc \
@@ -28,7 +30,7 @@ pub(super) const QUERY: &str = "SELECT i.indexrelid, coalesce(root.relname, x.re
     NOT i.indimmediate \
     FROM tree t JOIN pg_index i ON i.indrelid = t.oid AND (i.indisunique OR i.indisexclusion) AND i.indislive \
     JOIN pg_class x ON x.oid = i.indexrelid LEFT JOIN pg_class root ON root.oid = pg_partition_root(x.oid) \
-    CROSS JOIN LATERAL generate_series(0, i.indnkeyatts - 1) AS k(at) \
+    CROSS JOIN LATERAL unnest(ARRAY(SELECT generate_series(0, i.indnkeyatts - 1))) AS k(at) \
     LEFT JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[k.at] AND a.attnum > 0 \
     JOIN pg_attribute v ON v.attrelid = i.indexrelid AND v.attnum = k.at + 1 \
     JOIN pg_type y ON y.oid = v.atttypid JOIN pg_namespace yn ON yn.oid = y.typnamespace \

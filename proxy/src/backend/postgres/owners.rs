@@ -62,11 +62,14 @@ macro_rules! is_privileged {
 ///
 /// The server runs a cascade and its BEFORE triggers as the child's owner, but its AFTER triggers as the caller. The
 /// undo of a table with triggers suppresses its cascades too.
+///
+/// The planner expects ten rows from `unnest(ARRAY(…))`. Without it, the estimates of the recursions reach millions,
+/// and every execution clears hash tables for them.
 pub(super) const QUERY: &str = concat!(
     "WITH RECURSIVE tree(oid) AS (SELECT to_regclass($1)::oid \
         UNION SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid), \
     family(oid) AS (SELECT oid FROM tree UNION SELECT pg_partition_ancestors(to_regclass($1))::oid), \
-    cascades(oid, child) AS (SELECT oid, false FROM tree WHERE NOT EXISTS (SELECT FROM pg_trigger g \
+    cascades(oid, child) AS (SELECT oid, false FROM unnest(ARRAY(TABLE tree)) oid WHERE NOT EXISTS (SELECT FROM pg_trigger g \
             WHERE g.tgrelid = to_regclass($1) AND NOT g.tgisinternal AND g.tgenabled = 'O') \
         UNION SELECT n.oid, true FROM cascades c CROSS JOIN LATERAL (SELECT f.conrelid FROM pg_trigger g \
             JOIN pg_constraint f ON f.oid = g.tgconstraint WHERE g.tgrelid = c.oid AND f.confrelid = c.oid \
@@ -79,12 +82,12 @@ pub(super) const QUERY: &str = concat!(
             WHERE d.adrelid = t.oid AND a.attgenerated <> '' \
         UNION ALL SELECT stxexprs::text FROM pg_statistic_ext WHERE stxrelid = t.oid \
         UNION ALL SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = t.oid) e(x) WHERE e.x <> ''), \
-    types(oid) AS (SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
+    types(oid) AS (SELECT unnest(ARRAY(SELECT oid FROM (SELECT atttypid FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
             UNION ALL SELECT m[1]::oid FROM expressions, regexp_matches(x, 'typ(?:e|eid|id) ([0-9]+)', 'g') m) used(oid) \
-            WHERE oid >= 16384 \
-        UNION SELECT part.oid FROM types t JOIN pg_type y ON y.oid = t.oid CROSS JOIN LATERAL (",
+            WHERE oid >= 16384)) \
+        UNION SELECT unnest(ARRAY(SELECT part.oid FROM pg_type y CROSS JOIN LATERAL (",
     parts_of_y!(),
-    ") part(oid) WHERE part.oid >= 16384), \
+    ") part(oid) WHERE y.oid = t.oid AND part.oid >= 16384)) FROM types t), \
     with_code(oid) AS (SELECT oid FROM family WHERE EXISTS (SELECT FROM expressions, ",
     functions_in_x!(),
     " WHERE ",

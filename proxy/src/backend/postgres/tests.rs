@@ -207,13 +207,21 @@ async fn needs_server_startup_creates_the_schema_once_and_reports_problems() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run by tests/tests/postgres/service_account.rs"]
-async fn needs_server_the_schema_version_is_read_by_index() {
-    let scratch = Scratch::new("version_plan").await;
-    let (setup, query) = (super::connect::SETUP, super::version::QUERY);
-    scratch.run(&format!("{setup}; PREPARE version (oid) AS {query}")).await;
-    let rows = scratch.client.query("EXPLAIN EXECUTE version (1)", &[]).await.unwrap();
-    let plan: String = rows.iter().map(|row| row.get::<_, &str>(0)).collect();
+async fn needs_server_frequent_catalog_queries_have_small_plans() {
+    use super::{connect::SETUP, describe::TREE, keys, owners, version};
+    let scratch = Scratch::new("plans").await;
+    let plan_of = async |parameter: &str, query: &str| -> String {
+        scratch.run(&format!("{SETUP}; DEALLOCATE ALL; PREPARE q ({parameter}) AS {query}")).await;
+        let rows = scratch.client.query("EXPLAIN EXECUTE q ('1')", &[]).await.unwrap();
+        rows.iter().map(|row| row.get::<_, &str>(0)).collect()
+    };
+    let plan = plan_of("oid", version::QUERY).await;
     for catalog in ["pg_class", "pg_attribute", "pg_constraint", "pg_index"] {
         assert!(plan.contains(catalog) && !plan.contains(&format!("Seq Scan on {catalog}")), "{plan}");
     }
+    let plan = plan_of("oid", &format!("{TREE}{}", keys::QUERY)).await;
+    assert!(!plan.contains("Seq Scan on pg_operator"), "{plan}");
+    let plan = plan_of("text", owners::QUERY).await;
+    let estimates = plan.split("rows=").filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    assert!(estimates.max().unwrap() < 100_000, "{plan}");
 }
