@@ -271,5 +271,7 @@ async fn a_commit_that_was_stopped_leaves_nothing_open() {
         }
         raw.one("SELECT atone_rollback()").await.unwrap();
         assert_ne!(raw.one("SELECT v FROM t WHERE id = 2").await.unwrap(), "0", "{kind:?}");
+        // So many tables would slow every later test on this server.
+        schema.prepare("").await.unwrap();
     }
 }
