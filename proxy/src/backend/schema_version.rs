@@ -74,7 +74,7 @@ struct Validity {
 }
 
 impl Validity {
-    /// False if the caller must read the entry itself.
+    /// Whether the caller may use the cached entry. The first caller after [`UNDO_REFRESH`] may not, and so reloads it.
     fn admits(&self, version: Option<Version>, now: Instant) -> bool {
         let age = now - self.asked;
         Some(self.version) == version

@@ -28,7 +28,7 @@ use tokio_postgres::{
 use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerName};
 
 /// Session settings of a service connection: unambiguous names and values, short lock waits and durable
-/// commits. Its queries find rows by key; at the default page cost they would scan small catalogs instead.
+/// commits. The low `random_page_cost` makes the planner use indexes even on small catalogs.
 pub(super) const SETUP: &str = "SET client_encoding = 'UTF8'; SET search_path = pg_catalog; SET TimeZone = 'UTC'; \
     SET DateStyle = 'ISO'; SET standard_conforming_strings = on; SET client_min_messages = 'error'; \
     SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off; \
