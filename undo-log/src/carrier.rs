@@ -15,6 +15,10 @@ use crate::{
 const XID: &[u8] = b"atone_xid";
 /// The keys whose value is a W3C list, each with the list member that holds the xid.
 const LISTS: [(&[u8], &str); 2] = [(b"tracestate", "atone"), (b"baggage", "atone.xid")];
+/// What may precede a key, besides whitespace.
+const SEPARATORS: &[u8] = b"*-#,;:|([{'\"";
+/// The longest list without quotes. W3C Baggage has the same limit.
+const MAX_BARE_LIST: usize = 8192;
 /// The PostgreSQL setting.
 const SETTING: &str = "atone.xid";
 
@@ -134,27 +138,87 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
     carried
 }
 
-/// Reads sqlcommenter's `key='value'` pairs. A key opens its comment or follows a comma.
+/// Reads sqlcommenter's `key='value'` pairs, wherever they stand in a comment. A carrier that cannot be read yields its
+/// name, which is no valid xid. Ignoring it would let the write escape its transaction.
 fn read_pairs(comments: &[u8], tags: &mut Vec<String>) {
     if find(comments, b"atone").is_none() {
         return;
     }
-    for key in [XID, LISTS[0].0, LISTS[1].0] {
-        let mut from = 0;
-        while let Some(at) = find(&comments[from..], key).map(|at| from + at) {
-            from = at + key.len();
-            let before = comments[..at].trim_ascii_end();
-            let opens = [&b"/*"[..], b"--", b"#", b","].iter().any(|sign| before.ends_with(sign));
-            if let (true, [b'=' | b':', rest @ ..]) = (opens, comments[from..].trim_ascii_start()) {
-                tags.extend(in_attribute(key, &percent_decoded(value(rest.trim_ascii_start()))));
+    let mut at = 0;
+    while at < comments.len() {
+        let length = comments[at..].iter().take_while(|byte| in_key(byte)).count();
+        let (key, rest) = comments[at..].split_at(length);
+        let separated =
+            comments[..at].last().is_none_or(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte));
+        at += length.max(1);
+        if key.is_empty() {
+            continue;
+        }
+        let assigned = match rest.strip_prefix(b"\"").unwrap_or(rest).trim_ascii_start() {
+            [b'=' | b':', assigned @ ..] => Some(assigned.trim_ascii_start()),
+            _ => None,
+        };
+        let quoted = assigned.and_then(quoted);
+        let (found, named) = if key.eq_ignore_ascii_case(XID) {
+            // `atone_xid()` is the SQL function.
+            (assigned.map(value), !rest.starts_with(b"("))
+        } else if let Some((_, member)) = LISTS.iter().find(|(list, _)| key.eq_ignore_ascii_case(list)) {
+            let text = assigned.unwrap_or(rest).trim_ascii_start();
+            let bare = text[..text.len().min(MAX_BARE_LIST)]
+                .split(|byte| *byte == b'*' || byte.is_ascii_whitespace())
+                .next();
+            let list = quoted.or(bare).unwrap_or_default();
+            (assigned.and(Some(list)), names_member(list, member))
+        } else {
+            (None, false)
+        };
+        let xids = found
+            .filter(|_| separated)
+            .map(|text| in_attribute(key, &percent_decoded(text)))
+            .unwrap_or_default();
+        tags.extend((named && xids.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()));
+        tags.extend(xids);
+        // A quoted value may be a user's text, such as a URL.
+        if let Some((assigned, quoted)) = assigned.zip(quoted) {
+            at = comments.len() - assigned.len() + quoted.len() + 2;
+        }
+    }
+}
+
+fn in_key(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"_@".contains(byte)
+}
+
+/// Whether a list seems to have this member, even with the wrong separators or encoded twice.
+fn names_member(list: &[u8], member: &str) -> bool {
+    let list = percent_decoded(&percent_decoded(list));
+    let mut members = list.split(|byte| b",;&|'\" ".contains(byte));
+    members.any(|text| {
+        text.split(|byte| b"=:".contains(byte))
+            .next()
+            .is_some_and(|key| key.eq_ignore_ascii_case(member.as_bytes()))
+    })
+}
+
+/// The contents of the quotes at the start of `text`, if they close within their comment and line.
+fn quoted(text: &[u8]) -> Option<&[u8]> {
+    let [quote @ (b'\'' | b'"'), rest @ ..] = text else { return None };
+    let mut at = 0;
+    loop {
+        match &rest[at..] {
+            [] | [b'\n', ..] | [b'*', b'/', ..] => return None,
+            [b'\\', b'\'' | b'"' | b'\\', ..] => at += 2,
+            [byte, ..] if byte == quote => {
+                return (!rest.get(at + 1).is_some_and(in_key)).then(|| &rest[..at]);
             }
+            _ => at += 1,
         }
     }
 }
 
 /// The value at the start of `text`, without its quotes.
 fn value(text: &[u8]) -> &[u8] {
-    let ends_bare = |byte: &u8| matches!(byte, b',' | b'*') || byte.is_ascii_whitespace();
+    let ends_bare = |byte: &u8| b",*;|)]}".contains(byte) || byte.is_ascii_whitespace();
     let first = match text {
         [quote @ (b'\'' | b'"'), rest @ ..] => rest.split(|byte| byte == quote).next(),
         _ => text.split(ends_bare).next(),
@@ -175,7 +239,8 @@ fn percent_decoded(mut text: &[u8]) -> Vec<u8> {
                 rest
             }
             [byte, rest @ ..] => {
-                decoded.push(*byte);
+                // Form encoding, as Java's URLEncoder writes it.
+                decoded.push(if *byte == b'+' { b' ' } else { *byte });
                 rest
             }
         };
@@ -274,6 +339,12 @@ mod tests {
             "SELECT 1 /*traceparent='00-ab-cd-01', tracestate='dd%3Ds%3A1%2C%20atone%3DX1%2Cx%3Dy'*/",
             "SELECT 1 /*route='/a/b',tracestate='rojo%%3D1%%2Catone%%3DX1'*/",
             "SELECT 1 /*baggage='user%3D7%2Catone.xid%3DX1%3Bp%3Dq'*/",
+            "/* service='shop' atone_xid='X1' */ SELECT 1",
+            "SELECT 1 /* it's order 7: atone_xid=X1; retry */",
+            "SELECT 1 /* a='open atone_xid='X1' */",
+            "SELECT 1 /*{\"app\": \"shop\", \"atone_xid\": \"X1\"}*/",
+            "SELECT 1 /* shop tracestate='v%3D1%2C+atone%3DX1' */",
+            "SELECT 1 /*tracestate=v=1,atone=X1*/",
             "SELECT 'it is not closed /*tracestate='atone=X1'*/",
         ] {
             assert_eq!(tags(sql), ["X1"], "{sql}");
@@ -282,11 +353,26 @@ mod tests {
     }
 
     #[test]
+    fn a_carrier_that_cannot_be_read_is_not_ignored() {
+        for (comment, carrier) in [
+            ("atone_xid 'X1'", "atone_xid"),
+            ("atone_xid%3DX1", "atone_xid"),
+            ("a=1&atone_xid=X1", "atone_xid"),
+            ("tracestate='v%253D1%252Catone%253DX1'", "tracestate"),
+            ("tracestate='v=1;atone=X1'", "tracestate"),
+            ("baggage 'atone.xid=X1'", "baggage"),
+        ] {
+            assert_eq!(tags(&format!("SELECT 1 /*{comment}*/")), [carrier], "{comment}");
+        }
+    }
+
+    #[test]
     fn other_text_is_no_tag() {
         for sql in [
             "INSERT INTO t VALUES ('/*atone_xid=''X1''*/')",
             "SELECT \"/*atone_xid='X1'*/\"",
-            "SELECT 1 /* see atone_xid='X1' */",
+            "SELECT 1 /* see atone_xid() and @atone_xid about lost baggage */",
+            "SELECT 1 /*route='/a?b=1,atone_xid=X1',note='it\\'s atone_xid=X1'*/",
             "SELECT 1 /*route='/a%3Fatone_xid%3DX1'*/",
             "SELECT 1 /*traceparent='00-atone-cd-01',tracestate='xatone%3DX1',baggage='atone%3DX1'*/",
         ] {

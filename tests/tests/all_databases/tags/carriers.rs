@@ -24,6 +24,8 @@ async fn a_comment_joins_its_statement(shop: &Shop) {
         format!("# {};", tag(&xid)),
         format!("# /*db_driver='x',traceparent='00-1-2-01',tracestate='a%%3Db%%2Catone%%3D{xid}'*/"),
         format!("# /*baggage='atone.xid%3D{xid}', route='/a'*/"),
+        format!("/* service='shop' atone_xid='{xid}' */ #"),
+        format!("# /*tracestate='v%3D1%2C+atone%3D{xid}'*/"),
     ];
     for (at, form) in forms.iter().enumerate() {
         app.query(&form.replace('#', &insert(10 + at))).await.unwrap();
@@ -32,7 +34,7 @@ async fn a_comment_joins_its_statement(shop: &Shop) {
     let in_literal = format!("INSERT INTO t VALUES (101, 0, '/*atone_xid=\"{xid}\"*/')");
     run(&mut app, &[&insert(100), &format!("SELECT v FROM t {}", tag(&xid)), &in_literal]).await;
     assert_eq!(app.query("SELECT atone_xid()").await.unwrap(), [[""]]);
-    assert_eq!(shop.totals().await, "12 30");
+    assert_eq!(shop.totals().await, "16 30");
     assert_eq!(survivors(shop, &xid).await, "100 101");
 }
 
@@ -97,6 +99,7 @@ async fn a_wrong_xid_is_an_error(shop: &Shop) {
         misuse(&mut app, &(insert(10) + &tag(malformed)), "malformed").await;
         app.execute(&(insert(10) + &tag(malformed))).await.expect_err(malformed);
     }
+    misuse(&mut app, &format!("{} /* atone_xid {xid} */", insert(10)), "malformed").await;
     misuse(&mut app, &(tag(&other) + &insert(10) + &tag(&xid)), "two xids").await;
     for first in [insert(10) + &tag(&xid), format!("SELECT v FROM t {}", tag(&xid))] {
         for second in [insert(11) + &tag(&other), format!("SELECT v FROM t {}", tag(&other))] {
