@@ -8,6 +8,7 @@
 //! | `upstream` | Forwards a request to the application |
 
 mod carriers;
+mod grpc_web;
 mod listener;
 mod transaction;
 mod upstream;

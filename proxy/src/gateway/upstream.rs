@@ -1,5 +1,6 @@
 //! Forwards requests to the application.
 
+use super::grpc_web;
 use crate::{config, tasks};
 use axum::{body::Body, response::Response};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -32,12 +33,14 @@ pub enum Failure {
     Timeout,
     #[error("the upstream's response exceeds max_response_bytes")]
     TooLarge,
+    #[error("the upstream's gRPC-Web response has no readable grpc-status")]
+    NoStatus,
 }
 
 impl Failure {
     pub fn status(self) -> StatusCode {
         match self {
-            Self::Unreachable | Self::Broken | Self::TooLarge => StatusCode::BAD_GATEWAY,
+            Self::Unreachable | Self::Broken | Self::TooLarge | Self::NoStatus => StatusCode::BAD_GATEWAY,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
@@ -131,6 +134,9 @@ impl Upstream {
     /// sent the headers.
     pub async fn fetch(&self, mut request: Request<Body>, limit: usize) -> Result<Complete, Failure> {
         remove_upgrade(request.headers_mut());
+        if grpc_web::is_grpc_web(request.headers()) {
+            grpc_web::request_uncompressed(request.headers_mut());
+        }
         let (mut head, body) = self.send(request).await?.into_parts();
         remove_hop_by_hop(&mut head.headers);
         let body = Limited::new(body, limit).collect().await.map_err(|error| {
@@ -140,8 +146,22 @@ impl Upstream {
                 self.failed(&*error, Failure::Broken)
             }
         })?;
-        let grpc_status = body.trailers().unwrap_or(&head.headers).get("grpc-status").cloned();
-        let body = if body.trailers().is_some() { Body::new(body) } else { body.to_bytes().into() };
+        let mut grpc_status = body
+            .trailers()
+            .into_iter()
+            .chain([&head.headers])
+            .find_map(|fields| fields.get("grpc-status"))
+            .cloned();
+        let body =
+            if grpc_status.is_none() && head.status.is_success() && grpc_web::is_grpc_web(&head.headers) {
+                let body = body.to_bytes();
+                grpc_status = Some(grpc_web::status(&head.headers, &body).ok_or(Failure::NoStatus)?);
+                body.into()
+            } else if body.trailers().is_some() {
+                Body::new(body)
+            } else {
+                body.to_bytes().into()
+            };
         Ok(Complete { response: Response::from_parts(head, body), grpc_status })
     }
 

@@ -77,6 +77,10 @@ async fn respond(State(application): State<Arc<Application>>, mut request: Reque
         }
         _ => {}
     }
+    if let Some(trailer) = then.strip_prefix("grpc-web ") {
+        let frame = [&[0x80, 0, 0, 0, trailer.len() as u8 + 2], trailer.as_bytes(), b"\r\n"].concat();
+        return response.header("content-type", "application/grpc-web+proto").body(frame.into()).unwrap();
+    }
     if let Some(code) = then.strip_prefix("grpc ") {
         let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), code.parse().unwrap())]);
         let frames = [Frame::data(Bytes::from("reply")), Frame::trailers(trailers)];
@@ -247,6 +251,14 @@ async fn the_response_decides_the_transaction() {
     assert_eq!(order(setup.without_upstream, "").await.outcome(), (502, "rolled_back"));
     assert_eq!(call(setup.without_upstream, "GET /", &[]).await.outcome(), (502, "none"));
 
+    for (trailer, outcome, growth) in [
+        ("grpc-status: 0", (200, "committed"), 1),
+        ("grpc-status: 9", (200, "rolled_back"), 0),
+        ("other: 0", (502, "rolled_back"), 0),
+    ] {
+        assert_eq!(order(setup.trusting, &format!("grpc-web {trailer}")).await.outcome(), outcome);
+        assert_eq!(setup.growth().await, growth);
+    }
     for (code, status, growth) in [("0", "committed", 1), ("5", "rolled_back", 0)] {
         let headers = [("write", ""), ("te", "trailers"), ("then", &format!("grpc {code}"))];
         let reply = send(request(setup.http2, "POST /orders", &headers), true).await;
