@@ -1,6 +1,6 @@
 //! The undo record: a branch's changes, row by row, in a versioned stored format.
 //!
-//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, or 5 if a row was an orphan), a flag byte
+//! Format: a version byte (1, 2 if keys changed, 3 if a column has labels, 5 or 6 with orphans), a flag byte
 //! (1 = LZ4), the body's length, its CRC-32, and the body. Numbers are little-endian, and lengths and counts have 32 bits.
 //! Decoding never panics.
 
@@ -20,7 +20,8 @@ pub struct UndoRecord {
     /// Every change in the order it was made; undone from the last to the first.
     pub changes: Vec<Change>,
     /// Indexes into `rows`, ascending: those that already referenced a missing parent before the branch. The undo
-    /// restores them although their foreign keys do not hold.
+    /// restores them although their foreign keys do not hold. A new row in this list was such a missing parent, and
+    /// the undo deletes it without its children.
     pub orphans: Vec<u32>,
 }
 
@@ -67,7 +68,7 @@ pub struct Change {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a newer version of this program.
-    #[error("undo record of version {0}; this program reads versions 1 to 5 only")]
+    #[error("undo record of version {0}; this program reads versions 1 to 6 only")]
     Version(u8),
     /// Corrupted since it was written.
     #[error("undo record is damaged: {0}")]

@@ -49,6 +49,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// MySQL: whether it is a view, which has no storage engine.
+    pub fn is_view(&self) -> bool {
+        self.created.is_empty() && !self.non_transactional
+    }
+
     /// MySQL: the table's description, or the reason why no write to it can be undone.
     pub fn protectable(&self) -> Result<&Table, String> {
         let table = self.table.as_ref().map_err(String::clone)?;

@@ -173,6 +173,19 @@ impl Tx {
         on!(&mut self.side, tx => tx.has_child(entry, reference, row).await)
     }
 
+    /// MySQL: whether the table has this row's referenced value, perhaps in another spelling that its collation equates.
+    pub async fn has_referenced_value(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        match &mut self.side {
+            Open::MySql(tx) => tx.has_referenced_value(entry, reference, row).await,
+            Open::Postgres(_) => Ok(false),
+        }
+    }
+
     /// The rows of `child` that reference this row. None if they cannot be determined.
     pub async fn children(
         &mut self,

@@ -356,6 +356,7 @@ impl Session {
             client: &mut self.client,
             commit,
             max_allowed_packet,
+            skipped_foreign_keys: self.settings.skipped_foreign_keys,
         };
         let mut phase_one = PhaseOne {
             activity: self.binding.activity(),

@@ -16,6 +16,7 @@ mod global;
 mod handshake;
 mod interrupt;
 mod isolation;
+mod isolation_level;
 mod joining;
 mod multi_statement;
 mod opened_tables;

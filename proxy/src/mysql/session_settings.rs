@@ -3,6 +3,7 @@
 use super::{
     End, Session, Settings,
     isolation::local_writes::kind::calls,
+    isolation_level::LevelTracker,
     settings_cache::{ChangeLog, SettingsCache, joined},
 };
 use crate::wire::{
@@ -43,6 +44,9 @@ pub struct SessionSettings {
     lock_wait: Option<Duration>,
     /// Tables known not to be shadowed by a temporary table.
     pub real_tables: BTreeSet<String>,
+    pub isolation: LevelTracker,
+    /// `foreign_key_checks` has been off at some time.
+    pub skipped_foreign_keys: bool,
     /// What the running statement may change. It applies from the next statement on.
     pending: Effect,
     /// The text of that statement, if it is known.
@@ -63,6 +67,8 @@ impl SessionSettings {
             current: None,
             lock_wait: None,
             real_tables: BTreeSet::new(),
+            isolation: LevelTracker::default(),
+            skipped_foreign_keys: false,
             pending: Effect::None,
             pending_sql: Some(Vec::new()),
             since: ChangeLog::for_account(account),
@@ -152,6 +158,7 @@ impl SessionSettings {
     /// Stores the settings that the server reported.
     pub fn confirm(&mut self, settings: Settings, cache: &SettingsCache) -> Arc<Settings> {
         let settings = Arc::new(settings);
+        self.skipped_foreign_keys |= !settings.foreign_key_checks;
         (self.lock_wait, self.current) = (settings.lock_wait, Some(settings.clone()));
         self.since.end(&settings, cache);
         self.contexts.insert(

@@ -19,6 +19,7 @@ pub struct Settings {
     pub mode: SqlMode,
     pub sql_mode: String,
     pub no_auto_value_on_zero: bool,
+    pub foreign_key_checks: bool,
     /// `character_set_client`.
     pub charset: String,
     /// The step between generated keys.
@@ -43,14 +44,14 @@ pub struct Settings {
 pub const QUERY: &str = "SELECT CAST(@@sql_mode AS BINARY), CAST(@@character_set_client AS BINARY), \
     CAST(@@character_set_connection AS BINARY), CAST(@@auto_increment_increment AS BINARY), CAST(@@max_allowed_packet AS BINARY), \
     CAST(@@sql_select_limit AS BINARY), CAST(CURRENT_USER() AS BINARY), CAST(DATABASE() AS BINARY), \
-    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY)";
+    CAST(@atone_lock_wait_ms AS BINARY), CAST(@@character_set_results AS BINARY), CAST(@@foreign_key_checks + 0 AS BINARY)";
 
 /// How often a killed settings query is retried.
 const MAX_ATTEMPTS: usize = 50;
 
 impl Settings {
     /// The number of columns of [`QUERY`].
-    pub const COLUMNS: usize = 10;
+    pub const COLUMNS: usize = 11;
 
     /// All values in one string, as the server computes it for comparison.
     pub fn fingerprint(&self) -> Vec<u8> {
@@ -59,6 +60,11 @@ impl Settings {
         let (modes, charset, connection) = (&self.sql_mode, &self.charset, &self.connection);
         let rest = format!("{}|{}|{}|{}|{schema}", numbers.0, numbers.1, self.select_limit, self.account);
         format!("{modes}|{charset}|{connection}|{}|{rest}", self.results).into_bytes()
+    }
+
+    /// The most rows that a SELECT without LIMIT returns, if `sql_select_limit` restricts that.
+    pub fn select_limit(&self) -> Option<u32> {
+        self.select_limit.parse().ok().filter(|limit| *limit < u32::MAX)
     }
 
     /// Whether the client sends UTF-8.
@@ -117,7 +123,7 @@ impl Settings {
         let has = |mode: &str| modes.split(',').any(|m| m == mode);
         let (charset, connection) = (known(1)?, known(2)?);
         let results = text(9).unwrap_or_default();
-        let mut unreadable = unreadable(&modes, [&charset, &connection], &results, &known(5)?);
+        let mut unreadable = unreadable(&modes, [&charset, &connection], &results);
         let lock_wait = lock_wait::read(WAIT, text(8).as_deref());
         if let Err(why) = &lock_wait {
             unreadable = Some(Unsupported::new(format!("a session whose {why},")));
@@ -129,6 +135,7 @@ impl Settings {
                 double_byte: DoubleByte::named(&charset),
             },
             no_auto_value_on_zero: has("NO_AUTO_VALUE_ON_ZERO"),
+            foreign_key_checks: text(10).as_deref() != Some("0"),
             charset,
             sql_mode: modes.clone(),
             auto_increment_increment: known(3)?.parse().map_err(|_| malformed())?,
@@ -159,17 +166,14 @@ async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Ve
 }
 
 /// Settings under which the proxy's own queries would give wrong results.
-fn unreadable(modes: &str, charsets: [&str; 2], results: &str, select_limit: &str) -> Option<Unsupported> {
+fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
     let statement_text = charsets.into_iter().find(|c| wide(c));
     if let Some(charset) = statement_text.or(wide(results).then_some(results)) {
         return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
     }
-    if let Some(mode) = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL")) {
-        return Some(Unsupported::new(format!("a session whose sql_mode has {mode}")));
-    }
-    let limited = select_limit.parse::<u64>().is_ok_and(|limit| limit < u64::from(u32::MAX));
-    limited.then(|| Unsupported::new("a session with sql_select_limit"))
+    let mode = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL"))?;
+    Some(Unsupported::new(format!("a session whose sql_mode has {mode}")))
 }
 
 /// Typical settings with this `sql_mode`.

@@ -127,7 +127,7 @@ impl Undo<'_> {
         }
     }
 
-    /// PostgreSQL: deletes one row whose unique values must change, and leaves its INSERT in place of its UPDATE. Rows
+    /// Deletes one row whose unique values must change, and leaves its INSERT in place of its UPDATE. Rows
     /// that reference it must not notice. Returns false if there is no such row.
     async fn delete_for_now(
         &mut self,
@@ -142,9 +142,12 @@ impl Undo<'_> {
             let is_next = step.rows.iter().filter(|row| waiting.insert(**row)).count() == step.rows.len();
             let unnoticed =
                 entry.quiet.is_some() || tables[at].referenced.is_empty() && entry.cascades.is_empty();
+            let mut values = step.to.iter().flat_map(|row| tables[at].columns.iter().zip(&row.0));
+            let exact =
+                values.all(|(column, value)| value.as_ref().is_none_or(|value| column.kind.is_exact(value)));
             if is_next
                 && unnoticed
-                && entry.layout.is_some()
+                && exact
                 && let Some([delete, insert]) = recreated(record, tables, step)
             {
                 self.tx.take(entry, &delete, entry.quiet.is_some()).await?;
@@ -251,15 +254,16 @@ impl Undo<'_> {
             // A reference that the branch did not change may never have held, and is not made worse.
             let unchanged =
                 first.zip(row_entry.after.as_ref()).is_some_and(|(a, b)| parents(a) == parents(b));
-            if let Some(first) =
-                first.filter(|_| !unchanged && record.orphans.binary_search(&(at as u32)).is_err())
+            let was_broken = record.orphans.binary_search(&(at as u32)).is_ok();
+            if let Some(first) = first.filter(|_| !unchanged && !was_broken)
                 && let Some(parent) = self.tx.missing_parent(entry, first).await?
             {
                 return Err(Stop::Blocked(format!(
                     "{row} would reference a row of {parent} that no longer exists"
                 )));
             }
-            let Some(after) = &row_entry.after else { continue };
+            let adopted_orphans = was_broken && first.is_none();
+            let Some(after) = row_entry.after.as_ref().filter(|_| !adopted_orphans) else { continue };
             for (key, reference) in keys.children.iter().enumerate() {
                 let referenced = |row: &Row| values(row, &mut reference.columns.iter().map(|(_, mine)| mine));
                 let restored: &BTreeSet<_> = restored.entry((row_entry.table, key)).or_insert_with(|| {
@@ -268,6 +272,7 @@ impl Undo<'_> {
                 });
                 if !restored.contains(&referenced(after))
                     && self.tx.has_child(entry, reference, after).await?
+                    && !self.tx.has_referenced_value(entry, reference, after).await?
                 {
                     let (schema, name) = &reference.child;
                     return Err(Stop::Blocked(format!("rows of {schema}.{name} now reference {row}")));

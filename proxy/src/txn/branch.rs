@@ -50,7 +50,7 @@ pub struct Branch {
     pub named: Vec<String>,
     /// PostgreSQL: tables with foreign keys were created, and have no known rows yet.
     pub links: bool,
-    /// Rows that referenced a missing parent before the branch, by table index and canonical key.
+    /// Rows that referenced a missing parent before the branch, or were that parent, by table index and canonical key.
     pub orphans: BTreeSet<(usize, Vec<u8>)>,
     /// MySQL: it has held the metadata locks of all its tables since then, if that is known.
     pub locked: Option<Instant>,

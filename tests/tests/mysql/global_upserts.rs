@@ -197,3 +197,25 @@ async fn an_upsert_waits_for_the_row_that_it_leaves_unchanged() {
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
     }
 }
+
+#[tokio::test]
+async fn upserts_that_assign_their_key_skip_rows_or_repeat_them() {
+    let tables = "CREATE TABLE member (id INT AUTO_INCREMENT PRIMARY KEY, mail VARCHAR(9) UNIQUE, n INT);
+INSERT INTO member VALUES (1, 'a', 1), (2, 'b', 2), (3, 'c', 3);
+CREATE TABLE fee (id INT PRIMARY KEY, payer INT, FOREIGN KEY (payer) REFERENCES member (id));
+INSERT INTO fee VALUES (1, 1);
+CREATE TABLE price (id INT PRIMARY KEY, amount DECIMAL(6, 2) UNIQUE);";
+    let statements = [
+        "INSERT INTO member (id, n) VALUES (1, 5) ON DUPLICATE KEY UPDATE id = 1, n = 5",
+        "INSERT INTO member (id, n) VALUES (3, 5) ON DUPLICATE KEY UPDATE id = 30",
+        "INSERT INTO member (mail) VALUES ('b') ON DUPLICATE KEY UPDATE n = 4, id = LAST_INSERT_ID(`member`.`id`)",
+        "SELECT LAST_INSERT_ID()",
+        "INSERT INTO member (id, n) VALUES (1, 6), (1, 5) ON DUPLICATE KEY UPDATE n = VALUES(n)",
+        "INSERT IGNORE INTO fee VALUES (1, 2), (18, 99), (19, 1) ON DUPLICATE KEY UPDATE payer = VALUES(payer)",
+        "INSERT IGNORE INTO fee VALUES (18, 99) ON DUPLICATE KEY UPDATE payer = 1",
+        "INSERT IGNORE INTO fee VALUES (18, 99)",
+        "REPLACE INTO price VALUES (1, 1.5), (2, '1.50'), (2, 7)",
+        "INSERT INTO price VALUES (3, 2.5), (4, 2.499) ON DUPLICATE KEY UPDATE amount = VALUES(amount)",
+    ];
+    check("repeating_upserts", tables, &statements).await;
+}

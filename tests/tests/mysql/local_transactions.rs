@@ -133,23 +133,6 @@ async fn a_write_that_waited_for_alter_table() {
 }
 
 #[tokio::test]
-async fn settings_that_would_cut_an_image_are_refused() {
-    let schema = schema("select_limit", TABLES).await;
-    for kind in Kind::MYSQL_FAMILY {
-        let mut app = schema.app(kind).await;
-        app.query_drop("SET sql_select_limit = 1").await.unwrap();
-        sql::begin(&mut app).await.unwrap();
-        let (code, message) = sql::error_of(&mut app, "UPDATE t SET v = 0").await;
-        assert!(code == 1235 && message.contains("sql_select_limit"), "{code} {message}");
-        app.query_drop("SET sql_select_limit = DEFAULT").await.unwrap();
-        app.query_drop("UPDATE t SET v = 0").await.unwrap();
-        assert_eq!(sql::rollback(&mut app).await.unwrap(), "rolled_back");
-        let all: Vec<i32> = app.query("SELECT v FROM t ORDER BY id").await.unwrap();
-        assert_eq!(all, [10, 10, 10]);
-    }
-}
-
-#[tokio::test]
 async fn a_write_leaves_its_warnings_and_row_count() {
     let schema = schema("diagnostics", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {

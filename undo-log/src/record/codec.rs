@@ -1,4 +1,4 @@
-//! The stored format of an undo record. The meaning of versions 1 to 3 never changes.
+//! The stored format of an undo record. The meaning of a released version never changes.
 //!
 //! Version 2 adds each change's new key. Version 3 adds columns with labels, and version 5 the orphans. The proxy uses
 //! 4 for a signed record. A record is written in the lowest version that can express it, so that older proxies can
@@ -11,6 +11,8 @@ const PLACES: u8 = 1;
 const MOVES: u8 = 2;
 const LABELS: u8 = 3;
 const ORPHANS: u8 = 5;
+/// The layout of version 5, with new rows among the orphans.
+const ADOPTERS: u8 = 6;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 const HEADER: usize = 1 + 1 + 4 + 4;
@@ -68,7 +70,13 @@ pub(super) fn encode(record: &UndoRecord) -> Vec<u8> {
 /// The lowest version that can express the record.
 fn version(record: &UndoRecord) -> u8 {
     if !record.orphans.is_empty() {
-        return ORPHANS;
+        let mut is_new = vec![false; record.rows.len()];
+        for change in record.changes.iter().rev() {
+            is_new[change.row as usize] = change.before.is_none();
+            change.moved_to.iter().for_each(|to| is_new[*to as usize] = true);
+        }
+        let adopts = record.orphans.iter().any(|row| is_new.get(*row as usize) == Some(&true));
+        return if adopts { ADOPTERS } else { ORPHANS };
     }
     let mut columns = record.tables.iter().flat_map(|shape| &shape.columns);
     if columns.any(|column| matches!(column.kind, ColumnKind::Labels(_))) {
@@ -80,7 +88,7 @@ fn version(record: &UndoRecord) -> u8 {
 pub(super) fn decode(bytes: &[u8]) -> Result<UndoRecord, DecodeError> {
     let damaged = DecodeError::Damaged;
     let version = *bytes.first().ok_or(damaged("it is empty"))?;
-    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS) {
+    if !matches!(version, PLACES | MOVES | LABELS | ORPHANS | ADOPTERS) {
         return Err(DecodeError::Version(version));
     }
     let header = bytes.get(..HEADER).ok_or(damaged("it is truncated"))?;

@@ -172,6 +172,17 @@ fn the_golden_sample_of_version_5_is_still_read() {
     assert!(UndoRecord::decode(&UndoRecord { orphans: vec![1], ..golden() }.encode()).is_err());
 }
 
+/// Stored in databases since version 6, for records with a new row that orphans already referenced.
+const GOLDEN_V6: &str = "060080000000bb34e9d1010000000400000073686f70040000006974656d020000000200000069640100000000040000006e6f74650507000000757466386d623401000000000000000100000000000000010000000100000037020000006b370100000037010200000001010000003701030000006e6577010000000000000000000100000000000000";
+
+#[test]
+fn the_golden_sample_of_version_6_is_still_read() {
+    let changes = vec![Change { row: 0, before: None, moved_to: None }];
+    let record = UndoRecord { orphans: vec![0], changes, ..golden() };
+    assert_eq!(hex::encode(record.encode()), GOLDEN_V6);
+    assert_eq!(UndoRecord::decode(&record.encode()), Ok(record));
+}
+
 #[test]
 fn a_move_to_nowhere_is_damage() {
     for (to, before) in [(0, true), (2, true), (1, false)] {

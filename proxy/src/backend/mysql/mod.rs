@@ -59,6 +59,8 @@ pub struct MySql {
     mariadb: bool,
     pub catalog: Catalog,
     grants: grants::Grants,
+    /// The tables that a branch has referenced with foreign key checks off.
+    unchecked_parents: dashmap::DashSet<String>,
     primary: Primary<Pools>,
     lineage: Lineage,
     /// MariaDB: the last result of the lock wait query.
@@ -93,6 +95,7 @@ impl MySql {
             primary,
             lineage,
             waits_known: tokio::sync::Mutex::default(),
+            unchecked_parents: dashmap::DashSet::new(),
         })
     }
 

@@ -1,6 +1,10 @@
 //! A transaction of the service account on MySQL or MariaDB.
 
-use super::{MySql, orphans::parent_query, server::writable};
+use super::{
+    MySql,
+    orphans::{parent_query, same_value_query},
+    server::writable,
+};
 use crate::backend::{BackendError, Entry, Reference, UNDO_LOG, primary::Server};
 use atone_protocol::{BranchId, Xid};
 use atone_undo_log::{
@@ -213,6 +217,18 @@ impl Tx {
             }
         }
         Ok(None)
+    }
+
+    pub async fn has_referenced_value(
+        &mut self,
+        entry: &Entry,
+        reference: &Reference,
+        row: &Row,
+    ) -> Result<bool, BackendError> {
+        let query = entry.table.as_ref().ok().and_then(|table| same_value_query(table, reference, row));
+        let Some(query) = query else { return Ok(false) };
+        let found = self.conn.query_first::<u8, _>(query + " LIMIT 1 LOCK IN SHARE MODE").await;
+        Ok(found.map_err(|e| self.wrap(e))?.is_some())
     }
 
     pub async fn has_child(

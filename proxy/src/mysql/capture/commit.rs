@@ -5,10 +5,10 @@ use crate::{
     backend::{MySql, UNDO_LOG},
     mysql::{QueryResult, ServerConnection},
     net::Packets,
-    txn::{AfterImages, Branch, CommitAttempt, CommitError, Local, UndoRows},
+    txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows},
 };
 use atone_undo_log::mysql::sql::hex;
-use std::io;
+use std::{collections::BTreeSet, io};
 
 /// An upper bound for the size of a reverse statement without its values.
 const UNDO_OVERHEAD: usize = 256 << 10;
@@ -21,6 +21,8 @@ pub struct LocalTransaction<'a> {
     /// The statement that commits.
     pub commit: &'a str,
     pub max_allowed_packet: usize,
+    /// The session has had foreign key checks off.
+    pub skipped_foreign_keys: bool,
 }
 
 impl Local for LocalTransaction<'_> {
@@ -41,6 +43,11 @@ impl Local for LocalTransaction<'_> {
         let orphans = self.mysql.orphans(&rows).await.map_err(CommitError::Backend)?;
         branch.orphans =
             orphans.into_iter().map(|at| (relinked[at].0, relinked[at].1.key.bytes.clone())).collect();
+        if self.skipped_foreign_keys {
+            branch.tables.iter().for_each(|entry| self.mysql.note_unchecked_write(entry));
+        }
+        let adopters = adopters(self.mysql, branch, &after).await?;
+        branch.orphans.extend(adopters);
         Ok(after)
     }
 
@@ -113,4 +120,28 @@ impl Local for LocalTransaction<'_> {
         // If the connection is lost, the server rolls back by itself.
         let _ = self.server.roll_back().await;
     }
+}
+
+/// The branch's new rows whose children existed before them, by table index and canonical key.
+async fn adopters(
+    mysql: &MySql,
+    branch: &Branch,
+    after: &AfterImages,
+) -> Result<Vec<(usize, Vec<u8>)>, CommitError> {
+    let wanted: Vec<bool> = branch.tables.iter().map(|entry| mysql.may_adopt(entry)).collect();
+    let (mut seen, mut new) = (BTreeSet::new(), Vec::new());
+    for change in branch.changes.iter().filter(|change| wanted[change.table()]) {
+        let (old, added) = match change {
+            Change::Updated(_, row) | Change::Deleted(_, row) => (Some(row), &[][..]),
+            Change::Moved(_, from, to) => (Some(from), std::slice::from_ref(to)),
+            Change::Resolved(_, rows) => (None, &rows[..]),
+            Change::Inserted(..) | Change::Left { .. } | Change::Locked { .. } => continue,
+        };
+        seen.extend(old.map(|row| (change.table(), &row.key.bytes)));
+        let added = added.iter().filter(|row| seen.insert((change.table(), &row.key.bytes)));
+        new.extend(added.filter_map(|row| after.get_key_value(&(change.table(), row.key.bytes.clone()))));
+    }
+    let rows: Vec<_> = new.iter().map(|((table, _), row)| (&*branch.tables[*table], &row.row)).collect();
+    let found = mysql.adopters(&rows).await.map_err(CommitError::Backend)?;
+    Ok(found.into_iter().map(|at| new[at].0.clone()).collect())
 }

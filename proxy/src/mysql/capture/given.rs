@@ -4,18 +4,19 @@
 use super::{
     keys::{Text, is_zero},
     plan::{NoPlan, Plan, Planner, VALUES_PER_QUERY},
+    reads::{Prediction, refuse_unrepeatable},
 };
-use crate::mysql::TextRow;
+use crate::mysql::{TextRow, isolation_level::IsolationLevel};
 use atone_undo_log::{
     Unsupported,
     mysql::{
-        analyze::{Conflict, Evaluation, Row, ValueKind, assigned_on_conflict, evaluation},
+        analyze::{Conflict, Evaluation, Row, Selection, ValueKind, assigned_on_conflict, evaluation},
         capture::{
-            Scope,
+            Scope, key_literal,
             probe::{self, Place},
         },
     },
-    table::{ColumnDefault, Key, Table},
+    table::{Captured, ColumnDefault, Key, Table},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +29,10 @@ pub struct GivenValues {
     pub columns: Vec<usize>,
     /// Their results are the values of those columns, row after row.
     pub queries: Vec<String>,
+    /// What those results are worth.
+    pub prediction: Prediction,
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns.
+    assigned_key: BTreeMap<usize, String>,
     /// The values that are written into the statement: the row, the index into `columns`, and the place.
     pinned: Vec<(usize, usize, Place)>,
     /// The columns that this adds to the column list.
@@ -49,7 +54,53 @@ struct Column {
 
 impl Planner<'_> {
     /// Plans an INSERT whose keys are not all plain, or that may conflict.
-    pub fn given(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
+    pub async fn given(
+        &self,
+        table: &Table,
+        text: &Text<'_>,
+        level: IsolationLevel,
+    ) -> Result<GivenValues, NoPlan> {
+        let (write, mode) = (text.write, self.settings.mode);
+        let mut given = self.unique_values(table, text)?;
+        let source =
+            write.rows.query.clone().map(|span| probe::text_of(text.sql, span, write, text.literals));
+        for query in given.queries.iter_mut().filter(|_| write.has_query) {
+            let selection = Selection::of(source.as_ref().unwrap_or(query), mode);
+            if source.is_some() {
+                refuse_unrepeatable(&selection)?;
+            }
+            given.prediction = given.prediction.max(self.prediction(&selection, level).await?);
+            *query = Selection::of(query, mode).locked(!self.mysql.is_mariadb());
+        }
+        let overwrites = write.conflict != Conflict::Keep && !given.keys.is_empty();
+        if given.prediction == Prediction::Stale && (overwrites || given.pins()) {
+            let why = "the statement takes its keys from a view, whose rows cannot be locked (select from the view's tables)";
+            return Err(NoPlan::Table(table.full_name(), why.into()));
+        }
+        Ok(given)
+    }
+
+    /// The literals that ON DUPLICATE KEY UPDATE assigns to key columns. `Err`: it computes one.
+    fn assigned_key(&self, table: &Table, text: &Text<'_>) -> Result<BTreeMap<usize, String>, String> {
+        let mut literals = BTreeMap::new();
+        for (name, given) in assigned_on_conflict(text.sql, self.settings.mode, text.write) {
+            let in_key = |column: &usize| table.key.parts.iter().any(|part| part.column == *column);
+            let Some(column) = table.column(&name).filter(|column| !given && in_key(column)) else {
+                continue;
+            };
+            let last = text.write.assigned.iter().rposition(|other| table.column(other) == Some(column));
+            let value = last.and_then(|at| self.plain(text, &text.write.values[at]));
+            let literal =
+                value.and_then(|value| key_literal(&name, &table.columns[column].kind, &value).ok());
+            let computed =
+                || format!("ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)");
+            literals.insert(column, literal.ok_or_else(computed)?);
+        }
+        Ok(literals)
+    }
+
+    /// Chooses the unique keys by which the rows are found, and plans how to evaluate them.
+    fn unique_values(&self, table: &Table, text: &Text<'_>) -> Result<GivenValues, NoPlan> {
         let write = text.write;
         let refused = |why: String| NoPlan::Table(table.full_name(), why);
         let rows: Vec<_> = write.rows.iter(text.sql.as_bytes(), self.settings.mode).collect();
@@ -68,13 +119,7 @@ impl Planner<'_> {
         if let Some(why) = table.conflicts_unknown().filter(|_| overwrites) {
             return Err(refused(why));
         }
-        let in_key = |name: &str| table.key.parts.iter().any(|part| table.column(name) == Some(part.column));
-        let assigned = assigned_on_conflict(text.sql, self.settings.mode, write);
-        if let Some((name, _)) = assigned.iter().find(|(name, given)| !given && in_key(name)) {
-            return Err(refused(format!(
-                "ON DUPLICATE KEY UPDATE computes its key column {name} (use a separate UPDATE)"
-            )));
-        }
+        let assigned_key = self.assigned_key(table, text).map_err(refused)?;
         let place = |column: usize| names.iter().position(|name| table.column(name) == Some(column));
         let column = |at: usize, pins: bool| self.column(table, text, &rows, (at, place(at)), pins);
         let (mut keys, mut columns) = (Vec::new(), BTreeMap::new());
@@ -105,7 +150,10 @@ impl Planner<'_> {
                 return Err(refused(why));
             }
         }
-        self.evaluating(table, text, names.len(), keys, columns).map_err(refused)
+        Ok(GivenValues {
+            assigned_key,
+            ..self.evaluating(table, text, names.len(), keys, columns).map_err(refused)?
+        })
     }
 
     /// The plan that evaluates these columns. `width` is the number of values in a row.
@@ -125,7 +173,7 @@ impl Planner<'_> {
         let all: Vec<String> = all.collect();
         match text.write.rows.query.as_ref().filter(|_| count > 0) {
             Some(query) => {
-                let sql = probe::text_of(text.sql, query.span.clone(), text.write, text.literals);
+                let sql = probe::text_of(text.sql, query.clone(), text.write, text.literals);
                 if evaluation(&sql, self.settings.mode, text.write) > Evaluation::Volatile {
                     return Err(
                         "the query of the INSERT has side effects, so it cannot be run in advance to learn \
@@ -133,11 +181,11 @@ impl Planner<'_> {
                             .into(),
                     );
                 }
-                given.queries.push(probe::over_query(&sql, query.lockable, width, &all));
+                given.queries.push(probe::over_query(&sql, width, &all));
             }
-            None => given
-                .queries
-                .extend(all.chunks(VALUES_PER_QUERY).map(|list| format!("SELECT {}", list.join(", ")))),
+            None => given.queries.extend(
+                all.chunks(VALUES_PER_QUERY).map(|list| format!("SELECT {} LIMIT 1", list.join(", "))),
+            ),
         }
         for (at, (index, column)) in columns.into_iter().enumerate() {
             if column.omitted && !column.pinned.is_empty() {
@@ -202,6 +250,27 @@ impl GivenValues {
     /// Whether the statement must be rewritten.
     pub fn pins(&self) -> bool {
         !self.pinned.is_empty()
+    }
+
+    /// The key that ON DUPLICATE KEY UPDATE gives to this row, if it assigns literals.
+    pub fn new_key(&self, table: &Table, row: &Captured) -> Option<Vec<String>> {
+        let kept = |column: usize| table.columns[column].kind.literal(row.row.0[column].as_deref()?);
+        let parts = table
+            .key
+            .parts
+            .iter()
+            .map(|part| self.assigned_key.get(&part.column).cloned().or_else(|| kept(part.column)));
+        (!self.assigned_key.is_empty()).then(|| parts.collect())?
+    }
+
+    /// Whether two evaluations gave the same rows, in any order. Pinned values do not count.
+    pub fn agree(&self, first: Vec<Values>, second: Vec<Values>) -> bool {
+        let comparable = |mut rows: Vec<Values>| {
+            self.pinned.iter().for_each(|(row, at, _)| rows[*row][*at] = None);
+            rows.sort();
+            rows
+        };
+        first.len() == second.len() && comparable(first) == comparable(second)
     }
 
     /// The values of each row, from the rows that the queries returned.

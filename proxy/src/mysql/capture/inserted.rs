@@ -10,6 +10,8 @@ use super::{
     given::GivenValues,
     images,
     probes::{Hit, Probes, Reader},
+    reads::Prediction,
+    tally::{Tally, writes_despite_ignore},
     watch::{Difference, Effect, Watch, Watched},
     write::{Compared, Job, Ran},
     write_error::{StatementError, WriteError, altered, rows_of, write_error},
@@ -21,76 +23,13 @@ use crate::{
     wire::mysql::capability::FOUND_ROWS,
 };
 use atone_undo_log::mysql::{
-    analyze::{Conflict, assigned_on_conflict},
+    analyze::{Conflict, Selection, assigned_on_conflict},
     capture::probe,
 };
 use std::collections::{BTreeSet, HashSet};
 
 const HINT: &str =
     "it stores other key values than it seems to give (give them exactly as the column stores them)";
-
-/// How the rows of an upsert relate to the rows that they were found in.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Tally {
-    /// All rows of the statement.
-    rows: u64,
-    /// Those that were found in no row. They must have got generated numbers.
-    missing: u64,
-    /// Those that were found in the same row as an earlier one.
-    repeated: u64,
-    /// The others that were found in no existing row. They must have been inserted.
-    fresh: u64,
-}
-
-impl Tally {
-    fn of(count: usize, hits: &[Hit], watched: &Watched) -> Self {
-        let mut found = vec![Vec::new(); count];
-        for hit in hits {
-            hit.lookups.iter().for_each(|(_, row)| found[*row].push(&hit.row));
-        }
-        let (mut tally, mut seen) = (Self { rows: count as u64, ..Self::default() }, HashSet::new());
-        for rows in found {
-            if rows.is_empty() {
-                tally.missing += 1;
-            } else if rows.iter().any(|row| seen.contains(&row.key.bytes)) {
-                tally.repeated += 1;
-            } else if !rows.iter().any(|row| watched.has(row)) {
-                tally.fresh += 1;
-            }
-            seen.extend(rows.into_iter().map(|row| &row.key.bytes));
-        }
-        tally
-    }
-
-    /// How many existing rows the server says it wrote, beyond those that differ. None if the numbers do not fit.
-    ///
-    /// It counts 1 for an insert and 2 for an update. An unchanged row is 0, or 1 with CLIENT_FOUND_ROWS. REPLACE
-    /// counts each row that it inserts or deletes.
-    fn unexplained(
-        &self,
-        conflict: Conflict,
-        affected: Option<u64>,
-        found_rows: bool,
-        found: &Difference,
-    ) -> Option<u64> {
-        let [gone, changed, kept, new] =
-            [&found.gone, &found.changed, &found.kept, &found.new].map(|r| r.len() as u64);
-        let replaces = conflict == Conflict::Replace;
-        // An update of the key leaves one row gone and one new.
-        let inserted = new
-            .checked_sub(if replaces { 0 } else { gone })
-            .filter(|new| *new >= self.fresh + self.missing)?;
-        let most = self.repeated + if replaces { kept } else { 0 };
-        // RETURNING hides the count.
-        let Some(affected) = affected else { return Some(1) };
-        let written = match replaces || found_rows {
-            true => affected.checked_sub(self.rows)?,
-            // MariaDB may count 1 for a row that it writes again unchanged.
-            false => affected.checked_sub(inserted + 2 * (gone + changed))?.div_ceil(2) + gone + changed,
-        };
-        written.checked_sub(gone + changed).filter(|more| *more <= most)
-    }
-}
 
 impl Session {
     /// Runs the write, and adds its rows to `branch`.
@@ -129,7 +68,16 @@ impl Session {
             self.watch_with_children(branch, &mut watch, vec![written]).await?;
             self.read_before(&mut watch).await?;
         }
-        let rewritten = given.rewritten(plan, job.sql, &probes.rows);
+        let mut rewritten = given.rewritten(plan, job.sql, &probes.rows);
+        if given.prediction == Prediction::Current
+            && write.conflict != Conflict::Keep
+            && write.rows.query.is_some()
+        {
+            // At READ COMMITTED the query would lock nothing, and could not be checked afterwards.
+            let sql = probe::text_of(job.sql, 0..job.sql.len(), write, &plan.params);
+            rewritten =
+                Some(Selection::of(&sql, job.settings.mode).locked(!self.frontend.mysql.is_mariadb()));
+        }
         let mut ran = self.run_write(job, rewritten, table.auto_increment.is_some()).await?;
         ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
         let compared = self.compare_inserted(branch, job, &probes, (watch, hits), &ran).await;
@@ -180,12 +128,21 @@ impl Session {
         self.adopt(branch, &mut watch.0[0], in_order.into_iter().map(|hit| hit.row.clone()).collect())
             .await?;
         hits.extend(found);
+        let moved: BTreeSet<_> =
+            watch.0[0].gone().filter_map(|row| probes.given.new_key(probes.table, row)).collect();
+        if !moved.is_empty() {
+            let moved = images::read_keys(&mut self.server, probes.table, &Vec::from_iter(moved)).await;
+            self.adopt(branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
+        }
+        // IGNORE may skip any row, but then the reply has the exact number of writes.
+        let writes = writes_despite_ignore(ok).filter(|_| write.ignore && !write.returning);
         // Without a unique key nothing conflicts.
         let overwrites = write.conflict != Conflict::Keep && !probes.given.keys.is_empty();
-        let tally = Tally::of(probes.rows.len(), &hits, &watch.0[0]);
+        let tally = Tally::of(probes, write.conflict, &hits, &watch.0[0]);
         if !probes.table.is_keyless() {
             let new = watch.0[0].after.iter().filter(|row| !watch.0[0].has(row)).count() as u64;
             let missing = if overwrites { tally.missing } else { ok.affected.saturating_sub(new) };
+            let missing = writes.map_or(missing, |writes| missing.min(writes.saturating_sub(new)));
             self.find_numbered(branch, &mut watch.0[0], ok.last_insert_id, missing as usize).await?;
         }
         self.find_moved_children(branch, &mut watch).await?;
@@ -197,13 +154,27 @@ impl Session {
             let complete = own.new.len() as u64 == ok.affected && own.len() == own.new.len();
             return if complete { self.record(branch, differences, write.ignore) } else { Err(unverified()) };
         }
+        let seen = (own.new.len() + own.changed.len()) as u64;
+        if writes == Some(seen) {
+            return self.record(branch, differences, true);
+        }
         let affected = ran.given.is_none().then_some(ok.affected);
         // The first number of the info is the number of rows, if there are several.
         let count = if write.returning { Some(ok.affected) } else { ok.matched() };
         let same_rows = write.rows.query.is_none() || count.is_none_or(|count| count == tally.rows);
         let found_rows = self.server.capabilities & FOUND_ROWS != 0;
         let unexplained = tally.unexplained(write.conflict, affected, found_rows, own).filter(|_| same_rows);
-        if unexplained.ok_or_else(unverified)? > 0 {
+        let unexplained = unexplained.ok_or_else(unverified)?;
+        // The count cannot tell a row that was written unchanged from one that was written elsewhere.
+        let counts_unchanged = found_rows || write.conflict == Conflict::Replace;
+        let all_seen = unexplained == 0 && (seen == tally.rows || !counts_unchanged);
+        if !all_seen && !self.gave_predicted_rows(job, probes).await? {
+            return Err(super::compare::unverified(
+                name,
+                "its query gives other keys each time (select them first)",
+            ));
+        }
+        if unexplained > 0 {
             // They may be repeated writes. But they may also hide a row that another session inserted at the last moment.
             let committed = self.probe(probes, &probes.all(), Reader::Service(Visibility::Committed)).await?;
             let written = branch.existence(name);
@@ -216,6 +187,19 @@ impl Session {
             }
         }
         self.record(branch, differences, true)
+    }
+
+    /// Whether the statement's queries gave the values that were evaluated before it.
+    async fn gave_predicted_rows(&mut self, job: Job<'_>, probes: &Probes<'_>) -> Result<bool, WriteError> {
+        let given = probes.given;
+        match given.prediction {
+            Prediction::Locked => Ok(true),
+            Prediction::Current => {
+                let again = self.evaluate(Job { autocommit: false, ..job }, given).await?;
+                Ok(given.agree(probes.rows.clone(), given.values(job.plan, probes.table, again)))
+            }
+            Prediction::Random | Prediction::Stale => Ok(false),
+        }
     }
 
     /// Finds `missing` new rows by their generated numbers, which ascend from `first`. Other sessions' numbers may lie

@@ -128,7 +128,7 @@ impl Planner<'_> {
     }
 
     /// The value of a literal or parameter. `None` for NULL, DEFAULT and expressions.
-    fn plain(&self, text: &Text<'_>, value: &Value) -> Option<KeyValue> {
+    pub fn plain(&self, text: &Text<'_>, value: &Value) -> Option<KeyValue> {
         match value.kind {
             ValueKind::Param(at) => text.params.get(at).and_then(|p| p.key_value(&self.settings.charset)),
             ValueKind::Number => {

@@ -1,4 +1,4 @@
-//! Captures an UPDATE or DELETE by comparison: one with a join, a cascade or IGNORE, or on a table without a key.
+//! Captures an UPDATE or DELETE by comparison: one with a join, a view, a cascade or IGNORE, or on a table without a key.
 //!
 //! The watched rows are locked, so every difference is the statement's. The server's count of written rows then shows
 //! that there are no others.
@@ -9,13 +9,14 @@ use super::{
     direct::before_images,
     images,
     plan::Target,
+    reads::Prediction,
     watch::{Difference, Watch},
     write::{Compared, Job},
-    write_error::{WriteError, altered, rows_of, write_error},
+    write_error::{StatementError, WriteError, altered, rows_of, write_error},
 };
 use crate::{
-    mysql::{Session, TextRow},
-    txn::Branch,
+    mysql::{QueryResult, Session, TextRow},
+    txn::{Branch, ClientError},
     wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
@@ -56,6 +57,10 @@ impl Session {
         self.read_before(&mut watch).await?;
         let rewritten = restricted(job, targets, &matched.rows, &mut watch);
         matched.restricted = rewritten.is_some();
+        if matched.restricted && job.plan.prediction == Prediction::Stale {
+            let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
+            return Err(StatementError::Refused(ClientError::table(&job.plan.entry.name, why)).into());
+        }
         let mut ran = self.run_write(job, rewritten, false).await?;
         ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
         let compared = self.compare_matching(branch, job, targets, (watch, matched), &ran.ok).await;
@@ -65,8 +70,14 @@ impl Session {
     async fn lock_matching(&mut self, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
         let plan = job.plan;
         let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
-        let image = self.first_queries(&entries, job.autocommit, plan.image.as_slice()).await?.pop();
-        let found = rows_of(image.ok_or_else(altered)?)?;
+        let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
+        queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
+        let mut found = Vec::new();
+        for result in self.first_queries(&entries, job.autocommit, &queries).await? {
+            if !matches!(result, QueryResult::Ok(..)) {
+                found = rows_of(result)?;
+            }
+        }
         if plan.write.join.is_some() {
             return Ok(Matched {
                 rows: self.rows_of_join(targets, found).await?,
@@ -147,9 +158,11 @@ impl Session {
             Verb::Update | Verb::Insert => {
                 // Rows may have taken each other's values. Then it must be certain that no other row was matched.
                 let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
-                let all_matched = (write.stable || matched.restricted)
+                let all_matched = (write.stable && job.plan.prediction == Prediction::Locked
+                    || matched.restricted)
                     && self.rows_matched(write.verb, ok) == captured as u64;
-                changed(ok) == differing || changed(ok) > differing && all_matched
+                let changed = ok.info_number(1).unwrap_or(ok.affected);
+                changed == differing || changed > differing && all_matched
             }
         };
         if complete { self.record(branch, differences, false) } else { Err(unverified()) }
@@ -166,17 +179,11 @@ fn restricted(job: Job<'_>, targets: &[Target], rows: &[Vec<Captured>], watch: &
         tables.push((target, target.entry.table.as_ref().ok().filter(|table| !table.is_keyless())?, rows));
     }
     if write.join.is_none() {
-        return (overlaps || !write.stable)
+        return (overlaps || !write.stable && job.plan.prediction != Prediction::Stale)
             .then(|| capture::on_captured_rows(tables[0].1, job.sql, write, params, &rows[0]))?;
     }
     let joined = tables
         .into_iter()
         .map(|(target, table, rows)| Some((target.source.as_ref()?, table, rows.as_slice())));
     overlaps.then(|| capture::join_on_rows(job.sql, write, params, &joined.collect::<Option<Vec<_>>>()?))?
-}
-
-/// The rows that an UPDATE changed: the second number of its info, whatever the language.
-fn changed(ok: &OkPacket) -> u64 {
-    let number = ok.info.split(|byte| !byte.is_ascii_digit()).filter(|digits| !digits.is_empty()).nth(1);
-    number.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(ok.affected)
 }

@@ -1,15 +1,23 @@
 //! Plans a write: its table, image query and keys, or the reason why it cannot be protected.
 
-use super::{given::GivenValues, keys::Text, watch::Effect};
+use super::{
+    given::GivenValues,
+    keys::Text,
+    reads::{Prediction, keeping_variables, refuse_unrepeatable},
+    watch::Effect,
+};
 use crate::{
     backend::{BackendError, Entry, MySql},
-    mysql::Settings,
+    mysql::{Settings, isolation_level::IsolationLevel},
     wire::mysql::params::{self, Param},
 };
 use atone_undo_log::{
     Unsupported,
     mysql::{
-        analyze::{Conflict, Source, TableName, Verb, Write, assigned_on_conflict, assigns_itself, names_in},
+        analyze::{
+            Conflict, Selection, Source, TableName, Verb, Write, assigned_on_conflict, assigns_itself,
+            names_in,
+        },
         capture::{self, KeyChange},
     },
     postgres::IndexValues,
@@ -26,6 +34,10 @@ pub struct Plan {
     pub method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub image: Option<String>,
+    /// What the result of that query is worth.
+    pub prediction: Prediction,
+    /// The statements around it that keep the user variables as they are.
+    pub keep_variables: Option<[String; 2]>,
     /// UPDATE of key columns: how to find the new keys.
     pub key_change: Option<KeyChange>,
     /// UPDATE: the image query also returns each row's predicted after image.
@@ -81,7 +93,7 @@ impl Plan {
     pub fn key_queries(&self) -> Vec<String> {
         let query = |asked: &[Asked]| {
             let list: Vec<&str> = asked.iter().map(|a| a.expression.as_str()).collect();
-            format!("SELECT {}", list.join(", "))
+            format!("SELECT {} LIMIT 1", list.join(", "))
         };
         self.asked.chunks(VALUES_PER_QUERY).map(query).collect()
     }
@@ -117,6 +129,7 @@ pub struct Statement<'a> {
     pub write: Arc<Write>,
     /// Empty unless the statement is prepared.
     pub params: &'a [Param],
+    pub level: IsolationLevel,
 }
 
 #[derive(Debug)]
@@ -167,7 +180,7 @@ pub struct OnlyKeys {
 
 impl Planner<'_> {
     pub async fn plan(&self, statement: Statement<'_>) -> Result<Plan, NoPlan> {
-        let Statement { sql, write, params } = statement;
+        let Statement { sql, write, params, level } = statement;
         if params.len() != write.params.len() {
             return Err(Unsupported::new("a statement with unbound parameters").into());
         }
@@ -196,6 +209,8 @@ impl Planner<'_> {
             write: write.clone(),
             method: Method::Direct,
             image: None,
+            prediction: Prediction::Locked,
+            keep_variables: None,
             key_change: None,
             foreseen: false,
             named: None,
@@ -210,7 +225,9 @@ impl Planner<'_> {
                 let plain = direct && !write.is_upsert() && write.rows.query.is_none();
                 match plain.then(|| self.inserted(table, &text)) {
                     Some(Ok(given)) => (plan.inserted, plan.asked) = given,
-                    Some(Err(_)) | None => plan.method = Method::Given(self.given(table, &text)?),
+                    Some(Err(_)) | None => {
+                        plan.method = Method::Given(self.given(table, &text, level).await?)
+                    }
                 }
             }
             Verb::Update | Verb::Delete if write.join.is_some() => {
@@ -218,6 +235,7 @@ impl Planner<'_> {
                     targets.iter().filter_map(|t| Some((t.source.as_ref()?, t.entry.table.as_ref().ok()?)));
                 let (tables, by_table) = (Vec::from_iter(tables), !self.mysql.is_mariadb());
                 plan.image = Some(capture::keys_of_join(sql, &write, &literals, &tables, by_table));
+                self.lock_image(&mut plan, level).await?;
                 plan.method = Method::Matching(targets);
             }
             Verb::Update | Verb::Delete => {
@@ -231,7 +249,14 @@ impl Planner<'_> {
                 let most = self.keys_only_mode.map(|only| only.most);
                 plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, most));
                 plan.foreseen = foreseen.is_some();
-                if !direct {
+                // At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a SELECT do.
+                if write.has_query
+                    && !write.stable
+                    && !(write.verb == Verb::Update && level == IsolationLevel::ReadCommitted)
+                {
+                    self.lock_image(&mut plan, level).await?;
+                }
+                if !direct || plan.prediction == Prediction::Stale {
                     plan.method = Method::Matching(targets);
                 }
             }
@@ -245,6 +270,24 @@ impl Planner<'_> {
         }
         plan.params = literals;
         Ok(plan)
+    }
+
+    /// Makes the image query lock all that it reads.
+    async fn lock_image(&self, plan: &mut Plan, level: IsolationLevel) -> Result<(), NoPlan> {
+        let Some(image) = &plan.image else { return Ok(()) };
+        let query = Selection::of(image, self.settings.mode);
+        let (locked, prediction) =
+            (query.locked(!self.mysql.is_mariadb()), self.prediction(&query, level).await?);
+        // Other writes run on the captured keys, without their condition.
+        if plan.write.join.is_some()
+            || prediction == Prediction::Stale
+            || protectable(&plan.entry)?.is_keyless()
+        {
+            refuse_unrepeatable(&query)?;
+            plan.keep_variables = keeping_variables(&query);
+        }
+        (plan.image, plan.prediction) = (Some(locked), prediction);
+        Ok(())
     }
 
     /// The tables that the statement writes, at least one.

@@ -12,6 +12,7 @@ use atone_undo_log::{
     mysql::capture::{self, probe},
     table::{Captured, Table},
 };
+use std::collections::HashSet;
 
 /// The cost of a probe is quadratic in its values.
 const VALUES_PER_PROBE: usize = 100;
@@ -46,6 +47,17 @@ impl Probes<'_> {
     pub fn all(&self) -> Vec<Lookup> {
         let all = (0..self.given.keys.len()).flat_map(|key| (0..self.rows.len()).map(move |row| (key, row)));
         all.filter(|lookup| self.value(*lookup).is_some()).collect()
+    }
+
+    /// The rows that give a unique value which a later row gives too.
+    pub fn repeated_later(&self) -> HashSet<usize> {
+        let mut later = HashSet::new();
+        self.all()
+            .into_iter()
+            .rev()
+            .filter(|lookup| !later.insert((lookup.0, self.value(*lookup))))
+            .map(|(_, row)| row)
+            .collect()
     }
 
     fn value(&self, (key, row): Lookup) -> Option<Vec<String>> {

@@ -108,6 +108,12 @@ impl Watched {
         self.keys.contains(&row.key.bytes)
     }
 
+    /// The watched rows that were not found at their keys after the statement.
+    pub fn gone(&self) -> impl Iterator<Item = &Captured> {
+        let now: HashSet<&[u8]> = self.after.iter().map(|row| &*row.key.bytes).collect();
+        self.before.iter().filter(move |row| !now.contains(&*row.key.bytes))
+    }
+
     /// Adds rows. `only_null`: the columns that change can only become NULL.
     pub fn add(&mut self, rows: &[Captured], effect: &Effect, only_null: bool) {
         self.before.extend(rows.iter().filter(|row| self.keys.insert(row.key.bytes.clone())).cloned());

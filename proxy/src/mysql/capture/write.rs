@@ -11,7 +11,7 @@ use crate::{
     backend::Entry,
     mysql::{
         Command, Diagnostics, End, QueryResult, Session, Settings, diagnostics::NO_ROWS,
-        isolation::local_writes::outside,
+        isolation::local_writes::outside, isolation_level::IsolationLevel,
     },
     txn::{BRANCH_BYTES, Branch, ClientError, Retry},
     wire::{
@@ -200,7 +200,7 @@ impl Session {
         &mut self,
         text: &Bytes,
         params: &[Param],
-        settings: &Settings,
+        settings: &Arc<Settings>,
     ) -> Result<Plan, NoPlan> {
         if let Some(what) = &settings.unreadable {
             return Err(what.clone().into());
@@ -214,8 +214,17 @@ impl Session {
         if write.rows.count > self.resource.max_rows {
             return Err(NoPlan::TooManyRows(self.resource.max_rows));
         }
-        let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: None };
-        planner.plan(Statement { sql, write, params }).await
+        let (mysql, mut level) = (&self.frontend.mysql, IsolationLevel::Unknown);
+        if self.binding.is_bound() && (write.has_query || write.join.is_some()) {
+            // A broken connection fails the next query too.
+            level = self
+                .settings
+                .isolation
+                .level(&mut self.server, settings, mysql.is_mariadb())
+                .await
+                .unwrap_or(level);
+        }
+        Planner { mysql, settings, keys_only_mode: None }.plan(Statement { sql, write, params, level }).await
     }
 
     /// The catalog has no such table. Returns the server's own error, unless it is a temporary table.

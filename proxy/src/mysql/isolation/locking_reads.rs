@@ -297,6 +297,7 @@ impl Session {
     pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
         !self.state.tables_locked
             && !self.state.tracked
+            && settings.select_limit().is_none()
             && !opens_cursor(command)
             && self.can_tell_locks(text, command, settings)
             && matches!(locks(text, settings.mode), Locks::Of(_))
@@ -322,8 +323,8 @@ impl Session {
         let readable = self.can_tell_locks(text, command, settings) && (global || !opens_cursor(command));
         let mut sql = settings.in_utf8(text);
         let locking = match locks(&sql, settings.mode) {
-            Locks::Of(locking) => Some(locking),
-            Locks::Unclear if global => {
+            Locks::Of(locking) => with_session_limit(&mut sql, locking, settings),
+            Locks::Unclear if global && settings.select_limit().is_none() => {
                 sql = with_inner_clause(&sql, settings.mode).map_or(sql, Bytes::from);
                 nested_locks(&sql, settings.mode)
             }
@@ -362,6 +363,19 @@ impl Session {
             }
         }
         Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
+    }
+}
+
+/// Writes the session's `sql_select_limit` into a read, so that only the rows which it returns are locked.
+fn with_session_limit(sql: &mut Bytes, locking: Locking, settings: &Settings) -> Option<Locking> {
+    let Some(limit) = settings.select_limit().filter(|_| locking.plain && locking.limit.is_none()) else {
+        return Some(locking);
+    };
+    let (read, clause) = sql.split_at(locking.clause.start);
+    *sql = [read, format!(" LIMIT {limit} ").as_bytes(), clause].concat().into();
+    match locks(sql, settings.mode) {
+        Locks::Of(locking) => Some(locking),
+        Locks::Unclear | Locks::None => None,
     }
 }
 

@@ -100,6 +100,7 @@ impl Session {
         self.transaction_start.saved &= !ended;
         self.transaction_start.by = self.transaction_start.last.take();
         if let Some(text) = self.text_of(command) {
+            self.settings.isolation.note(&text, in_one);
             self.transaction_start.characterized |= characterizes(&text);
             self.transaction_start.saved |= mentions(&text, b"SAVEPOINT");
         }

@@ -337,10 +337,15 @@ impl OkPacket {
         Some(Self { affected, last_insert_id, status, status_at, warnings, info: info.to_vec() })
     }
 
-    /// The rows an UPDATE matched, changed or not: the first number of the info, whatever its language.
+    /// The rows an UPDATE matched, changed or not.
     pub fn matched(&self) -> Option<u64> {
-        let digits = self.info.iter().skip_while(|b| !b.is_ascii_digit()).take_while(|b| b.is_ascii_digit());
-        let text: Vec<u8> = digits.copied().collect();
-        std::str::from_utf8(&text).ok()?.parse().ok()
+        self.info_number(0)
+    }
+
+    /// One of the numbers in the info, whose words depend on the server's language.
+    pub fn info_number(&self, at: usize) -> Option<u64> {
+        let digits =
+            self.info.split(|byte| !byte.is_ascii_digit()).filter(|digits| !digits.is_empty()).nth(at)?;
+        std::str::from_utf8(digits).ok()?.parse().ok()
     }
 }

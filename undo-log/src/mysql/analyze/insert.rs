@@ -2,16 +2,13 @@
 
 use super::{
     reader::Reader,
-    rows::{Query, Row, Rows},
+    rows::{Row, Rows},
     write::{Conflict, Write},
 };
 use crate::{
     Unsupported,
     token::{LISTED, Token},
 };
-
-/// Keywords after which a locking clause cannot be appended to a query, or would not cover all of it.
-const UNLOCKABLE: [&str; 5] = ["UNION", "EXCEPT", "INTERSECT", "FOR", "LOCK"];
 
 /// Reads one row of VALUES. `params` counts the parameters before it.
 pub(super) fn row_of(sql: &[u8], tokens: &[Token], params: &mut usize) -> Option<Row> {
@@ -51,20 +48,19 @@ impl Reader<'_> {
         self.end_of_insert(write)
     }
 
-    fn is_on_duplicate(&self) -> bool {
+    pub(super) fn is_on_duplicate(&self) -> bool {
         (self.at..).zip(["ON", "DUPLICATE", "KEY", "UPDATE"]).all(|(at, word)| self.is_at(at, word))
     }
 
     fn insert_query(&mut self, write: &mut Write) -> Result<(), Unsupported> {
-        let (first, mut lockable) = (self.at, self.is("SELECT") || self.is("WITH"));
+        let first = self.at;
         while !(self.is_done() || self.is_on_duplicate() || self.is("RETURNING")) {
             if self.is("INTO") || self.is_punct(b')') {
                 return Err(Unsupported::new(format!("a malformed INSERT … SELECT, at '{}'", self.rest())));
             }
-            lockable &= !self.is_any(&UNLOCKABLE);
             self.skip();
         }
-        write.rows.query = Some(Query { span: self.since(first), lockable });
+        write.rows.query = Some(self.since(first));
         write.extended = true;
         self.end_of_insert(write)
     }

@@ -25,7 +25,7 @@ pub struct Source {
 }
 
 /// Keywords that may follow a table, and so are not its alias.
-const FOLLOWERS: [&str; 19] = [
+pub(super) const FOLLOWERS: [&str; 19] = [
     "JOIN",
     "INNER",
     "LEFT",

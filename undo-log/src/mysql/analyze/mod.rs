@@ -4,6 +4,7 @@
 //! every name. Nothing is re-rendered. Conditions and values are passed on as
 //! the original bytes.
 
+mod blocks;
 mod classify;
 mod commits;
 mod computed;
@@ -20,6 +21,7 @@ mod outline;
 mod pinned;
 mod reader;
 mod rows;
+mod selection;
 mod sole_target;
 mod stability;
 mod syntax;
@@ -37,7 +39,8 @@ pub use functions::{Names, names_in};
 pub use join::{Join, Source};
 pub use locking::{Locked, Locking, Locks, Nested, locks, nested_locks, with_inner_clause};
 pub use names::TableName;
-pub use rows::{Query, Row, Rows, Value, ValueKind};
+pub use rows::{Row, Rows, Value, ValueKind};
+pub use selection::Selection;
 pub use sole_target::sole_target;
 pub use syntax::may_be_syntax_error;
 pub use upsert::assigned_on_conflict;

@@ -21,18 +21,9 @@ pub struct Rows {
     /// The offset of the parenthesis that ends the column list.
     pub(crate) columns_end: Option<usize>,
     /// INSERT … SELECT: the query that gives the rows. `count` is then 0.
-    pub query: Option<Query>,
+    pub query: Option<Range<usize>>,
     /// MySQL's alias for the new row.
     pub(super) alias: Option<String>,
-}
-
-/// The query of an INSERT … SELECT.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Query {
-    /// Its text.
-    pub span: Range<usize>,
-    /// A locking clause can be appended.
-    pub lockable: bool,
 }
 
 impl Rows {

@@ -12,11 +12,31 @@ pub fn assigned_on_conflict(sql: &str, mode: SqlMode, write: &Write) -> Vec<(Str
     for (column, value) in write.assigned.iter().zip(&write.values) {
         let (column, text) = (column.to_lowercase(), sql[value.span.clone()].as_bytes());
         let same = |token: &Token| name(text, token).is_some_and(|name| name.to_lowercase() == column);
-        let given = match tokens(text, mode).unwrap_or_default().as_slice() {
+        let is_table = |token: &Token| name(text, token).is_some_and(|name| name == write.table.name);
+        let found = tokens(text, mode).unwrap_or_default();
+        // LAST_INSERT_ID returns its argument.
+        let value = match found.as_slice() {
+            [call, _, inner @ .., close]
+                if call.is_word(text, "LAST_INSERT_ID") && close.is_punct(text, b')') =>
+            {
+                inner
+            }
+            all => all,
+        };
+        let is_dot = |token: &Token| token.is_punct(text, b'.');
+        let given = match value {
             [itself] if same(itself) => continue,
-            [call, _, of, _] if call.is_word(text, "LAST_INSERT_ID") && same(of) => continue,
+            [_, first, table, second, of]
+                if is_dot(first)
+                    && is_table(table)
+                    && is_dot(second)
+                    && same(of)
+                    && write.rows.query.is_none() =>
+            {
+                continue;
+            }
             [call, _, of, _] => (call.is_word(text, "VALUES") || call.is_word(text, "VALUE")) && same(of),
-            [row, dot, of] if dot.is_punct(text, b'.') && same(of) => match name(text, row) {
+            [row, dot, of] if is_dot(dot) && same(of) => match name(text, row) {
                 row if row == write.rows.alias => true,
                 Some(row) if row == write.table.name && write.rows.query.is_none() => continue,
                 // A column of the query. The count of written rows shows if it is not the inserted one.
@@ -37,7 +57,8 @@ mod tests {
     #[test]
     fn assignments_that_change_nothing_are_left_out() {
         let sql = "INSERT IGNORE t VALUES (?, 1) AS n ON DUPLICATE KEY UPDATE a = a, id = LAST_INSERT_ID(id), \
-            t.`B` = VALUES(b), c = n.c, d = IF(?, 1, 2), e = VALUES(e) + 1, f = n.c, g = t.g;";
+            t.`B` = VALUES(b), c = n.c, d = IF(?, 1, 2), e = VALUES(e) + 1, f = n.c, g = t.g, \
+                   h = LAST_INSERT_ID(`t`.`h`), i = s.t.i;";
         let write = analyze_write(sql.as_bytes(), SqlMode::default()).unwrap();
         let assigned = [("b", true), ("c", true), ("d", false), ("e", false), ("f", false)];
         let assigned = assigned.map(|(column, given)| (column.to_owned(), given));

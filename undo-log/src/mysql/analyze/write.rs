@@ -85,6 +85,8 @@ pub struct Write {
     pub params: Vec<usize>,
     /// It contains `:=`.
     pub assigns_variable: bool,
+    /// It contains a SELECT or TABLE.
+    pub has_query: bool,
     /// It has syntax that sqlparser may not know.
     pub(super) extended: bool,
 }
@@ -113,6 +115,7 @@ pub fn analyze_write(sql: &[u8], mode: SqlMode) -> Result<Write, Unsupported> {
     let assigns =
         |w: &[Token]| w[0].is_punct(sql, b':') && w[1].is_punct(sql, b'=') && w[0].end == w[1].start;
     write.assigns_variable = all.windows(2).any(assigns);
+    write.has_query = all.iter().any(|t| t.is_word(sql, "SELECT") || t.is_word(sql, "TABLE"));
     if let Some(span) = write.rows.span.clone().filter(|_| write.rows.count > LISTED) {
         // The token list is abridged.
         write.rows.count = rows::count(sql, mode, span);
@@ -168,6 +171,7 @@ impl Reader<'_> {
             returning: false,
             params: Vec::new(),
             assigns_variable: false,
+            has_query: false,
         };
         self.modifiers(&mut write)?;
         match verb {

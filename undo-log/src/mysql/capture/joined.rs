@@ -1,7 +1,7 @@
 //! Queries for a multi-table UPDATE or DELETE.
 
 use super::{
-    query::{splice, with_clause},
+    query::{ALL_ROWS, splice, with_clause},
     whole_row::rows_condition,
 };
 use crate::{
@@ -40,14 +40,19 @@ pub fn keys_of_join(
     let sources = write.join.iter().flat_map(|join| &join.sources);
     let (written, read): (Vec<_>, Vec<_>) =
         sources.partition(|source| targets.iter().any(|t| t.0 == *source));
-    if by_table && !read.is_empty() {
+    if by_table {
         let names =
             |all: Vec<&Source>| all.iter().map(|s| &sql[s.reference.clone()]).collect::<Vec<_>>().join(", ");
-        lock = format!("FOR UPDATE OF {} FOR SHARE OF {}", names(written), names(read));
+        // Without OF, the clause would also cover a JSON_TABLE, which MySQL refuses.
+        lock = format!("FOR UPDATE OF {}", names(written));
+        if !read.is_empty() {
+            lock = format!("{lock} FOR SHARE OF {}", names(read));
+        }
     }
     let part = |part| splice(sql, part, write, params);
     let (with, tail) = (with_clause(sql, write, params), write.tail.clone().map(part).unwrap_or_default());
-    format!("{with}SELECT {} FROM {} {tail}\n{lock}", list.join(", "), part(write.target.clone()))
+    let limit = if write.limit.is_none() { ALL_ROWS } else { "" };
+    format!("{with}SELECT {} FROM {} {tail}\n{limit} {lock}", list.join(", "), part(write.target.clone()))
 }
 
 /// The statement, restricted to these rows of its targets, which must have keys. None if a key value is damaged.

@@ -83,7 +83,7 @@ pub fn restorable(table: &Table, row: &Row, column: usize) -> Option<String> {
     let rebuilt = kind.literal(row.0[column].as_deref()?)?;
     let text = |value: &str| format!("CAST(CAST({value} AS CHAR CHARACTER SET utf8mb4) AS BINARY)");
     Some(format!(
-        "SELECT CAST(MIN({name} = {rebuilt} AND {} = {}) AS BINARY) FROM {} WHERE {} FOR UPDATE",
+        "SELECT CAST(MIN({name} = {rebuilt} AND {} = {}) AS BINARY) FROM {} WHERE {} LIMIT 1 FOR UPDATE",
         text(&name),
         text(&rebuilt),
         super::query::name_of(table),

@@ -3,7 +3,7 @@
 
 use super::{
     key,
-    query::{image_of, splice_at},
+    query::{ALL_ROWS, image_of, splice_at},
     whole_row::rows_condition,
 };
 use crate::{
@@ -64,10 +64,11 @@ impl LockingRead<'_> {
             }
         }
         let order = self.locking.order.as_ref().filter(|_| self.locking.limit.is_some());
-        let behind = order
-            .map(|order| self.by_columns(order))
-            .into_iter()
-            .chain(self.locking.limit.clone().map(|limit| self.part(limit)));
+        let behind = order.map(|order| self.by_columns(order)).into_iter().chain([self
+            .locking
+            .limit
+            .clone()
+            .map_or(ALL_ROWS.to_owned(), |limit| self.part(limit))]);
         Some(format!(
             "SELECT {} {}",
             list.join(", "),
@@ -118,7 +119,10 @@ impl LockingRead<'_> {
             conditions.push(matches?.join(" OR "));
         }
         let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !told));
-        let text = self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())));
+        let unlimited =
+            (told && locking.limit.is_some() && locking.nested.is_none()).then(|| ALL_ROWS.to_owned());
+        let text =
+            self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())).chain(unlimited));
         Some(
             text + &locking
                 .nested

@@ -80,7 +80,7 @@ pub fn proof(table: &Table, rows: &[Vec<Option<Vec<u8>>>]) -> Option<Vec<String>
             (identifier(&table.schema), identifier(&table.name), identifier(&table.key.name));
         let rows = rows.iter().map(row).collect::<Option<Vec<_>>>()?.join(" OR ");
         let found = format!("SELECT COUNT(*) FROM {schema}.{name} FORCE INDEX ({index}) WHERE {rows}");
-        Some(format!("SELECT {} + ({count} <> ({found}))", i64::MAX))
+        Some(format!("SELECT {} + ({count} <> ({found})) LIMIT 1", i64::MAX))
     };
     rows.chunks(ROWS_PER_PROOF).map(statement).collect()
 }

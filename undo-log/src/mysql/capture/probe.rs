@@ -2,7 +2,7 @@
 
 use super::{
     predicted::number_of_label,
-    query::{condition_by, name_of, select_list, splice},
+    query::{ALL_ROWS, condition_by, name_of, select_list, splice},
 };
 use crate::{
     mysql::{analyze::Write, sql::identifier},
@@ -41,14 +41,12 @@ pub fn query_column(at: usize) -> String {
     format!("`atone {at}`")
 }
 
-/// Evaluates expressions for each row of an INSERT's query, which has `width` columns. The lock makes it see the
-/// latest rows, as the INSERT will.
-pub fn over_query(query: &str, lock: bool, width: usize, expressions: &[String]) -> String {
+/// Evaluates expressions for each row of an INSERT's query, which has `width` columns.
+pub fn over_query(query: &str, width: usize, expressions: &[String]) -> String {
     let columns: Vec<String> = (0..width).map(query_column).collect();
     format!(
-        "WITH `atone rows` ({}) AS ({query}\n{}) SELECT {} FROM `atone rows`",
+        "WITH `atone rows` ({}) AS ({query}\n) SELECT {} FROM `atone rows` {ALL_ROWS}",
         columns.join(", "),
-        if lock { "LOCK IN SHARE MODE" } else { "" },
         expressions.join(", ")
     )
 }
@@ -103,7 +101,7 @@ pub fn with_values(
 pub fn probe(table: &Table, key: &Key, values: &[Vec<String>]) -> String {
     let has = |value| format!("({}) IS TRUE", condition_by(table, key, "", std::slice::from_ref(value)));
     format!(
-        "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {}",
+        "SELECT {}, CAST(CONCAT({}) AS BINARY) FROM {} FORCE INDEX ({}) WHERE {} {ALL_ROWS}",
         select_list(table),
         values.iter().map(has).collect::<Vec<_>>().join(", "),
         name_of(table),
@@ -124,7 +122,7 @@ pub fn numbered_from(table: &Table, column: usize, index: Option<&str>, first: u
 /// Locks and reads the rows whose foreign key, with these columns, has one of these values.
 pub fn children(table: &Table, index: Option<&str>, columns: &[&str], values: &[Vec<String>]) -> String {
     let (list, from) = (select_list(table), by_index(table, index));
-    format!("SELECT {list} FROM {from} WHERE {} FOR UPDATE", has_values(columns, values))
+    format!("SELECT {list} FROM {from} WHERE {} {ALL_ROWS} FOR UPDATE", has_values(columns, values))
 }
 
 /// The condition that these columns have one of these values.

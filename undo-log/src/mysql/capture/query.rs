@@ -13,6 +13,9 @@ use std::{fmt::Write as _, ops::Range};
 /// Maximum rows per query.
 const ROWS_PER_QUERY: usize = 500;
 
+/// Overrides the session's `sql_select_limit`, which drivers set for a statement's maximum of rows.
+pub const ALL_ROWS: &str = "LIMIT 18446744073709551615";
+
 /// The table's qualified name, as SQL.
 pub(super) fn name_of(table: &Table) -> String {
     format!("{}.{}", identifier(&table.schema), identifier(&table.name))
@@ -82,6 +85,8 @@ pub fn image_of_write(
     query.push('\n');
     if let Some(most) = most {
         let _ = write!(query, "LIMIT {most} ");
+    } else if write.limit.is_none() {
+        let _ = write!(query, "{ALL_ROWS} ");
     }
     query.push_str("FOR UPDATE");
     query
@@ -150,10 +155,11 @@ pub fn image_of_rows(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>
     Some(image_of_inserts(table, &literals))
 }
 
-/// Like [`image_of_rows`], without locking.
+/// Like [`image_of_rows`], for the service account and without locking.
 pub fn image_without_lock(table: &Table, keys: &[Vec<Vec<u8>>]) -> Option<Vec<String>> {
     let queries = image_of_rows(table, keys)?;
-    Some(queries.into_iter().map(|q| q.trim_end_matches(" FOR UPDATE").to_owned()).collect())
+    let end = format!(" {ALL_ROWS} FOR UPDATE");
+    Some(queries.into_iter().map(|q| q.trim_end_matches(&end).to_owned()).collect())
 }
 
 /// Locks and reads rows by key literals.
@@ -165,7 +171,7 @@ pub fn image_of_inserts(table: &Table, keys: &[Vec<String>]) -> Vec<String> {
 pub fn image_by(table: &Table, by: &Key, keys: &[Vec<String>]) -> Vec<String> {
     let query = |keys: &[Vec<String>]| {
         format!(
-            "SELECT {} FROM {}.{} FORCE INDEX ({}) WHERE {} FOR UPDATE",
+            "SELECT {} FROM {}.{} FORCE INDEX ({}) WHERE {} {ALL_ROWS} FOR UPDATE",
             select_list(table),
             identifier(&table.schema),
             identifier(&table.name),

@@ -18,6 +18,7 @@ use crate::{
             write::Execution,
         },
         diagnostics::{DiagnosticsReplies, NO_ROWS, PendingDiagnostics},
+        isolation_level::IsolationLevel,
         server,
     },
     txn::ServerError,
@@ -200,7 +201,7 @@ impl Session {
         }
         let only = OnlyKeys { most: ROWS + 1, foreseen: autocommit && !self.state.tracked };
         let planner = Planner { mysql: &self.frontend.mysql, settings, keys_only_mode: Some(only) };
-        planner.plan(Statement { sql, write, params }).await
+        planner.plan(Statement { sql, write, params, level: IsolationLevel::Unknown }).await
     }
 
     /// Runs the queries and the write as one multi-statement, which stops at its first error.

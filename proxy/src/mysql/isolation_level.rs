@@ -1,0 +1,102 @@
+//! The isolation level of a session's local transaction, which decides what the queries in a write read and lock.
+//!
+//! The server shows only the session's default. A transaction keeps the level that it began with, and may have been
+//! given one of its own. The level then counts as unknown.
+
+use super::{QueryResult, ServerConnection, Settings};
+use crate::wire::{
+    mysql::scan::{Effect, effect, first_word},
+    text::mentions,
+};
+use std::{io, sync::Arc};
+
+/// What is known of the level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IsolationLevel {
+    /// Or READ UNCOMMITTED: each statement has a fresh snapshot, and no gaps are locked.
+    ReadCommitted,
+    /// Or SERIALIZABLE: locking reads also keep new rows out.
+    RepeatableRead,
+    Unknown,
+}
+
+/// Follows the statements that may set the level.
+#[derive(Default)]
+pub struct LevelTracker {
+    /// The session's default, valid as long as these settings are.
+    default: Option<(Arc<Settings>, IsolationLevel)>,
+    /// The open or next transaction may have another level.
+    overridden: bool,
+    /// That transaction was seen open, so its end restores the default.
+    begun: bool,
+}
+
+impl LevelTracker {
+    /// Records a statement that is about to run.
+    pub fn note(&mut self, sql: &[u8], in_transaction: bool) {
+        self.overridden &= in_transaction || !self.begun;
+        self.begun = in_transaction;
+        let is = |word: &[u8]| first_word(sql).eq_ignore_ascii_case(word);
+        let sets = mentions(sql, b"ISOLATION") && effect(sql) != Effect::None;
+        if is(b"CALL") || is(b"EXECUTE") || sets && (in_transaction || !sets_only_default(sql)) {
+            (self.overridden, self.begun) = (true, false);
+        }
+    }
+
+    /// The level of the next statement. The server is asked once after each change of the settings.
+    pub async fn level(
+        &mut self,
+        server: &mut ServerConnection,
+        settings: &Arc<Settings>,
+        mariadb: bool,
+    ) -> io::Result<IsolationLevel> {
+        if self.overridden {
+            return Ok(IsolationLevel::Unknown);
+        }
+        if let Some((_, level)) = self.default.as_ref().filter(|(of, _)| Arc::ptr_eq(of, settings)) {
+            return Ok(*level);
+        }
+        let variable = if mariadb { "tx_isolation" } else { "transaction_isolation" };
+        let result = server.query_one(&format!("SELECT CAST(@@{variable} AS BINARY) LIMIT 1")).await?;
+        let QueryResult::Rows(rows) = result else { return Ok(IsolationLevel::Unknown) };
+        let level = match rows.first().and_then(|row| row.first()?.as_deref()) {
+            Some(b"READ-COMMITTED" | b"READ-UNCOMMITTED") => IsolationLevel::ReadCommitted,
+            Some(b"REPEATABLE-READ" | b"SERIALIZABLE") => IsolationLevel::RepeatableRead,
+            _ => IsolationLevel::Unknown,
+        };
+        self.default = Some((settings.clone(), level));
+        Ok(level)
+    }
+}
+
+/// Whether it is one SET SESSION. `@@transaction_isolation` would mean the next transaction only.
+fn sets_only_default(sql: &[u8]) -> bool {
+    let scope = sql.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1);
+    scope.is_some_and(|word| word.eq_ignore_ascii_case(b"SESSION"))
+        && effect(sql) == Effect::Settings
+        && !sql.contains(&b'@')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_is_trusted_only_for_transactions_that_began_with_it() {
+        let mut tracker = LevelTracker::default();
+        for (sql, in_transaction, overridden) in [
+            ("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED", false, false),
+            ("SELECT @@tx_isolation", false, false),
+            ("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", false, true),
+            ("BEGIN", false, true),
+            ("COMMIT", true, true),
+            ("BEGIN", false, false),
+            ("SET SESSION transaction_isolation = 'READ-COMMITTED'", true, true),
+            ("COMMIT; SET @@transaction_isolation = 'SERIALIZABLE'", true, true),
+            ("BEGIN", false, true),
+        ] {
+            tracker.note(sql.as_bytes(), in_transaction);
+            assert_eq!(tracker.overridden, overridden, "{sql}");
+        }
+    }
+}
