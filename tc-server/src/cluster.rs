@@ -225,8 +225,7 @@ impl Cluster {
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "observe", &leader, async move { driven.observe().await });
             let driven = Arc::clone(&leader);
-            // If a node is not ready, the first proxy that needs the new format tries again.
-            while_leading(&spawner, "upgrade", &leader, async move { drop(driven.upgrade().await) });
+            while_leading(&spawner, "upgrade", &leader, async move { driven.upgrade_when_ready().await });
             tracing::info!(node = node.identity().node, term, "became leader");
             self.current_leader.send_replace(Some(leader));
             tokio::select! {

@@ -14,6 +14,7 @@ mod locks;
 mod outcomes;
 mod phase_one;
 mod phase_two;
+mod pivot;
 mod resolve;
 mod stored;
 mod transaction;
@@ -39,7 +40,9 @@ use std::sync::Arc;
 pub type Millis = u64;
 
 /// The newest format of log and snapshot.
-pub const FORMAT: u8 = 5;
+pub const FORMAT: u8 = 6;
+/// The first format that is switched on by [`Entry::Upgrade`].
+pub const FIRST_UPGRADE: u8 = 5;
 
 /// The maximum timeout of a transaction.
 pub const MAX_TIMEOUT_MS: u64 = 600_000;
@@ -97,9 +100,14 @@ impl State {
         self.clock
     }
 
-    /// Whether every node can read [`FORMAT`].
+    /// Whether every node can read [`FIRST_UPGRADE`].
     pub fn is_upgraded(&self) -> bool {
-        self.format >= FORMAT
+        self.format >= FIRST_UPGRADE
+    }
+
+    /// The newest format that every node can read, or 0 before the first upgrade.
+    pub fn format(&self) -> u8 {
+        self.format
     }
 
     /// The retained transactions whose xid starts with this prefix.

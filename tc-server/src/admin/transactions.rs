@@ -146,12 +146,17 @@ fn newest(
 ) -> Box<dyn Iterator<Item = (Xid, &Transaction)> + '_> {
     let before = before.unwrap_or(Xid::from_u128(u128::MAX));
     match wanted {
-        Some(TxStatus::Active) => {
-            let mut active: Vec<_> = state.active().filter(|(xid, _)| *xid < before).collect();
-            active.sort_unstable_by_key(|(xid, _)| std::cmp::Reverse(*xid));
-            Box::new(active.into_iter())
+        Some(status @ (TxStatus::Active | TxStatus::Blocked)) => {
+            let mut found: Vec<_> = if status == TxStatus::Active {
+                state.active().collect()
+            } else {
+                state.blocked_rollbacks().collect()
+            };
+            found.retain(|(xid, _)| *xid < before);
+            found.sort_unstable_by_key(|(xid, _)| std::cmp::Reverse(*xid));
+            Box::new(found.into_iter())
         }
-        Some(TxStatus::RollingBack | TxStatus::Blocked) => {
+        Some(TxStatus::RollingBack) => {
             Box::new(state.unfinished().rev().filter(move |(xid, _)| *xid < before))
         }
         None | Some(TxStatus::Committed | TxStatus::RolledBack) => {

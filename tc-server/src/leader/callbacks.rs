@@ -145,9 +145,10 @@ impl Leader {
     /// Waits until a transaction is committed, rolled back or blocked, or the time is up.
     pub async fn settled(self: &Arc<Self>, xid: Xid, wait: Duration) {
         let (mut watch, deadline) = (Watch::new(self, xid), Instant::now() + wait);
-        while let Some((TxStatus::Active | TxStatus::RollingBack, _)) =
-            self.node.read(|state| state.status(xid))
-        {
+        let running = |tx: &Transaction| {
+            matches!(tx.status(), TxStatus::Active | TxStatus::RollingBack) && !tx.is_blocked()
+        };
+        while self.node.read(|state| state.transaction(xid).is_some_and(running)) {
             tokio::select! {
                 biased;
                 () = watch.changed() => {}
@@ -238,9 +239,14 @@ impl Leader {
                 });
             };
             let exhausted = limit.is_some_and(|limit| attempts >= limit);
-            if acts && (declined || exhausted) {
+            let forward_only = self.node.read(|state| state.is_forward_only(xid));
+            if acts && (declined || exhausted && !forward_only) {
                 let reason = truncate_reason(format!("step {} on {name} failed: {why}", branch.as_u64()));
-                return Some(Entry::Rollback { xid, reason });
+                return Some(if forward_only {
+                    Entry::Declined { xid, branch, reason }
+                } else {
+                    Entry::Rollback { xid, reason }
+                });
             }
             if exhausted {
                 let reason = truncate_reason(format!(

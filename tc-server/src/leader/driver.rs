@@ -204,6 +204,9 @@ fn handle_outcome(
             memory.notify(xid);
             return;
         }
+        (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Guarded) if state.is_forward_only(xid) => {
+            Entry::Failed { xid, branch }
+        }
         (TaskKind::Resolve | TaskKind::ResolveXa, TaskOutcome::Guarded) => {
             Entry::Rollback { xid, reason: format!("branch {branch} on {resource} never committed locally") }
         }

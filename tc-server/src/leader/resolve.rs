@@ -46,8 +46,13 @@ impl Leader {
         loop {
             let now = self.node.read(|state| {
                 let tx = state.transaction(xid)?;
-                let Branch { status, reason, .. } = tx.branch(branch)?;
-                Some(Resolved { status: tx.status(), branch: *status, reason: reason.clone() })
+                let Branch { status, reason, kind, .. } = tx.branch(branch)?;
+                let acted = tx.decision.is_none() && matches!(kind, Kind::Saga { acted: true, .. });
+                Some(Resolved {
+                    status: tx.status(),
+                    branch: if acted { BranchStatus::Done } else { *status },
+                    reason: reason.clone(),
+                })
             });
             let now = now.ok_or(Answer::Refused(Refusal::Unknown))?;
             match now.branch {

@@ -2,15 +2,30 @@
 //! proposed only after every node has reported the leader's release.
 
 use super::Leader;
-use crate::state::{Entry, FORMAT, State};
+use crate::state::{Entry, FIRST_UPGRADE, FORMAT, State};
 use futures_util::future::try_join_all;
+use std::time::Duration;
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// The pause between attempts during a rolling upgrade.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Leader {
-    /// Upgrades the format, unless that has been done. The error names the node that prevents it.
+    /// Upgrades the format as soon as every node runs this release.
+    pub async fn upgrade_when_ready(&self) {
+        while self.require_format(FORMAT).await.is_err() {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Requires the format that signed undo records and the other kinds of branch need.
     pub async fn upgrade(&self) -> Result<(), String> {
-        if self.node.read(State::is_upgraded) {
+        self.require_format(FIRST_UPGRADE).await
+    }
+
+    /// Upgrades the format if it is older than `needed`. The error names the node that prevents it.
+    pub async fn require_format(&self, needed: u8) -> Result<(), String> {
+        if self.node.read(State::format) >= needed {
             return Ok(());
         }
         let others =

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
-/// the kinds of branches and the enlisted tables.
+/// the kinds of branches and the enlisted tables. In version 6 a saga has a pivot.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -65,14 +65,15 @@ impl Image {
     pub fn encode(&self) -> Result<Vec<u8>, postcard::Error> {
         let additions =
             self.state.additions().map(|additions| postcard::to_stdvec(&additions)).transpose()?;
-        let (version, mut additions) = additions.map_or((PREVIOUS, Vec::new()), |bytes| (VERSION, bytes));
+        let (version, mut additions) =
+            additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
         if !self.state.enlistments().is_empty() {
             additions = postcard::to_extend(&(origins, kinds, self.state.enlistments()), additions)?;
         } else if kinds != StoredKinds::default() {
             additions = postcard::to_extend(&(origins, kinds), additions)?;
-        } else if version == VERSION && !origins.is_empty() {
+        } else if version > PREVIOUS && !origins.is_empty() {
             additions = postcard::to_extend(&origins, additions)?;
         }
         // Compute the size first: a growing buffer would need twice the memory.

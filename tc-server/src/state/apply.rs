@@ -94,6 +94,7 @@ impl State {
                 self.acted(xid, branch, &mut effects)
             }
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
+            Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)
@@ -176,6 +177,9 @@ impl State {
     fn expire(&mut self, xid: Xid, effects: &mut Effects) {
         let Some(tx) = self.transactions.get(&xid) else { return };
         if tx.decision.is_none() && tx.deadline_at <= self.clock {
+            if self.is_forward_only(xid) {
+                return self.extend_deadline(xid);
+            }
             let seconds = (tx.deadline_at - tx.begun_at) as f64 / 1000.0;
             self.totals.timed_out += 1;
             self.decide_rollback(xid, format!("timed out after {seconds} s"), "", effects);

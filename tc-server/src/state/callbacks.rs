@@ -101,7 +101,7 @@ impl Kind {
 
 impl Transaction {
     /// The steps of its saga, in order. Their ids count up from 1.
-    fn saga_steps(&self) -> impl DoubleEndedIterator<Item = (BranchId, &Branch)> {
+    pub(super) fn saga_steps(&self) -> impl DoubleEndedIterator<Item = (BranchId, &Branch)> {
         self.branches
             .iter()
             .filter(|(_, b)| matches!(b.kind, Kind::Saga { .. }))
@@ -116,6 +116,7 @@ impl Transaction {
         };
         match self.decision {
             None => match self.saga_steps().find(|(_, b)| b.kind.needs_action()) {
+                Some((_, step)) if step.status == BranchStatus::Blocked => Vec::new(),
                 Some((id, _)) if self.rollback_only.is_none() => vec![Step::Call(id, Operation::Action)],
                 // The commit of a rollback-only transaction rolls it back.
                 _ => self.saga_steps().take(1).map(|_| Step::Commit).collect(),
@@ -209,10 +210,13 @@ impl State {
     pub(super) fn acted(&mut self, xid: Xid, id: BranchId, effects: &mut Effects) -> Reply {
         let undecided = self.transactions.get_mut(&xid).filter(|tx| tx.decision.is_none());
         let Some(tx) = undecided.map(Arc::make_mut) else { return Reply::Done };
-        if let Some(Branch { kind: Kind::Saga { acted: acted @ false, .. }, .. }) =
+        if let Some(Branch { kind: Kind::Saga { acted: acted @ false, .. }, status, reason, .. }) =
             tx.branches.get_mut(&id).map(Box::as_mut)
         {
             *acted = true;
+            if *status == BranchStatus::Blocked {
+                (*status, *reason) = (BranchStatus::Registered, String::new());
+            }
             tx.record_event(self.clock, EventKind::Acted, Some(id), "");
             effects.moved.push(xid);
         }

@@ -240,6 +240,15 @@ pub enum Entry {
         /// The change.
         change: EnlistmentChange,
     },
+    /// The action of a saga's pivot or of a later step has answered 409.
+    Declined {
+        /// The transaction.
+        xid: Xid,
+        /// The step.
+        branch: BranchId,
+        /// The reason, for display.
+        reason: String,
+    },
 }
 
 /// How an operator ends a branch that cannot finish by itself.

@@ -92,6 +92,7 @@ impl State {
     }
 
     pub(super) fn failed(&mut self, xid: Xid, branch: BranchId, effects: &mut Effects) -> Reply {
+        let forward_only = self.is_forward_only(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         match tx.decision {
             None => {}
@@ -130,7 +131,10 @@ impl State {
             resource => format!("branch {branch} on {resource} failed"),
         };
         tx.record_event(self.clock, EventKind::Failed, Some(branch), "");
-        tx.rollback_only.get_or_insert(reason);
+        // The service has seen the failure, and its action is called again.
+        if !forward_only {
+            tx.rollback_only.get_or_insert(reason);
+        }
         release(&mut self.locks, xid, tx, branch, effects);
         Reply::Done
     }

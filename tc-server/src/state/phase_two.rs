@@ -66,6 +66,11 @@ impl State {
         }
         let Some(tx) = self.transactions.get(&xid) else { return self.ended(xid) };
         match tx.decision {
+            None if self.is_forward_only(xid) => {
+                return invalid(
+                    "the saga has reached a step without a compensation, so it can only go forward",
+                );
+            }
             None => self.decide_rollback(xid, reason, by, effects),
             Some(Decision::Commit) => return finished(tx),
             Some(Decision::Rollback(_)) => {}
@@ -102,11 +107,13 @@ impl State {
         reason: String,
         effects: &mut Effects,
     ) -> Reply {
+        let must_act = self.must_act(xid, branch);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
         let rolling_back = matches!(tx.decision, Some(Decision::Rollback(_)));
         let under_way = |b: &super::Branch| b.status.is_open() && b.status != BranchStatus::Blocked;
-        let may_block =
-            |b: &&super::Branch| rolling_back || tx.decision.is_some() && b.kind.callback().is_some();
+        let may_block = |b: &&super::Branch| {
+            must_act || rolling_back || tx.decision.is_some() && b.kind.callback().is_some()
+        };
         if tx.branch(branch).filter(may_block).is_some_and(under_way) {
             let tx = Arc::make_mut(tx);
             tx.record_event(self.clock, EventKind::Blocked, Some(branch), &reason);

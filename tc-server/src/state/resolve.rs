@@ -51,8 +51,18 @@ impl State {
 
     /// Finishes a branch without a task or a call, because its database is lost or its target keeps failing.
     fn gone(&mut self, xid: Xid, branch: BranchId, by: &str, reason: &str, effects: &mut Effects) -> Reply {
-        let how = Resolution::Gone;
+        let (how, must_act) = (Resolution::Gone, self.must_act(xid, branch));
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
+        if must_act {
+            Arc::make_mut(tx).record_event(
+                self.clock,
+                EventKind::Resolve,
+                Some(branch),
+                &timeline_text(how, by, reason),
+            );
+            self.acted(xid, branch, effects);
+            return self.status_reply(xid);
+        }
         if tx.decision.is_none() {
             let what =
                 format!("global transaction {xid} is not decided yet: roll it back, or wait for its timeout");

@@ -193,7 +193,7 @@ impl Transaction {
         }
     }
 
-    /// Whether a branch waits for an operator. After a commit, only a confirm can.
+    /// Whether a branch waits for an operator. Without a rollback, only a confirm or a saga's action can.
     pub fn is_blocked(&self) -> bool {
         self.branches.values().any(|b| b.status == BranchStatus::Blocked)
     }

@@ -91,9 +91,9 @@ impl State {
         self.unfinished.iter().filter_map(|xid| Some((*xid, self.transaction(*xid)?)))
     }
 
-    /// The blocked rollbacks, and the commits with a blocked confirm, oldest first.
+    /// The blocked rollbacks, and the commits with a blocked confirm, oldest first. Then the sagas with a blocked action.
     pub fn blocked_rollbacks(&self) -> impl Iterator<Item = (Xid, &super::Transaction)> {
-        self.unfinished().filter(|(_, tx)| tx.is_blocked())
+        self.unfinished().chain(self.active()).filter(|(_, tx)| tx.is_blocked())
     }
 
     /// The locks of one transaction, in order.

@@ -13,6 +13,7 @@ mod phases;
 mod process;
 mod read_checks;
 mod restarts;
+mod saga_pivots;
 mod secure_cluster;
 mod security;
 mod state;

@@ -366,3 +366,39 @@ async fn an_operator_retries_or_gives_up_a_call_that_keeps_failing() {
         assert_eq!(api.post(&format!("{page}/branches"), &body).unwrap().0, 409);
     }
 }
+
+#[tokio::test]
+async fn only_its_own_refusal_rolls_back_a_step_without_a_compensation() {
+    let target = Target::start().unwrap();
+    let coordinator = coordinator(&target);
+    let api = coordinator.api();
+    for (id, failing, answer, resolution) in
+        [("a", "ship", 409, ""), ("b", "ship", 500, "retry"), ("c", "mail", 409, "gone")]
+    {
+        let mut steps = ["pay", "ship", "mail"]
+            .map(|name| json!({ "target": "notify", "action": format!("/{id}/{name}") }));
+        steps[0]["compensate"] = format!("/{id}/refund").into();
+        target.answer(&format!("/notify/{id}/{failing}"), answer);
+        let (code, saga) = api.post("/v1/sagas", &json!({ "wait": true, "steps": steps })).unwrap();
+        let refunds = || target.calls(&format!("/notify/{id}/refund")).len();
+        if resolution.is_empty() {
+            assert_eq!((code, refunds()), (409, 1), "{saga}");
+            continue;
+        }
+        assert_eq!(code, 202, "{saga}");
+        let xid = saga["xid"].as_str().unwrap();
+        let path = format!("/v1/transactions/{xid}");
+        until_page(&api, "/v1/transactions?status=blocked", "/transactions/0/xid", xid).await;
+        assert_eq!(api.post(&format!("{path}/rollback"), &json!({})).unwrap().0, 400);
+        let page = api.get(&path).unwrap().1;
+        let step =
+            page["branches"].as_array().unwrap().iter().find(|step| step["status"] == "blocked").unwrap();
+        target.answer(&format!("/notify/{id}/ship"), 200);
+        let resolve = format!("{path}/branches/{}/resolve", step["branch"].as_str().unwrap());
+        let (code, body) =
+            api.post(&resolve, &json!({ "how": resolution, "by": "test", "reason": "test" })).unwrap();
+        assert_eq!(code, 200, "{body}");
+        until_page(&api, &path, "/status", "committed").await;
+        assert_eq!(refunds(), 0);
+    }
+}

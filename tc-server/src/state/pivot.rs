@@ -1,0 +1,65 @@
+//! The pivot of a saga: the first of its last steps that have no compensation.
+//!
+//! Once that step is due, its action may have run and cannot be reversed. Only its own refusal then rolls the saga back.
+//! Otherwise the saga goes forward, or a step blocks until an operator resolves it.
+
+use super::{Effects, MAX_TIMEOUT_MS, Reply, State, Transaction};
+use atone_protocol::{BranchId, Xid};
+use std::sync::Arc;
+
+/// Entries of older formats are applied as their release applied them, without this rule.
+const PIVOT_FORMAT: u8 = 6;
+
+impl Transaction {
+    fn pivot(&self) -> Option<BranchId> {
+        let last = self
+            .saga_steps()
+            .rev()
+            .take_while(|(_, step)| step.kind.callback().is_some_and(|calls| calls.backward.is_empty()));
+        last.last().map(|(id, _)| id)
+    }
+
+    fn next_action(&self) -> Option<BranchId> {
+        self.saga_steps().find(|(_, step)| step.kind.needs_action()).map(|(id, _)| id)
+    }
+}
+
+impl State {
+    /// Whether it is an undecided saga that has reached its pivot.
+    pub fn is_forward_only(&self, xid: Xid) -> bool {
+        let may_commit = |tx: &&Transaction| tx.decision.is_none() && tx.rollback_only.is_none();
+        let Some(tx) = self.transaction(xid).filter(may_commit) else { return false };
+        self.format >= PIVOT_FORMAT
+            && tx.pivot().is_some_and(|pivot| tx.next_action().is_none_or(|next| next >= pivot))
+    }
+
+    /// Whether such a saga waits for the action of this step.
+    pub(super) fn must_act(&self, xid: Xid, step: BranchId) -> bool {
+        self.is_forward_only(xid) && self.transaction(xid).and_then(Transaction::next_action) == Some(step)
+    }
+
+    pub(super) fn declined(
+        &mut self,
+        xid: Xid,
+        step: BranchId,
+        reason: String,
+        effects: &mut Effects,
+    ) -> Reply {
+        if !self.must_act(xid, step) {
+            return Reply::Done;
+        }
+        if self.transaction(xid).and_then(Transaction::pivot) != Some(step) {
+            return self.blocked(xid, step, reason, effects);
+        }
+        self.decide_rollback(xid, reason, "", effects);
+        Reply::Done
+    }
+
+    /// Every undecided transaction has a deadline, so one that must not time out gets a new one.
+    pub(super) fn extend_deadline(&mut self, xid: Xid) {
+        let Some(tx) = self.transactions.get_mut(&xid).map(Arc::make_mut) else { return };
+        self.deadlines.remove(&(tx.deadline_at, xid));
+        tx.deadline_at = self.clock.saturating_add(MAX_TIMEOUT_MS);
+        self.deadlines.insert((tx.deadline_at, xid));
+    }
+}
