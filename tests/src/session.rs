@@ -39,8 +39,10 @@ impl Session {
     /// Runs a statement as text.
     pub async fn query(&mut self, sql: &str) -> std::result::Result<Rows, ServerError> {
         match self {
-            Self::MySql(conn) => conn.query(sql).await.map(mysql_rows).map_err(mysql),
-            Self::Postgres(client) => client.simple_query(sql).await.map(pg_rows).map_err(|error| pg(&error)),
+            Self::MySql(conn) => conn.query(sql).await.map(mysql_rows).map_err(mysql_error),
+            Self::Postgres(client) => {
+                client.simple_query(sql).await.map(pg_rows).map_err(|error| pg_error(&error))
+            }
         }
     }
 
@@ -56,8 +58,10 @@ impl Session {
     /// Prepares and executes a statement that returns no rows.
     pub async fn execute(&mut self, sql: &str) -> std::result::Result<(), ServerError> {
         match self {
-            Self::MySql(conn) => conn.exec_drop(sql, ()).await.map_err(mysql),
-            Self::Postgres(client) => client.execute(sql, &[]).await.map(drop).map_err(|error| pg(&error)),
+            Self::MySql(conn) => conn.exec_drop(sql, ()).await.map_err(mysql_error),
+            Self::Postgres(client) => {
+                client.execute(sql, &[]).await.map(drop).map_err(|error| pg_error(&error))
+            }
         }
     }
 }
@@ -77,14 +81,16 @@ fn pg_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
     rows.map(texts).collect()
 }
 
-fn mysql(error: mysql_async::Error) -> ServerError {
+/// The code and message of an error on MySQL or MariaDB.
+pub fn mysql_error(error: mysql_async::Error) -> ServerError {
     match error {
         mysql_async::Error::Server(error) => (error.code.to_string(), error.message),
         other => (String::new(), other.to_string()),
     }
 }
 
-fn pg(error: &tokio_postgres::Error) -> ServerError {
+/// The code and message of an error on PostgreSQL.
+pub fn pg_error(error: &tokio_postgres::Error) -> ServerError {
     match error.as_db_error() {
         Some(reported) => (reported.code().code().to_owned(), reported.message().to_owned()),
         None => (String::new(), error.to_string()),

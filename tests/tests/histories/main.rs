@@ -1,5 +1,6 @@
 //! Randomised tests. Histories of global and local transactions on both protocols are checked for isolation anomalies
 //! (see `atone_tests::history`). `planted` shows that the checker finds real bugs. `property` tests random SQL.
+//! `schedules` compares interleaved sessions with direct connections.
 //!
 //! `ATONE_HISTORY_SEED` repeats a history's random choices, but not their timing.
 
@@ -10,6 +11,7 @@ mod lists;
 mod outcomes;
 mod planted;
 mod property;
+mod schedules;
 mod stats;
 mod steps;
 

@@ -1,0 +1,169 @@
+//! Runs steps in order. The next step starts when every running step has ended or is seen to wait for a lock.
+
+use super::client::Client;
+use super::lock_views::LockViews;
+use super::schedule::{Action, Scope, Statement, Step};
+use super::trace::{Event, Trace};
+use atone_tests::wait::Deadline;
+use atone_tests::{Failure, Result};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// The first and the longest pause between two reads of the lock views.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(50));
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    Proxy,
+    /// Without tags and decisions. A global rollback becomes a local one.
+    Direct,
+}
+
+pub struct Executor<'a> {
+    route: Route,
+    /// By session. A running step owns its client.
+    clients: &'a mut [Option<Client>],
+    views: &'a mut LockViews,
+    queue: Vec<Step>,
+    tasks: JoinSet<(Client, Event)>,
+    /// By connection id.
+    running: BTreeMap<u64, Step>,
+    /// By transaction number.
+    xids: BTreeMap<usize, String>,
+    tick: usize,
+    trace: Trace,
+}
+
+impl<'a> Executor<'a> {
+    pub fn new(
+        route: Route,
+        clients: &'a mut [Option<Client>],
+        views: &'a mut LockViews,
+        queue: Vec<Step>,
+    ) -> Self {
+        let (tasks, running, xids, trace) = Default::default();
+        Self { route, clients, views, queue, tasks, running, xids, tick: 0, trace }
+    }
+
+    pub async fn run(mut self) -> Result<Trace> {
+        while !self.queue.is_empty() || !self.running.is_empty() {
+            if let Some(at) = self.next() {
+                let step = self.queue.remove(at);
+                self.start(step).await;
+            }
+            self.settle().await?;
+        }
+        self.trace.events.sort_by_key(|event| event.start);
+        Ok(self.trace)
+    }
+
+    /// The position of a decision that is due, or else of the first step of a free session.
+    fn next(&self) -> Option<usize> {
+        let free = (0..self.clients.len()).filter(|session| self.clients[*session].is_some());
+        let heads =
+            free.filter_map(|session| self.queue.iter().position(|step| step.transaction.session == session));
+        heads.min_by_key(|at| {
+            (self.queue[*at].action != Action::Decide || self.queue[*at].transaction.held, *at)
+        })
+    }
+
+    async fn start(&mut self, step: Step) {
+        let transaction = step.transaction;
+        let mut client = self.clients[transaction.session].take().expect("the session is free");
+        let global = self.route == Route::Proxy && transaction.scope != Scope::Local;
+        if global && !self.xids.contains_key(&transaction.number) {
+            let xid = client.must("SELECT atone_create('schedule', 600000)").await.concat().concat();
+            self.xids.insert(transaction.number, xid);
+        }
+        let statement = self.statement(&step);
+        let discard = self.route == Route::Direct
+            && transaction.scope == Scope::GlobalRollback
+            && transaction.autocommit;
+        self.tick += 1;
+        self.running.insert(client.id, step.clone());
+        let start = self.tick;
+        self.tasks.spawn(async move {
+            let mut sql = statement.text();
+            if discard {
+                client.must("BEGIN").await;
+                sql = format!("BEGIN; {sql}; ROLLBACK");
+            }
+            let mut answer = client.run(&statement).await;
+            while answer.is_value("rolling_back") {
+                answer = client.run(&statement).await;
+            }
+            if discard || answer.is_refusal() {
+                client.must("ROLLBACK").await;
+            }
+            (client, Event { step, sql, start, end: start, answer })
+        });
+    }
+
+    fn statement(&self, step: &Step) -> Statement {
+        let number = step.transaction.number;
+        let undone = step.transaction.scope == Scope::GlobalRollback
+            || self.trace.of(number).any(|event| event.answer.is_refusal());
+        match &step.action {
+            Action::Begin => Statement::plain("BEGIN"),
+            Action::Run(statement) => {
+                let tag =
+                    self.xids.get(&number).map(|xid| format!(" /*atone_xid='{xid}'*/")).unwrap_or_default();
+                Statement { template: format!("{}{tag}", statement.template), ..*statement }
+            }
+            Action::Commit if self.route == Route::Proxy || !undone => Statement::plain("COMMIT"),
+            Action::Commit | Action::Rollback => Statement::plain("ROLLBACK"),
+            Action::Decide => {
+                let decision = if undone { "rollback" } else { "commit" };
+                Statement::plain(format!("SELECT atone_{decision}('{}')", self.xids[&number]))
+            }
+        }
+    }
+
+    /// Returns when no step runs, or when all wait and another can start. Otherwise they are in a deadlock, which the
+    /// server or Atone must break.
+    async fn settle(&mut self) -> Result<()> {
+        let (deadline, mut pause) = (Deadline::new(), POLL_INTERVALS.0);
+        while !deadline.is_over() {
+            match tokio::time::timeout(pause, self.tasks.join_next()).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(ended)) => {
+                    let (client, event) =
+                        ended.map_err(|error| Failure::new(format!("{}{error}", self.trace)))?;
+                    self.finish(client, event);
+                }
+                Err(_) if self.next().is_some() && self.all_wait().await => return Ok(()),
+                Err(_) => pause = (pause * 2).min(POLL_INTERVALS.1),
+            }
+        }
+        let running: Vec<_> = self.running.values().map(|step| self.statement(step).text()).collect();
+        Err(Failure::new(format!("{}these steps do not end: {running:?}", self.trace)))
+    }
+
+    fn finish(&mut self, client: Client, event: Event) {
+        let transaction = event.step.transaction;
+        if event.answer.is_refusal() || event.step.action == Action::Rollback {
+            self.queue.retain(|step| {
+                step.transaction.number != transaction.number || step.action == Action::Decide
+            });
+        }
+        self.running.remove(&client.id);
+        self.clients[transaction.session] = Some(client);
+        self.trace.events.push(Event { end: self.tick, ..event });
+    }
+
+    async fn all_wait(&mut self) -> bool {
+        let waiting = self.views.in_database().await;
+        // An undo runs on a connection of the proxy.
+        let undo_waits = waiting.iter().any(|id| !self.running.contains_key(id));
+        let mut global = None;
+        self.running.iter().all(|(id, step)| {
+            if step.action == Action::Decide {
+                return undo_waits && step.transaction.scope == Scope::GlobalRollback;
+            }
+            waiting.contains(id)
+                || self.route == Route::Proxy
+                    && global.get_or_insert_with(|| self.views.at_coordinator()).contains(id)
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! One database with its own coordinator and proxy. All schedules reuse its tables and connections.
+
+use super::client::Client;
+use super::executor::{Executor, Route};
+use super::lock_views::LockViews;
+use super::schedule::{DEFINITIONS, MAX_SESSIONS, Schedule, Step, TABLES};
+use super::trace::Trace;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::database::{APP, SERVICE};
+use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::session::Session;
+use atone_tests::{Result, postgres, sql};
+use mysql_async::prelude::Queryable;
+
+const SCHEMA: &str = "shop_schedules";
+
+pub struct Fixture {
+    proxied: Vec<Option<Client>>,
+    direct: Vec<Option<Client>>,
+    /// Fills and reads the tables, directly.
+    owner: Client,
+    views: LockViews,
+    _servers: (Proxy, Coordinator, Database),
+}
+
+impl Fixture {
+    pub async fn start(kind: Kind) -> Result<Self> {
+        let database = Database::lease(kind)?;
+        let port = database.port();
+        create_schema(kind, port).await?;
+        let mut owner = Client::open(kind, port, SCHEMA).await?;
+        for definition in DEFINITIONS {
+            owner.must(definition).await;
+        }
+        let coordinator = Coordinator::start(Profile::Debug)?;
+        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database])?;
+        // A seed then behaves alone as it does after other seeds.
+        Session::open(kind, proxy.port(kind), SCHEMA)
+            .await?
+            .enlist(&TABLES)
+            .await
+            .expect("the tables are enlisted");
+        let (mut proxied, mut direct) = (Vec::new(), Vec::new());
+        for _ in 0..MAX_SESSIONS {
+            proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA).await?));
+            direct.push(Some(Client::open(kind, port, SCHEMA).await?));
+        }
+        let views = LockViews {
+            kind,
+            server: Session::open_as(SERVICE, kind, port, SCHEMA).await?,
+            api: coordinator.api(),
+        };
+        Ok(Self { proxied, direct, owner, views, _servers: (proxy, coordinator, database) })
+    }
+
+    /// Resets the tables and sessions as the schedule says, and runs these steps.
+    pub async fn run(&mut self, route: Route, schedule: &Schedule, steps: Vec<Step>) -> Trace {
+        for sql in TABLES.map(|table| format!("DELETE FROM {table}")).iter().chain(&schedule.setup) {
+            self.owner.must(sql).await;
+        }
+        let clients = match route {
+            Route::Proxy => &mut self.proxied,
+            Route::Direct => &mut self.direct,
+        };
+        for (client, level) in clients.iter_mut().flatten().zip(&schedule.levels) {
+            client.set_level(level).await;
+        }
+        let run = Executor::new(route, clients, &mut self.views, steps).run().await;
+        let mut trace = run.unwrap_or_else(|error| panic!("{}\n{error}", schedule.preamble()));
+        for table in TABLES {
+            trace.tables.push(self.owner.must(&format!("SELECT id, n, w, u FROM {table} ORDER BY id")).await);
+        }
+        trace
+    }
+}
+
+async fn create_schema(kind: Kind, port: u16) -> Result<()> {
+    if kind.is_postgres() {
+        let app = APP.0;
+        let sql = format!(
+            "CREATE SCHEMA {SCHEMA} AUTHORIZATION {app}; ALTER ROLE {app} SET deadlock_timeout = '50ms'"
+        );
+        postgres::sql::connect(port, SERVICE, None).await?.batch_execute(&sql).await?;
+    } else {
+        sql::connect(port, SERVICE, None).await?.query_drop(format!("CREATE DATABASE {SCHEMA}")).await?;
+    }
+    Ok(())
+}
