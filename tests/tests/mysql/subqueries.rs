@@ -11,7 +11,8 @@ const TABLES: &str = "CREATE TABLE coupon (id INT PRIMARY KEY, owner INT);
 INSERT INTO coupon (id) VALUES (1), (2), (3);
 CREATE TABLE stock (id INT PRIMARY KEY, n INT);
 INSERT INTO stock VALUES (1, 5), (2, 0);
-CREATE VIEW in_stock AS SELECT MIN(id) AS id FROM stock WHERE n > 0;
+CREATE VIEW first_in_stock AS SELECT MIN(id) AS id FROM stock WHERE n > 0;
+CREATE VIEW in_stock AS SELECT (SELECT MIN(id) FROM stock WHERE n > 0) AS id;
 ";
 const RESET: &str = "UPDATE coupon SET owner = NULL; UPDATE stock SET n = 5 * (id = 1)";
 const OTHER: &str = "UPDATE coupon SET owner = 1 WHERE id = 1; UPDATE stock SET n = 5 - n";
@@ -83,6 +84,17 @@ async fn a_write_reads_current_rows_and_not_its_snapshot() {
             &[READ_COMMITTED, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "BEGIN"],
         ] {
             compare(&schema, kind, begin, writes[0], Mode::Local).await;
+        }
+        // MySQL passes a locking clause on to the tables in a view's FROM.
+        if kind == Kind::MySql {
+            compare(
+                &schema,
+                kind,
+                &["BEGIN"],
+                "UPDATE coupon SET owner = 7 WHERE id IN (SELECT id FROM first_in_stock)",
+                Mode::Local,
+            )
+            .await;
         }
         let unchanged = "REPLACE INTO coupon SELECT MAX(id) + 1, NULL FROM stock";
         compare(&schema, kind, &[READ_COMMITTED, "BEGIN"], unchanged, Mode::Prepared).await;
