@@ -51,7 +51,11 @@ async fn run(kind: Kind) {
         waited += u64::from(trace.events.iter().any(trace::Event::waited));
         *totals.entry(verdict.name()).or_default() += 1;
         match verdict {
-            Verdict::Equal | Verdict::Conflict | Verdict::ReadUndecided | Verdict::DirectDeadlock => {}
+            Verdict::Equal
+            | Verdict::EqualSerially
+            | Verdict::Conflict
+            | Verdict::ReadUndecided
+            | Verdict::DirectDeadlock => {}
             Verdict::Raced => println!("{kind:?}, seed {seed}: raced"),
             Verdict::Refused(why) => println!("{kind:?}, seed {seed}: refused: {why}"),
             Verdict::Different(report) => {

@@ -18,6 +18,9 @@ const WRITER: usize = 2;
 
 pub enum Verdict {
     Equal,
+    /// The replay could not keep the order, because a write scanned and locked more rows than its image query. The
+    /// transactions give the same answers and rows one after another, in the order in which they ended.
+    EqualSerially,
     /// Equal but for the victim of a deadlock or serialization failure that direct connections have too.
     Conflict,
     /// Equal but for a transaction that failed with this error and changed nothing.
@@ -37,6 +40,7 @@ impl Verdict {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Equal => "equal",
+            Self::EqualSerially => "equal serially",
             Self::Conflict => "conflict as directly",
             Self::Refused(_) => "refused",
             Self::ReadUndecided => "read undecided rows",
@@ -114,8 +118,7 @@ async fn find_replay(
     trace: &Trace,
     events: &[&Event],
 ) -> Result<Verdict, Difference> {
-    let mut first = None;
-    for order in orders(events) {
+    let mut replay = async |order: Vec<usize>| {
         let steps = order.iter().map(|at| {
             let Event { step, answer, .. } = events[*at];
             if answer.is_refusal() { Step { action: Action::Rollback, ..step.clone() } } else { step.clone() }
@@ -125,14 +128,28 @@ async fn find_replay(
             event.answer.is_refusal()
                 || direct.event(&event.step).is_some_and(|other| other.answer == event.answer)
         };
-        if direct.tables == trace.tables && events.iter().all(same) {
-            return Ok(Verdict::Equal);
-        }
+        if direct.tables == trace.tables && events.iter().all(same) { Ok(()) } else { Err(direct) }
+    };
+    let mut first = None;
+    for order in orders(events) {
+        let Err(direct) = replay(order).await else { return Ok(Verdict::Equal) };
         first.get_or_insert(direct);
     }
     let direct = first.expect("there is an order");
     if direct.events.iter().any(|event| event.answer.is_deadlock()) {
         return Ok(Verdict::DirectDeadlock);
+    }
+    if events.iter().any(|event| !event.waited() && direct.event(&event.step).is_some_and(Event::waited)) {
+        let mut serial: Vec<usize> = (0..events.len()).collect();
+        serial.sort_by_key(|at| {
+            let last = events
+                .iter()
+                .rfind(|event| event.step.transaction.number == events[*at].step.transaction.number);
+            last.map(|last| (last.end, last.waited(), last.start))
+        });
+        if replay(serial).await.is_ok() {
+            return Ok(Verdict::EqualSerially);
+        }
     }
     Err(Difference { racy: is_racy(events, &direct), detail: format!("-- Directly:\n{direct}") })
 }
