@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, num::NonZeroU64, ops::RangeInclusive, str::FromStr};
+use ulid::Ulid;
 
 /// The id of a global transaction: 48 bits of Unix milliseconds, then 80 random bits. Xids sort by begin time
 /// and cannot be guessed. The text form is a ULID: 26 characters of Crockford's base 32.
@@ -40,20 +41,19 @@ pub struct ParseIdError {
     text: String,
 }
 
-const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-const LENGTH: usize = 26;
+const LENGTH: usize = ulid::ULID_LEN;
 /// The length of the prefix that errors show: the time and 20 random bits.
 const PREFIX_LENGTH: usize = 14;
 
 impl Xid {
     /// Builds an xid from the begin time in Unix milliseconds and the low 80 bits of `random`.
     pub fn new(now_ms: u64, random: u128) -> Self {
-        Self((u128::from(now_ms) << 80) | (random & ((1 << 80) - 1)))
+        Self(Ulid::from_parts(now_ms, random).0)
     }
 
     /// The begin time in Unix milliseconds.
     pub fn begun_ms(self) -> u64 {
-        (self.0 >> 80) as u64
+        Ulid(self.0).timestamp_ms()
     }
 
     /// The part of the id that other sessions may see.
@@ -75,13 +75,7 @@ impl Xid {
 
 impl fmt::Display for Xid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = [0; LENGTH];
-        let mut rest = self.0;
-        for place in text.iter_mut().rev() {
-            *place = DIGITS[(rest & 31) as usize];
-            rest >>= 5;
-        }
-        f.write_str(std::str::from_utf8(&text).unwrap_or_default())
+        Ulid(self.0).fmt(f)
     }
 }
 
@@ -97,16 +91,11 @@ impl FromStr for Xid {
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let wrong =
             || ParseIdError { what: "an xid (26 letters and digits)", text: text.chars().take(64).collect() };
-        // The first digit holds 3 bits only: 26 * 5 = 130.
+        // The first digit holds 3 bits only: 26 * 5 = 130. The library would drop the others.
         if text.len() != LENGTH || text.as_bytes()[0] > b'7' {
             return Err(wrong());
         }
-        let mut number = 0;
-        for byte in text.bytes() {
-            let digit = DIGITS.binary_search(&byte.to_ascii_uppercase()).map_err(|_| wrong())?;
-            number = (number << 5) | digit as u128;
-        }
-        Ok(Self(number))
+        Ulid::from_string(text).map(|ulid| Self(ulid.0)).map_err(|_| wrong())
     }
 }
 
