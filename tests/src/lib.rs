@@ -10,6 +10,7 @@
 //! | `fixture`, `postgres::fixture` | shared databases, coordinator and proxy, with one schema per test |
 //! | `sql`, `postgres::sql`, `session`, `api` | clients for SQL and for the HTTP API |
 //! | `mysql`, `postgres` | packet-level clients |
+//! | `form` | tags or session binding |
 //! | `history` | the checker for isolation anomalies |
 //! | `load` | runs heavy tests alone |
 //! | `tier` | selects the quick or the full test tier |
@@ -20,6 +21,7 @@ pub mod demo;
 pub mod failure;
 pub mod fixture;
 pub mod foreign_keys;
+pub mod form;
 pub mod history;
 pub mod install;
 pub mod load;

@@ -3,6 +3,7 @@
 
 mod auth;
 pub mod command;
+pub mod driver_flags;
 pub mod packet;
 pub mod raw;
 pub mod response;

@@ -1,5 +1,6 @@
 //! An application session on any kind of database, with SQL and results as text.
 
+use crate::mysql::driver_flags;
 use crate::servers::Kind;
 use crate::servers::database::APP;
 use crate::{Result, postgres, sql};
@@ -25,6 +26,16 @@ impl Session {
     /// Connects as the application.
     pub async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
         Self::open_as(APP, kind, port, schema).await
+    }
+
+    /// Connects as the application, on MySQL and MariaDB with the capability flags of common drivers.
+    pub async fn open_like_driver(kind: Kind, port: u16, schema: &str) -> Result<Self> {
+        match kind {
+            Kind::Maria | Kind::MySql => {
+                Ok(Self::MySql(Box::new(driver_flags::connect(port, APP, schema).await?)))
+            }
+            Kind::Pg15 | Kind::Pg18 => Self::open(kind, port, schema).await,
+        }
     }
 
     /// Connects as this account.

@@ -56,10 +56,29 @@ pub async fn commit(conn: &mut Conn) -> Result<String> {
 /// done, so this repeats the call until the status is final.
 pub async fn rollback(conn: &mut Conn) -> Result<String> {
     let xid = one(conn, "SELECT atone_xid()").await?.unwrap_or_default();
-    let mut status = one(conn, "SELECT atone_rollback()").await?;
+    match one(conn, "SELECT atone_rollback()").await?.or_fail("atone_rollback() returned NULL")? {
+        status if status == "rolling_back" => roll_back_xid(conn, &xid).await,
+        status => Ok(status),
+    }
+}
+
+/// `SELECT atone_create()`.
+pub async fn create(conn: &mut Conn) -> Result<String> {
+    one(conn, "SELECT atone_create()").await?.or_fail("atone_create() returned NULL")
+}
+
+/// `SELECT atone_commit('…')`: the status.
+pub async fn commit_xid(conn: &mut Conn, xid: &str) -> Result<String> {
+    one(conn, &format!("SELECT atone_commit('{xid}')")).await?.or_fail("atone_commit() returned NULL")
+}
+
+/// `SELECT atone_rollback('…')`, repeated until the status is final.
+pub async fn roll_back_xid(conn: &mut Conn, xid: &str) -> Result<String> {
+    let call = format!("SELECT atone_rollback('{xid}')");
+    let mut status = one(conn, &call).await?;
     let deadline = Deadline::new();
     while status.as_deref() == Some("rolling_back") && !deadline.is_over() {
-        status = one(conn, &format!("SELECT atone_rollback('{xid}')")).await?;
+        status = one(conn, &call).await?;
     }
     status.or_fail("atone_rollback() returned NULL")
 }

@@ -50,10 +50,29 @@ pub async fn commit(client: &Client) -> Result<String> {
 /// `SELECT atone_rollback()`: the status. The call is repeated until the status is final.
 pub async fn rollback(client: &Client) -> Result<String> {
     let xid = one(client, "SELECT atone_xid()").await?.unwrap_or_default();
-    let mut status = one(client, "SELECT atone_rollback()").await?;
+    match one(client, "SELECT atone_rollback()").await?.or_fail("atone_rollback() returned NULL")? {
+        status if status == "rolling_back" => roll_back_xid(client, &xid).await,
+        status => Ok(status),
+    }
+}
+
+/// `SELECT atone_create()`.
+pub async fn create(client: &Client) -> Result<String> {
+    one(client, "SELECT atone_create()").await?.or_fail("atone_create() returned NULL")
+}
+
+/// `SELECT atone_commit('…')`: the status.
+pub async fn commit_xid(client: &Client, xid: &str) -> Result<String> {
+    one(client, &format!("SELECT atone_commit('{xid}')")).await?.or_fail("atone_commit() returned NULL")
+}
+
+/// `SELECT atone_rollback('…')`, repeated until the status is final.
+pub async fn roll_back_xid(client: &Client, xid: &str) -> Result<String> {
+    let call = format!("SELECT atone_rollback('{xid}')");
+    let mut status = one(client, &call).await?;
     let deadline = Deadline::new();
     while status.as_deref() == Some("rolling_back") && !deadline.is_over() {
-        status = one(client, &format!("SELECT atone_rollback('{xid}')")).await?;
+        status = one(client, &call).await?;
     }
     status.or_fail("atone_rollback() returned NULL")
 }

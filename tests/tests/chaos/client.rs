@@ -7,6 +7,7 @@ use crate::cluster::{Cluster, KINDS, MODES, Ports};
 use crate::ledger::{ACCOUNTS, SCHEMA};
 use crate::service::{DECLINE, Service, TARGET};
 use atone_tests::api::Api;
+use atone_tests::form::Form;
 use atone_tests::servers::Coordinator;
 use atone_tests::session::{ServerError, Session};
 use atone_tests::{Context, wait};
@@ -14,12 +15,15 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 const CLIENTS: u64 = 6;
+/// The idle sessions in each pool.
+const IDLE_SESSIONS: usize = 1;
 /// The timeout of each global transaction.
 const TIMEOUT_MS: u32 = 6_000;
 /// A client that gets no reply for this long reconnects.
@@ -66,12 +70,16 @@ pub struct Attempt {
     pub message_key: Option<String>,
 }
 
+/// The idle sessions of one database, each with its proxy.
+type Pool = VecDeque<(usize, Session)>;
+
 /// State shared by all clients.
 #[derive(Clone)]
 pub struct Workload {
     ports: Ports,
     coordinators: Vec<Api>,
     service: Option<Arc<Service>>,
+    pools: Arc<Mutex<[Pool; 3]>>,
     closed: Arc<AtomicBool>,
     commits: Arc<AtomicU64>,
     /// The time of the last commit, and the longest gap between commits.
@@ -83,7 +91,15 @@ impl Workload {
         let (ports, service) = (cluster.ports.clone(), cluster.service.clone());
         let coordinators = cluster.coordinators.iter().map(Coordinator::api).collect();
         let gap = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
-        Self { ports, coordinators, service, closed: Arc::default(), commits: Arc::default(), gap }
+        Self {
+            ports,
+            coordinators,
+            service,
+            pools: Arc::default(),
+            closed: Arc::default(),
+            commits: Arc::default(),
+            gap,
+        }
     }
 
     fn close(&self) {
@@ -166,6 +182,7 @@ impl Clients {
         for client in self.working {
             attempts.extend(client.await.or_fail("a client")?);
         }
+        *self.workload.pools.lock().unwrap() = Default::default();
         Ok(attempts)
     }
 }
@@ -181,16 +198,30 @@ struct Client {
 }
 
 impl Client {
-    async fn query(&mut self, side: usize, sql: &str) -> Result<String, ServerError> {
+    async fn session(&mut self, side: usize) -> Result<&mut Session, ServerError> {
         if self.sessions[side].is_none() {
             let proxy = self.random.random_range(0..self.workload.ports.len());
             self.proxies[side] = proxy;
             let port = self.workload.ports[proxy][side];
-            let session = Session::open(KINDS[side], port, SCHEMA).await;
+            let session = Session::open_like_driver(KINDS[side], port, SCHEMA).await;
             self.sessions[side] = Some(session.map_err(|error| (String::new(), error.to_string()))?);
         }
-        let session = self.sessions[side].as_mut().expect("it was just opened");
-        let rows = session.query(sql).await?;
+        Ok(self.sessions[side].as_mut().expect("it was just opened"))
+    }
+
+    /// Returns the session to the pool, and takes the one that has been idle longest.
+    fn exchange(&mut self, side: usize) {
+        let idle = &mut self.workload.pools.lock().unwrap()[side];
+        idle.extend(self.sessions[side].take().map(|session| (self.proxies[side], session)));
+        if idle.len() > IDLE_SESSIONS
+            && let Some((proxy, session)) = idle.pop_front()
+        {
+            (self.proxies[side], self.sessions[side]) = (proxy, Some(session));
+        }
+    }
+
+    async fn query(&mut self, side: usize, sql: &str) -> Result<String, ServerError> {
+        let rows = self.session(side).await?.query(sql).await?;
         Ok(rows.into_iter().flatten().next().unwrap_or_default())
     }
 
@@ -271,10 +302,15 @@ impl Client {
     }
 
     /// Registers a TCC branch. Returns its token and payload.
-    async fn register_tcc(&mut self, side: usize, xid: &str) -> Result<(String, String), ServerError> {
+    async fn register_tcc(
+        &mut self,
+        side: usize,
+        form: Form,
+        xid: &str,
+    ) -> Result<(String, String), ServerError> {
         let payload = format!("{} {xid}", self.any_side());
         let register = format!("SELECT atone_tcc('{TARGET}', 'confirm', 'cancel', '{payload}')");
-        Ok((self.query(side, &register).await?, payload))
+        Ok((self.query(side, &form.statement(&register, xid)).await?, payload))
     }
 
     /// Returns whether the try has run.
@@ -288,9 +324,15 @@ impl Client {
         let mut sides = vec![0, 1, 2];
         sides.shuffle(&mut self.random);
         sides.truncate(self.random.random_range(2..=3));
-        let xid = self.query(sides[0], &format!("SELECT atone_begin('chaos', {TIMEOUT_MS})")).await?;
-        for side in &sides[1..] {
-            self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
+        let form = Form::nth(self.random.random());
+        let xid = self.query(sides[0], &form.begin("chaos", TIMEOUT_MS)).await?;
+        for side in &sides {
+            if form == Form::Tags {
+                self.exchange(*side);
+                self.session(*side).await?;
+            } else if *side != sides[0] {
+                self.query(*side, &format!("SELECT atone_join('{xid}')")).await?;
+            }
         }
         let xa = self.workload.service.is_some()
             && sides.iter().any(|side| MODES[self.proxies[*side]][*side] == "xa");
@@ -298,7 +340,7 @@ impl Client {
         let (work, message_key) = (Work::Transfer { xa, tcc }, publisher.map(|side| self.message_key(side)));
         *begun = Some(Attempt { id: xid.clone(), seen: Seen::Nothing, work, message_key });
         let amount = self.random.random_range(1..50);
-        let mut untried = if tcc { Some(self.register_tcc(sides[0], &xid).await?) } else { None };
+        let mut untried = if tcc { Some(self.register_tcc(sides[0], form, &xid).await?) } else { None };
         // Some tries come only after the rollback.
         let mut fine = match untried.take_if(|_| self.random.random_bool(0.9)) {
             Some(branch) => self.call_try(branch).await,
@@ -306,12 +348,15 @@ impl Client {
         };
         for (n, side) in sides.iter().enumerate() {
             let share = if n == 0 { -amount * (sides.len() as i64 - 1) } else { amount };
-            fine = fine && self.run_branch(*side, &xid, share, sides.len(), publisher == Some(*side)).await?;
+            fine = fine
+                && self.run_branch(*side, form, &xid, share, sides.len(), publisher == Some(*side)).await?;
         }
         let commits = fine && self.random.random_bool(0.85);
-        let end = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
+        if form == Form::Tags {
+            sides.iter().for_each(|side| self.exchange(*side));
+        }
         let last = sides[self.random.random_range(0..sides.len())];
-        let seen = match self.query(last, end).await.as_deref() {
+        let seen = match self.query(last, &form.decide(commits, &xid)).await.as_deref() {
             Ok("committed") => Seen::Committed,
             Ok("rolled_back" | "rolling_back") => Seen::RolledBack,
             Err((code, _)) if FINISHED.contains(&code.as_str()) => Seen::RolledBack,
@@ -320,8 +365,10 @@ impl Client {
         if let Some(branch) = untried {
             self.call_try(branch).await;
         }
-        for side in sides {
-            self.query(side, "SELECT atone_leave()").await?;
+        if form == Form::Binding {
+            for side in sides {
+                self.query(side, "SELECT atone_leave()").await?;
+            }
         }
         Ok(seen)
     }
@@ -331,6 +378,7 @@ impl Client {
     async fn run_branch(
         &mut self,
         side: usize,
+        form: Form,
         xid: &str,
         share: i64,
         sides: usize,
@@ -345,7 +393,7 @@ impl Client {
         statements.extend(publishes.then(|| self.publish(side, xid)));
         statements.push("COMMIT".to_owned());
         for statement in statements {
-            match self.query(side, &statement).await {
+            match self.query(side, &form.statement(&statement, xid)).await {
                 Ok(_) => {}
                 // The connection is lost, or the outcome is unknown.
                 Err((code, message)) if code.is_empty() => return Err((code, message)),

@@ -2,6 +2,7 @@
 //!
 //! The new primary is a second server on a copy of the first one's data. A TCP switch represents the address.
 
+use atone_tests::form::tagged;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy};
@@ -79,10 +80,10 @@ async fn add(conn: &mut Conn, id: u32) {
 
 /// Begins, and changes row `id` in both databases.
 async fn both(orders: &mut Conn, accounts: &mut Conn, id: u32) -> String {
-    let xid = sql::begin(orders).await.unwrap();
-    sql::join(accounts, &xid).await.unwrap();
-    add(orders, id).await;
-    add(accounts, id).await;
+    let xid = sql::create(orders).await.unwrap();
+    for conn in [orders, accounts] {
+        conn.query_drop(tagged(&format!("UPDATE item SET n = n + 1 WHERE id = {id}"), &xid)).await.unwrap();
+    }
     xid
 }
 
@@ -90,12 +91,12 @@ async fn both(orders: &mut Conn, accounts: &mut Conn, id: u32) -> String {
 async fn works(fixture: &Fixture, now: &Database) {
     let (before, before_other) = (numbers(now).await, numbers(&fixture.other).await);
     let (mut one, mut two) = (fixture.app().await, fixture.app_other().await);
-    both(&mut one, &mut two, 2).await;
-    assert_eq!(sql::rollback(&mut one).await.unwrap(), "rolled_back");
+    let xid = both(&mut one, &mut two, 2).await;
+    assert_eq!(sql::roll_back_xid(&mut one, &xid).await.unwrap(), "rolled_back");
     assert_eq!((numbers(now).await, numbers(&fixture.other).await), (before.clone(), before_other.clone()));
     let (mut one, mut two) = (fixture.app().await, fixture.app_other().await);
-    both(&mut one, &mut two, 2).await;
-    assert_eq!(sql::commit(&mut one).await.unwrap(), "committed");
+    let xid = both(&mut one, &mut two, 2).await;
+    assert_eq!(sql::commit_xid(&mut one, &xid).await.unwrap(), "committed");
     assert_eq!(numbers(now).await, [before[0], before[1] + 1]);
     assert_eq!(numbers(&fixture.other).await, [before_other[0], before_other[1] + 1]);
 }
@@ -120,7 +121,7 @@ async fn a_commit_that_the_failover_lost_is_not_reported() {
             } else {
                 fixture.seen(&before).await;
             }
-            let refused = sql::error_of(&mut other, "SELECT atone_commit()").await;
+            let refused = sql::error_of(&mut other, &format!("SELECT atone_commit('{xid}')")).await;
             assert_eq!(refused.0, 1792, "{kind:?}: {refused:?}");
             assert!(refused.1.contains("never committed locally"), "{refused:?}");
             assert_eq!(fixture.coordinator.api().status(&xid).unwrap(), "rolled_back", "{kind:?}");
@@ -138,7 +139,7 @@ async fn a_failover_without_loss_goes_on() {
         let kept = both(&mut app, &mut other, 1).await;
         let new = fixture.old.fork().unwrap();
         fixture.forwarder.fail_over(new.port());
-        assert_eq!(sql::commit(&mut other).await.unwrap(), "committed", "{kind:?}, {kept}");
+        assert_eq!(sql::commit_xid(&mut other, &kept).await.unwrap(), "committed", "{kind:?}, {kept}");
         assert_eq!((numbers(&new).await, numbers(&fixture.other).await), (vec![11, 20], vec![11, 20]));
         works(&fixture, &new).await;
         // It was written on the old primary and is undone on the new one.
@@ -147,7 +148,11 @@ async fn a_failover_without_loss_goes_on() {
         let mut new = new;
         let newer = new.fork().unwrap();
         fixture.forwarder.fail_over(newer.port());
-        assert_eq!(sql::rollback(&mut other).await.unwrap(), "rolled_back", "{kind:?}, {undone}");
+        assert_eq!(
+            sql::roll_back_xid(&mut other, &undone).await.unwrap(),
+            "rolled_back",
+            "{kind:?}, {undone}"
+        );
         assert_eq!((numbers(&newer).await, numbers(&fixture.other).await), (vec![11, 21], vec![11, 21]));
         works(&fixture, &newer).await;
     }
@@ -159,7 +164,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
         let mut fixture = Fixture::open(kind).await;
         let outsider = Database::lease(kind).unwrap();
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
-        both(&mut app, &mut other, 1).await;
+        let xid = both(&mut app, &mut other, 1).await;
         let before = fixture.primary();
         fixture.forwarder.fail_over(outsider.port());
         fixture.seen(&before).await;
@@ -183,7 +188,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
             .unwrap();
         assert_eq!(made, Some(0), "nothing is created on a stranger");
         fixture.forwarder.fail_over(fixture.old.port());
-        assert_eq!(sql::commit(&mut other).await.unwrap(), "committed", "{kind:?}");
+        assert_eq!(sql::commit_xid(&mut other, &xid).await.unwrap(), "committed", "{kind:?}");
         assert_eq!(
             (numbers(&fixture.old).await, numbers(&fixture.other).await),
             (vec![11, 20], vec![11, 20])
@@ -245,7 +250,7 @@ async fn a_replica_is_not_used_before_it_is_promoted() {
             dba.query_first("SELECT GROUP_CONCAT(status) FROM atone.undo_log").await.unwrap();
         assert_eq!(records.as_deref(), Some("NORMAL"), "nothing was written to it");
         dba.query_drop("SET GLOBAL read_only = 0").await.unwrap();
-        assert_eq!(sql::commit(&mut other).await.unwrap(), "committed", "{kind:?}, {xid}");
+        assert_eq!(sql::commit_xid(&mut other, &xid).await.unwrap(), "committed", "{kind:?}, {xid}");
         wait::until("it is used", async || refused().map_or(Ok(()), Err)).await;
         works(&fixture, &new).await;
     }

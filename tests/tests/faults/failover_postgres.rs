@@ -2,6 +2,7 @@
 //!
 //! The new primary is a second server on a copy of the first one's data. A TCP switch represents the address.
 
+use atone_tests::form::tagged;
 use atone_tests::postgres::{Raw, message, sql};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
@@ -78,10 +79,9 @@ async fn numbers(database: &Database) -> Vec<i64> {
 
 /// Begins, and changes row `id` in both databases.
 async fn both(one: &Client, two: &Client, id: i32) -> String {
-    let xid = sql::begin(one).await.unwrap();
-    sql::join(two, &xid).await.unwrap();
+    let xid = sql::create(one).await.unwrap();
     for client in [one, two] {
-        client.execute("UPDATE item SET n = n + 1 WHERE id = $1", &[&id]).await.unwrap();
+        client.execute(&tagged("UPDATE item SET n = n + 1 WHERE id = $1", &xid), &[&id]).await.unwrap();
     }
     xid
 }
@@ -90,13 +90,12 @@ async fn both(one: &Client, two: &Client, id: i32) -> String {
 async fn works(fixture: &Fixture, now: &Database) {
     let (before, before_other) = (numbers(now).await, numbers(&fixture.other).await);
     let (one, two) = (fixture.app().await, fixture.app_other().await);
-    both(&one, &two, 2).await;
-    assert_eq!(sql::rollback(&one).await.unwrap(), "rolled_back");
+    let xid = both(&one, &two, 2).await;
+    assert_eq!(sql::roll_back_xid(&one, &xid).await.unwrap(), "rolled_back");
     assert_eq!((numbers(now).await, numbers(&fixture.other).await), (before.clone(), before_other.clone()));
-    // This session stays bound when another session ends.
     let (one, two) = (fixture.app().await, fixture.app_other().await);
-    both(&one, &two, 2).await;
-    assert_eq!(sql::commit(&one).await.unwrap(), "committed");
+    let xid = both(&one, &two, 2).await;
+    assert_eq!(sql::commit_xid(&one, &xid).await.unwrap(), "committed");
     assert_eq!(numbers(now).await, [before[0], before[1] + 1]);
     assert_eq!(numbers(&fixture.other).await, [before_other[0], before_other[1] + 1]);
 }
@@ -111,7 +110,7 @@ async fn a_commit_that_the_failover_lost_is_not_reported() {
         let before = fixture.primary();
         fixture.forwarder.fail_over(new.port());
         fixture.seen(&before).await;
-        let refused = sql::error_of(&other, "SELECT atone_commit()").await;
+        let refused = sql::error_of(&other, &format!("SELECT atone_commit('{xid}')")).await;
         let (_, body) = fixture.coordinator.api().transaction(&xid).unwrap();
         assert_eq!(refused.0, "25006", "{kind:?}: {refused:?} {body}, {:?}", numbers(&new).await);
         assert!(refused.1.contains("never committed locally"), "{refused:?}");
@@ -129,7 +128,7 @@ async fn a_failover_without_loss_goes_on() {
         let kept = both(&app, &other, 1).await;
         let mut new = fixture.old.fork().unwrap();
         fixture.forwarder.fail_over(new.port());
-        assert_eq!(sql::commit(&other).await.unwrap(), "committed", "{kind:?}, {kept}");
+        assert_eq!(sql::commit_xid(&other, &kept).await.unwrap(), "committed", "{kind:?}, {kept}");
         assert_eq!((numbers(&new).await, numbers(&fixture.other).await), (vec![11, 20], vec![11, 20]));
         works(&fixture, &new).await;
         // It was written on the old primary and is undone on the new one.
@@ -137,7 +136,7 @@ async fn a_failover_without_loss_goes_on() {
         let undone = both(&app, &other, 1).await;
         let newer = new.fork().unwrap();
         fixture.forwarder.fail_over(newer.port());
-        assert_eq!(sql::rollback(&other).await.unwrap(), "rolled_back", "{kind:?}, {undone}");
+        assert_eq!(sql::roll_back_xid(&other, &undone).await.unwrap(), "rolled_back", "{kind:?}, {undone}");
         assert_eq!((numbers(&newer).await, numbers(&fixture.other).await), (vec![11, 21], vec![11, 21]));
         works(&fixture, &newer).await;
     }
@@ -149,7 +148,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
         let fixture = Fixture::open(kind).await;
         let outsider = Database::lease(kind).unwrap();
         let (app, other) = (fixture.app().await, fixture.app_other().await);
-        both(&app, &other, 1).await;
+        let xid = both(&app, &other, 1).await;
         let before = fixture.primary();
         fixture.forwarder.fail_over(outsider.port());
         fixture.seen(&before).await;
@@ -167,7 +166,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
             sql::one(&client, "SELECT count(*) FROM pg_namespace WHERE nspname = 'atone'").await.unwrap();
         assert_eq!(made.as_deref(), Some("0"), "nothing is created on a stranger");
         fixture.forwarder.fail_over(fixture.old.port());
-        assert_eq!(sql::commit(&other).await.unwrap(), "committed", "{kind:?}");
+        assert_eq!(sql::commit_xid(&other, &xid).await.unwrap(), "committed", "{kind:?}");
         assert_eq!(
             (numbers(&fixture.old).await, numbers(&fixture.other).await),
             (vec![11, 20], vec![11, 20])

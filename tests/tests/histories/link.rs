@@ -3,6 +3,7 @@
 use crate::fixture::Schema;
 use atone_tests::Result as Made;
 use atone_tests::failure::Context;
+use atone_tests::form::Form;
 use atone_tests::servers::Kind;
 use atone_tests::session::{Rows, ServerError, Session};
 use atone_tests::wait::{Deadline, POLL_INTERVAL};
@@ -26,6 +27,8 @@ struct Isolation {
 /// A session.
 pub struct Link {
     session: Session,
+    /// The xid with which it tags its statements.
+    tag: Option<String>,
     /// The proxy or the coordinator may crash.
     may_crash: bool,
 }
@@ -54,7 +57,7 @@ impl Link {
 
     /// Row lock timeouts are short, so that a deadlock across databases ends quickly.
     async fn open(kind: Kind, port: u16, schema: &str, how: Isolation, may_crash: bool) -> Made<Self> {
-        let mut session = Session::open(kind, port, schema).await?;
+        let mut session = Session::open_like_driver(kind, port, schema).await?;
         let (patience, strict, other) = match session {
             Session::MySql(_) => (
                 "SET innodb_lock_wait_timeout = 1",
@@ -72,12 +75,16 @@ impl Link {
                 session.query(set).await.map_err(|(_, message)| message).or_fail(set)?;
             }
         }
-        Ok(Self { session, may_crash })
+        Ok(Self { session, tag: None, may_crash })
+    }
+
+    fn tagged(&self, sql: &str) -> String {
+        self.tag.as_ref().map_or_else(|| sql.to_owned(), |xid| Form::Tags.statement(sql, xid))
     }
 
     /// Runs a statement as text.
     pub async fn query(&mut self, sql: &str) -> Result<Rows, Stopped> {
-        let answer = self.session.query(sql).await;
+        let answer = self.session.query(&self.tagged(sql)).await;
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
@@ -86,7 +93,7 @@ impl Link {
         if !prepared {
             return self.query(sql).await.map(drop);
         }
-        let answer = self.session.execute(sql).await;
+        let answer = self.session.execute(&self.tagged(sql)).await;
         answer.map_err(|error| self.stopped(sql, &error))
     }
 
@@ -121,6 +128,8 @@ pub struct Pair {
     pub strict: bool,
     /// The timeout of its global transactions, in milliseconds.
     timeout: u32,
+    /// How many it has begun. Its connections serve both forms and local transactions in turn, as those of a pool do.
+    begun: u64,
 }
 
 impl Pair {
@@ -143,24 +152,33 @@ impl Pair {
             links,
             other_isolation: how.other,
             strict: how.strict,
+            begun: 0,
             timeout: if may_crash { 4_000 } else { 30_000 },
         }
     }
 
     /// Begins a global transaction on this side, and joins it on the other.
     pub async fn begin(&mut self, side: usize) -> Result<String, Stopped> {
-        let begin = format!("SELECT atone_begin('history', {})", self.timeout);
+        self.begun += 1;
+        let form = Form::nth(self.begun);
+        let begin = form.begin("history", self.timeout);
         let rows = self.links[side].query(&begin).await?;
         let xid = rows[0][0].clone();
-        self.links[1 - side].query(&format!("SELECT atone_join('{xid}')")).await?;
+        match form {
+            Form::Tags => self.links.iter_mut().for_each(|link| link.tag = Some(xid.clone())),
+            Form::Binding => {
+                self.links[1 - side].query(&format!("SELECT atone_join('{xid}')")).await?;
+            }
+        }
         Ok(xid)
     }
 
     /// Commits or rolls back from this side, and returns the status.
     pub async fn end(&mut self, side: usize, commits: bool) -> Result<String, Stopped> {
-        let call = if commits { "SELECT atone_commit()" } else { "SELECT atone_rollback()" };
-        let reported = self.links[side].query(call).await.map(|rows| rows[0][0].clone());
-        if reported != Err(Stopped::Lost) {
+        let (form, [tag, _]) = (Form::nth(self.begun), self.links.each_mut().map(|link| link.tag.take()));
+        let call = form.decide(commits, &tag.unwrap_or_default());
+        let reported = self.links[side].query(&call).await.map(|rows| rows[0][0].clone());
+        if form == Form::Binding && reported != Err(Stopped::Lost) {
             self.links[1 - side].query("SELECT atone_leave()").await?;
             self.links[side].query("SELECT atone_leave()").await?;
         }

@@ -1,13 +1,16 @@
 //! A bank across both databases. Each transfer debits one and credits the other, and both keep a journal.
 
 use atone_tests::fixture::Fixture;
+use atone_tests::form::Form;
+use atone_tests::mysql::driver_flags;
 use atone_tests::servers::binaries::Profile;
-use atone_tests::servers::database::SERVICE;
+use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Durability, Kind};
 use atone_tests::{Result, sql, wait};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::{Mutex, MutexGuard};
 
 const SCHEMA: &str = "shop_bank";
@@ -159,36 +162,52 @@ impl Bank {
 
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: u64, end: End) -> Option<Attempt> {
+    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
+    let form = Form::nth(TRANSFERS.fetch_add(1, Relaxed));
     let mut orders = connect(ports.orders).await.ok()?;
-    let xid = sql::one(&mut orders, "SELECT atone_begin('transfer', 3000)").await.ok()??;
-    let reported = go_on(&mut orders, ports, &xid, account, end).await.ok().flatten();
+    let xid = sql::one(&mut orders, &form.begin("transfer", 3000)).await.ok()??;
+    let reported = go_on(&mut orders, ports, form, &xid, account, end).await.ok().flatten();
     let reported = reported.filter(|reported| reported == "committed" || reported == "rolled_back");
     Some(Attempt { xid, reported })
 }
 
 async fn connect(port: u16) -> Result<Conn> {
-    let attempt = sql::connect_app(port, SCHEMA);
+    let attempt = driver_flags::connect(port, APP, SCHEMA);
     match tokio::time::timeout(wait::TIMEOUT, attempt).await {
         Ok(result) => result,
         Err(_) => panic!("a connection to port {port} neither opens nor fails"),
     }
 }
 
-async fn go_on(orders: &mut Conn, ports: Ports, xid: &str, account: u64, end: End) -> Result<Option<String>> {
+async fn go_on(
+    orders: &mut Conn,
+    ports: Ports,
+    form: Form,
+    xid: &str,
+    account: u64,
+    end: End,
+) -> Result<Option<String>> {
     let steps = async {
         let mut accounts = connect(ports.accounts).await?;
-        sql::join(&mut accounts, xid).await?;
+        if form == Form::Binding {
+            sql::join(&mut accounts, xid).await?;
+        }
+        let joined = |sql: &str| form.statement(sql, xid);
         orders.query_drop("BEGIN").await?;
-        orders.query_drop(format!("UPDATE account SET balance = balance - 7 WHERE id = {account}")).await?;
-        orders.query_drop(format!("INSERT INTO journal VALUES ('{xid}', 'out')")).await?;
+        orders
+            .query_drop(joined(&format!("UPDATE account SET balance = balance - 7 WHERE id = {account}")))
+            .await?;
+        orders.query_drop(joined(&format!("INSERT INTO journal VALUES ('{xid}', 'out')"))).await?;
         orders.query_drop("COMMIT").await?;
         accounts.exec_drop("START TRANSACTION", ()).await?;
-        accounts.exec_drop("INSERT INTO journal VALUES (?, 'in')", (xid,)).await?;
-        accounts.exec_drop("UPDATE account SET balance = balance + ? WHERE id = ?", (7, account)).await?;
+        accounts.exec_drop(joined("INSERT INTO journal VALUES (?, 'in')"), (xid,)).await?;
+        accounts
+            .exec_drop(joined("UPDATE account SET balance = balance + ? WHERE id = ?"), (7, account))
+            .await?;
         accounts.exec_drop("COMMIT", ()).await?;
         match end {
-            End::Commit => sql::commit(orders).await.map(Some),
-            End::Rollback => sql::rollback(&mut accounts).await.map(Some),
+            End::Commit => sql::one(orders, &form.decide(true, xid)).await,
+            End::Rollback => sql::roll_back_xid(&mut accounts, xid).await.map(Some),
             End::Disconnect => Ok(None),
         }
     };

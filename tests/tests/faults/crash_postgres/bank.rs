@@ -1,5 +1,6 @@
 //! A bank across PostgreSQL 15 and 18. Each transfer debits one and credits the other, and both keep a journal.
 
+use atone_tests::form::Form;
 use atone_tests::postgres::message::{self, Message};
 use atone_tests::postgres::{PgFixture, Raw, sql};
 use atone_tests::servers::binaries::Profile;
@@ -8,6 +9,7 @@ use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Durability, Kind};
 use atone_tests::{Failure, Result, wait};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_postgres::Client;
 
@@ -145,9 +147,11 @@ impl Bank {
 
 /// One transfer by a client that stops at the first error. Returns `None` if it did not begin.
 pub async fn transfer(ports: Ports, account: usize, end: End) -> Option<Attempt> {
+    static TRANSFERS: AtomicU64 = AtomicU64::new(0);
+    let form = Form::nth(TRANSFERS.fetch_add(1, Relaxed));
     let mut ledger = connect(ports[0]).await.ok()?;
-    let xid = ledger.one("SELECT atone_begin('transfer', 3000)").await.ok()?;
-    let reported = go_on(&mut ledger, ports, &xid, account, end).await.ok().flatten();
+    let xid = ledger.one(&form.begin("transfer", 3000)).await.ok()?;
+    let reported = go_on(&mut ledger, ports, form, &xid, account, end).await.ok().flatten();
     let reported = reported.filter(|reported| reported == "committed" || reported == "rolled_back");
     Some(Attempt { xid, reported })
 }
@@ -168,19 +172,22 @@ fn without_error(answer: Result<Vec<Message>>) -> Result<()> {
 async fn go_on(
     ledger: &mut Raw,
     ports: Ports,
+    form: Form,
     xid: &str,
     account: usize,
     end: End,
 ) -> Result<Option<String>> {
     let mut archive = connect(ports[1]).await?;
-    archive.one(&format!("SELECT atone_join('{xid}')")).await?;
+    if form == Form::Binding {
+        archive.one(&format!("SELECT atone_join('{xid}')")).await?;
+    }
     for statement in [
         "BEGIN",
         &format!("UPDATE account SET balance = balance - 7 WHERE id = {account}"),
         &format!("INSERT INTO journal (xid, note) VALUES ('{xid}', 'out') RETURNING id"),
         "COMMIT",
     ] {
-        without_error(ledger.query(statement).await)?;
+        without_error(ledger.query(&form.statement(statement, xid)).await)?;
     }
     // The other branch is one pipeline of prepared statements, which its Sync commits.
     let mut pipeline = Vec::new();
@@ -191,7 +198,7 @@ async fn go_on(
             vec![(0, Some(b"7".to_vec())), (0, Some(account.to_string().into_bytes()))],
         ),
     ] {
-        pipeline.extend(message::parse("", text, &[]));
+        pipeline.extend(message::parse("", &form.statement(text, xid), &[]));
         pipeline.extend(message::bind("", "", &parameters, &[]));
         pipeline.extend(message::execute("", 0));
     }
@@ -199,8 +206,8 @@ async fn go_on(
     archive.send(&pipeline).await?;
     without_error(archive.until(b'Z').await)?;
     match end {
-        End::Commit => ledger.one("SELECT atone_commit()").await.map(Some),
-        End::Rollback => archive.one("SELECT atone_rollback()").await.map(Some),
+        End::Commit => ledger.one(&form.decide(true, xid)).await.map(Some),
+        End::Rollback => archive.one(&form.decide(false, xid)).await.map(Some),
         End::Disconnect => Ok(None),
     }
 }

@@ -3,6 +3,7 @@
 use crate::property::dialect::dialect;
 use crate::property::generate::{Gen, rows, script, tables};
 use crate::property::statement::Statement;
+use atone_tests::form::Form;
 use atone_tests::servers::Kind;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -26,6 +27,21 @@ pub struct Case {
 }
 
 impl Case {
+    /// How its statements get their xid.
+    pub fn form(&self) -> Form {
+        Form::nth(self.seed)
+    }
+
+    /// The statement that begins its global transaction.
+    pub fn begin(&self) -> String {
+        self.form().begin("property", 60_000)
+    }
+
+    /// A statement as it is sent in that transaction.
+    pub fn in_global(&self, statement: &Statement, xid: &str) -> Statement {
+        Statement { template: self.form().statement(&statement.template, xid), ..statement.clone() }
+    }
+
     /// The case of this seed.
     pub fn new(kind: Kind, seed: u64) -> Self {
         let dialect = dialect(kind);
@@ -53,9 +69,9 @@ impl fmt::Display for Case {
         self.tables.iter().for_each(|table| text += &format!("{table};\n"));
         self.rows.iter().for_each(|row| text += &format!("{};\n", row.text()));
         self.settings.iter().for_each(|setting| text += &format!("{setting};\n"));
-        text += "SELECT atone_begin();\n";
+        text += &format!("{};\n", self.begin());
         for statement in &self.script {
-            let _ = write!(text, "{};", statement.text());
+            let _ = write!(text, "{};", self.in_global(statement, "XID").text());
             text += if statement.prepared { " -- prepared, values bound\n" } else { "\n" };
             text += statement.data.as_deref().unwrap_or_default();
         }

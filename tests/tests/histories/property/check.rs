@@ -45,17 +45,17 @@ async fn undone(case: &Case, schema: &str, checked: &mut Checked) -> Result<(), 
     let fixture = Fixture::shared();
     let before = fixture.dump(case.kind, schema).await?;
     let mut app = Session::open(case.kind, schema, &case.settings, true).await?;
-    let xid = app.one("SELECT atone_begin()").await?;
+    let xid = app.one(&case.begin()).await?;
     checked.xids.push(xid.clone());
     let mut log = String::new();
     for statement in &case.script {
-        let reported = app.run(statement).await?;
+        let reported = app.run(&case.in_global(statement, &xid)).await?;
         log += &format!("  {}\n    {reported:?}\n", statement.text());
         checked.stats.add(statement, &reported.answer);
     }
     // A script that stopped early may leave a local transaction open. It must end before the global one.
     app.run(&Statement::plain("control", "ROLLBACK")).await?;
-    let answer = app.one("SELECT atone_rollback()").await?;
+    let answer = app.one(&case.form().decide(false, &xid)).await?;
     let status = fixture.finished(&xid).await;
     let status =
         status.map_err(|why| Finding::new("the rollback does not finish", format!("{why}\n{log}")))?;
@@ -76,18 +76,18 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
     same("the harness: two schemas begin differently", "one", &before, "the other", &twins, "")?;
     let script = case.deterministic();
     let mut app = Session::open(case.kind, schema, &case.settings, true).await?;
-    let xid = app.one("SELECT atone_begin()").await?;
+    let xid = app.one(&case.begin()).await?;
     checked.xids.push(xid.clone());
     let mut reported = Vec::new();
     for (place, statement) in script.iter().enumerate() {
-        reported.push(app.run(statement).await?.without(schema));
+        reported.push(app.run(&case.in_global(statement, &xid)).await?.without(schema));
         if matches!(reported[place].answer, Response::Refused(_)) {
             fixture.count_from(case.kind, schema, 1000 * (place + 1)).await?;
         }
         checked.stats.add(statement, &reported[place].answer);
     }
     app.run(&Statement::plain("control", "ROLLBACK")).await?;
-    let answer = app.one("SELECT atone_commit()").await;
+    let answer = app.one(&case.form().decide(true, &xid)).await;
     let status =
         fixture.finished(&xid).await.map_err(|why| Finding::new("the commit does not finish", why))?;
     let after = fixture.dump(case.kind, schema).await?;
@@ -101,7 +101,7 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
         checked.stats.not_committed += 1;
         return same("a failed commit leaves changes", "before", &before, "after", &after, "");
     }
-    let log = direct(case, twin, &script, &reported).await?;
+    let log = direct(case, twin, &xid, &script, &reported).await?;
     let twins = fixture.dump(case.kind, twin).await?;
     same("the committed rows differ", "without the proxy", &twins, "committed", &after, &log)
 }
@@ -110,6 +110,7 @@ async fn committed(case: &Case, schema: &str, twin: &str, checked: &mut Checked)
 async fn direct(
     case: &Case,
     twin: &str,
+    xid: &str,
     script: &[Statement],
     reported: &[Reply],
 ) -> Result<String, Finding> {
@@ -126,7 +127,8 @@ async fn direct(
             Fixture::shared().count_from(case.kind, twin, 1000 * (place + 1)).await?;
             continue;
         }
-        let right = direct.run(statement).await?.without(twin);
+        // With the tag too, because the text's length chooses the result format.
+        let right = direct.run(&case.in_global(statement, xid)).await?.without(twin);
         state = right.state;
         local = match statement.text().as_str() {
             "BEGIN" => true,

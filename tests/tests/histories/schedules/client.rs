@@ -18,8 +18,13 @@ pub struct Client {
 }
 
 impl Client {
-    pub async fn open(kind: Kind, port: u16, schema: &str) -> Result<Self> {
-        let mut client = Self { session: Session::open(kind, port, schema).await?, id: 0, level: "" };
+    /// The sessions differ in their capability flags, by their `number`.
+    pub async fn open(kind: Kind, port: u16, schema: &str, number: usize) -> Result<Self> {
+        let session = match number {
+            2 => Session::open(kind, port, schema).await?,
+            _ => Session::open_like_driver(kind, port, schema).await?,
+        };
+        let mut client = Self { session, id: 0, level: "" };
         // The executor ends every wait. No timeout should do so on a busy machine.
         let (id, timeouts) = if kind.is_postgres() {
             ("SELECT pg_backend_pid()", "SET atone.lock_wait = '3s'")

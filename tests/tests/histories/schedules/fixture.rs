@@ -28,7 +28,7 @@ impl Fixture {
         let database = Database::lease(kind)?;
         let port = database.port();
         create_schema(kind, port).await?;
-        let mut owner = Client::open(kind, port, SCHEMA).await?;
+        let mut owner = Client::open(kind, port, SCHEMA, 0).await?;
         for definition in DEFINITIONS {
             owner.must(definition).await;
         }
@@ -41,9 +41,9 @@ impl Fixture {
             .await
             .expect("the tables are enlisted");
         let (mut proxied, mut direct) = (Vec::new(), Vec::new());
-        for _ in 0..MAX_SESSIONS {
-            proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA).await?));
-            direct.push(Some(Client::open(kind, port, SCHEMA).await?));
+        for number in 0..MAX_SESSIONS {
+            proxied.push(Some(Client::open(kind, proxy.port(kind), SCHEMA, number).await?));
+            direct.push(Some(Client::open(kind, port, SCHEMA, number).await?));
         }
         let views = LockViews {
             kind,
