@@ -52,8 +52,9 @@ impl Session {
 
     /// Updates the session state from a relayed reply.
     pub async fn observe_reply(&mut self, relayed: &Relayed) -> Result<(), End> {
-        // After a deadlock MySQL reports "no transaction" even to clients that do not track it.
-        self.state.tracked |= relayed.outcome.transaction.is_some_and(|state| state != tracking::NONE);
+        // With tracking off, MySQL still reports BEGIN and the end by a deadlock. Both touch only the first flag.
+        self.state.tracked |=
+            relayed.outcome.transaction.is_some_and(|state| state[1..] != tracking::NONE[1..]);
         if let Some(status) = relayed.outcome.status {
             self.state.status = status;
             self.state.unverified_error = None;

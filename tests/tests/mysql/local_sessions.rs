@@ -2,7 +2,9 @@
 
 use crate::case::{error_of, schema};
 use crate::local_writes::{TABLES, holding, value};
+use atone_tests::mysql::driver_flags;
 use atone_tests::servers::Kind;
+use atone_tests::servers::database::APP;
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 
@@ -97,5 +99,26 @@ async fn an_insert_only_account_can_insert() {
         assert_eq!(code, 1205, "{kind:?}: {message}");
         assert_eq!(sql::rollback(&mut holder).await.unwrap(), "rolled_back", "{kind:?}");
         assert_eq!(value(&mut schema.app(kind).await, "SELECT COUNT(*) FROM u").await, "5", "{kind:?}");
+    }
+}
+
+/// MySQL reports BEGIN to a client with CLIENT_SESSION_TRACK, although transaction tracking is off.
+#[tokio::test]
+async fn a_client_that_can_track_its_session_is_checked_by_row() {
+    let schema = schema("local_session_track", TABLES).await;
+    for kind in Kind::MYSQL_FAMILY {
+        let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
+        let mut app =
+            driver_flags::connect(schema.fixture.proxy.port(kind), APP, &schema.name).await.unwrap();
+        for statement in [
+            "UPDATE t SET v = 6 WHERE id = 2",
+            "INSERT INTO t (id, v) VALUES (99, 0)",
+            "SELECT id FROM t WHERE id = 2 FOR UPDATE",
+            "SELECT id FROM t ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
+        ] {
+            let script = format!("BEGIN | {statement} | COMMIT");
+            assert_eq!(error_of(&mut app, &script).await, Default::default(), "{kind:?}: {script}");
+        }
+        sql::commit(&mut holder).await.unwrap();
     }
 }
