@@ -3,6 +3,7 @@
 use super::{
     End, Session,
     isolation::name_cache::Retry,
+    missed_rows,
     pipeline::{Expected, ReplyAction},
     prepared::Prepared,
     scan,
@@ -77,14 +78,17 @@ impl Session {
             }
             let table = &prepared.text[write.table.clone()];
             if bound && !done && !self.returns_images(table).await? {
-                return self.statement(&prepared, &message.frame).await;
+                self.statement(&prepared, &message.frame).await?;
+            } else if !bound && !done && !self.is_plain(table, || Retry::Execute(message.clone())).await? {
+                self.counted(&Counted::Plain, &message.frame).await?;
+            } else {
+                return self.run_portal(portal, &prepared, &bind, (most, done)).await;
             }
-            if !bound && !done && !self.is_plain(table, || Retry::Execute(message.clone())).await? {
-                return self.counted(&Counted::Plain, &message.frame).await;
-            }
-            return self.run_portal(portal, &prepared, &bind, (most, done)).await;
+        } else {
+            self.statement(&prepared, &message.frame).await?;
         }
-        self.statement(&prepared, &message.frame).await
+        missed_rows::note(self, &prepared, &bind).await;
+        Ok(())
     }
 
     /// Runs a statement that is not captured and is no control statement. `frame` is its Execute message.

@@ -1,11 +1,9 @@
 //! The queue of messages to the server, each with what to do with its reply. The client's and the proxy's
 //! messages share the queue, so their replies stay in order.
 
+use super::capture::columns::{capture, describe};
 pub use super::reply_action::{Expected, ReplyAction};
-use super::{
-    capture::columns::{capture, describe},
-    held_reply::Held,
-};
+pub use super::run_result::{CapturedRow, Completion, RunResult};
 use crate::{
     isolation::{interrupt::InterruptGate, read_committed},
     net::Packets,
@@ -16,7 +14,7 @@ use crate::{
     },
 };
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     io,
     sync::Arc,
 };
@@ -29,76 +27,6 @@ const HOLD: usize = 1 << 20;
 
 /// no_active_sql_transaction
 const NO_ACTIVE_TRANSACTION: &str = "25P01";
-
-/// A row returned by a write or locking read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CapturedRow {
-    /// The index of the write.
-    pub write: usize,
-    /// The OID of the table that the statement named.
-    pub meant: u32,
-    /// The OID of the row's table or partition.
-    pub found: u32,
-    /// The row in binary format.
-    pub row: Vec<u8>,
-    /// The row before the statement; `Some(None)` if it is new. `None` if the server does not provide it.
-    pub old: Option<Option<Vec<u8>>>,
-}
-
-impl CapturedRow {
-    /// The row, and its old version if there is one.
-    pub fn records(&self) -> impl Iterator<Item = &[u8]> {
-        std::iter::once(&*self.row).chain(self.old.iter().flatten().map(Vec::as_slice))
-    }
-}
-
-/// The part of a write's reply that waits for another Execute.
-#[derive(Debug, Default, Clone)]
-pub struct Rest {
-    /// The number of rows already sent.
-    given: usize,
-    /// The remaining messages. The last is the CommandComplete.
-    pub frames: VecDeque<Vec<u8>>,
-}
-
-/// The result of running the queue.
-#[derive(Debug, Default)]
-pub struct RunResult {
-    /// The rows of each of the proxy's queries.
-    pub kept: Vec<Vec<Vec<Option<Vec<u8>>>>>,
-    /// The captured rows.
-    pub seen: Vec<CapturedRow>,
-    /// Per write and table: the number of rows beyond the limit.
-    pub overflow: BTreeMap<usize, BTreeMap<u32, u64>>,
-    /// Per write: its index, the offset of its result in the reply, and the row count in its tag.
-    pub writes: Vec<(usize, usize, u64)>,
-    /// Per write: the rows that the client has not requested yet.
-    pub rest: BTreeMap<usize, Rest>,
-    /// Locking reads with more rows to fetch.
-    pub suspended: BTreeSet<usize>,
-    /// The first error, and whether the client got it. The server skipped everything after it.
-    pub error: Option<(Message, bool)>,
-    /// The status of ReadyForQuery, if one arrived.
-    pub ready: Option<u8>,
-    /// The offset of the client's last CommandComplete in the reply.
-    pub last_complete: Option<usize>,
-    /// The command tags of the client's statements.
-    pub tags: Vec<String>,
-    /// How many of the client's Parse and Close messages succeeded.
-    pub named: usize,
-    /// ParameterStatus values.
-    pub parameters: Vec<(String, String)>,
-    /// The server warned that the commit may not be replicated.
-    pub doubtful: bool,
-    /// The error is the reply to the client's COMMIT.
-    pub refused: bool,
-    /// The notices of deferred triggers, which are not in the reply yet.
-    pub commit_notices: Vec<u8>,
-    /// Part of the reply was already sent to the client.
-    pub flushed: bool,
-    /// The buffered reply of a checked read.
-    pub held: Held,
-}
 
 /// Unsent messages and expected replies.
 #[derive(Default)]
@@ -137,6 +65,15 @@ impl Pipeline {
             .awaited
             .iter()
             .any(|(expected, _)| matches!(expected, Expected::Execute | Expected::Nothing | Expected::Sync))
+    }
+
+    /// The position that the client's last queued statement will have in [`RunResult::completions`].
+    pub fn last_statement(&self) -> Option<usize> {
+        let statements = self
+            .awaited
+            .iter()
+            .filter(|(expected, action)| *expected == Expected::Execute && !action.is_ours());
+        statements.count().checked_sub(1)
     }
 
     /// Takes the queued messages, to send them with others.
@@ -382,7 +319,7 @@ impl Pipeline {
                     reply.extend(&message.frame);
                     client.write(reply).await?;
                     reply.clear();
-                    (ran.last_complete, ran.flushed) = (None, true);
+                    ran.note_flush();
                     copying = true;
                 }
                 // COPY TO: the response, the data, and its end.
@@ -405,6 +342,9 @@ impl Pipeline {
                             begins.entry(*write).or_insert(reply.len());
                         }
                         reply.append(&mut withheld);
+                    }
+                    if expected == Expected::Execute && !action.is_ours() {
+                        ran.completions.push(Completion { offset: reply.len(), rows: rows_of(&tag) });
                     }
                     match (message.tag, &action) {
                         (b'C', ReplyAction::Capture { write, most, .. }) => {
@@ -475,7 +415,7 @@ impl Pipeline {
             if waits || reply.len() > if held { hold } else { PASS_ON } {
                 client.write(reply).await?;
                 reply.clear();
-                (ran.last_complete, ran.flushed) = (None, true);
+                ran.note_flush();
             }
         }
         Ok(ran)

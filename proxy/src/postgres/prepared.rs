@@ -3,7 +3,10 @@
 use super::scan::{counts, first_word};
 use crate::wire::text::{mentions, mentions_atone};
 use atone_undo_log::carrier::{self, Carried};
-use atone_undo_log::postgres::{Class, Counted, Hidden, classify, classify_either_way, locks_beside_write};
+use atone_undo_log::postgres::{
+    Class, Counted, Hidden, SkippingInsert, classify, classify_either_way, locks_beside_write,
+    skipping_inserts,
+};
 use std::sync::{
     OnceLock,
     atomic::{AtomicBool, Ordering::Relaxed},
@@ -33,6 +36,7 @@ pub struct Prepared {
     class: OnceLock<Class>,
     carried: OnceLock<Carried>,
     locks_beside: OnceLock<bool>,
+    skipping_inserts: OnceLock<Vec<SkippingInsert>>,
     /// Its [`Hidden`] side effects, as of its last execution.
     writes: AtomicBool,
     locks: AtomicBool,
@@ -49,6 +53,7 @@ impl Prepared {
             class: OnceLock::new(),
             carried: OnceLock::new(),
             locks_beside: OnceLock::new(),
+            skipping_inserts: OnceLock::new(),
             writes: false.into(),
             locks: false.into(),
         }
@@ -72,7 +77,20 @@ impl Prepared {
 
     /// The xid tags and settings in its text.
     pub fn carried(&self) -> &Carried {
-        self.carried.get_or_init(|| carried_by(self.text.as_bytes(), self.strings != Strings::Escaped))
+        self.carried.get_or_init(|| carried_by(self.text.as_bytes(), self.standard_strings()))
+    }
+
+    /// Whether it is lexed with `standard_conforming_strings` on.
+    pub fn standard_strings(&self) -> bool {
+        self.strings != Strings::Escaped
+    }
+
+    /// Its inserts that may skip rows.
+    pub fn skipping_inserts(&self) -> &[SkippingInsert] {
+        self.skipping_inserts.get_or_init(|| match mentions(self.text.as_bytes(), b"CONFLICT") {
+            true => skipping_inserts(&self.text, self.standard_strings()),
+            false => Vec::new(),
+        })
     }
 
     /// Sets its hidden side effects.

@@ -5,6 +5,7 @@ use super::{
     End, OPEN, Session,
     capture::write::Asked,
     isolation::name_cache::Retry,
+    missed_rows,
     multi_statement::ends_block,
     pipeline::ReplyAction,
     prepared::{Prepared, Strings},
@@ -284,7 +285,9 @@ impl Session {
         }
         let mut frame = Vec::new();
         build::execute(&mut frame, "", 0);
-        self.statement(prepared, &frame).await
+        self.statement(prepared, &frame).await?;
+        missed_rows::note(self, prepared, &none).await;
+        Ok(())
     }
 
     /// Relays one intercepted message unchanged, and waits for its reply.

@@ -64,7 +64,7 @@ impl Session {
         }
     }
 
-    /// After a failed phase one, queues the messages again if the write is to be retried.
+    /// After a lock conflict, queues the messages again if the write is to be retried.
     pub async fn queue_replay(&mut self) -> bool {
         let (resource, lock_wait) = (self.resource.clone(), self.lock_wait());
         let Some(seen) = self.replay.seen.take().filter(|_| self.replay.writes == 1) else { return false };

@@ -205,6 +205,13 @@ impl Session {
             // A failed multi-statement query leaves no transaction open.
             ready = self.query_alone("ROLLBACK").await?.ready;
         }
+        if self.state.skipping && ready == Some(IDLE) && self.queue_replay().await {
+            self.reply.bytes.clear();
+            self.reply.complete = None;
+            self.after_sync(ready);
+            self.state.querying = false;
+            return Ok(());
+        }
         self.after_sync(ready);
         build::ready(&mut self.reply.bytes, self.state.status);
         self.state.querying = false;
@@ -236,6 +243,7 @@ impl Session {
             self.targets.clear();
         }
         self.writes.running.clear();
+        self.writes.to_check.clear();
         if !self.state.block {
             self.targets.ended();
             self.writes.branch = None;

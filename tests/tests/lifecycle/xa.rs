@@ -2,6 +2,7 @@
 
 mod auto;
 mod crashes;
+mod missed_rows;
 mod requirements;
 mod sessions;
 
@@ -113,6 +114,12 @@ async fn fails(session: &mut Session, sql: &str, words: &str) -> String {
 async fn modes(database: Database) {
     let mut setup = Setup::new(database).await;
     sessions::check(&mut setup).await;
+    let (xa, auto) = (setup.proxy("xa"), setup.proxy("auto"));
+    for proxy in [&xa, &auto] {
+        let (mut first, mut later) = (setup.session(&xa).await, setup.session(proxy).await);
+        missed_rows::check(&mut setup, &mut first, &mut later).await;
+    }
+    drop((xa, auto));
     auto::check(&mut setup).await;
 }
 

@@ -44,6 +44,7 @@ mod server_settings;
 mod service_account;
 mod session;
 mod skip_locked;
+mod skipped_inserts;
 mod startup;
 mod statements;
 mod tls;

@@ -20,6 +20,7 @@ pub mod inserted;
 pub mod keys;
 pub mod matching;
 pub mod plan;
+mod prepared_rows;
 pub mod probes;
 mod reads;
 pub mod returning;

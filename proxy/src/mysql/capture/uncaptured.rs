@@ -3,7 +3,11 @@
 //!
 //! In an XA transaction the server refuses whatever would commit, so a procedure needs no fence.
 
-use super::{images::read_inserts, write_error::failure};
+use super::{
+    images::read_inserts,
+    prepared_rows,
+    write_error::{WriteError, failure},
+};
 use crate::{
     config::Mode,
     mysql::{
@@ -65,6 +69,11 @@ impl Session {
             return self.fail(&ClientError::misuse(NOT_XA)).await;
         }
         self.show_statement(text, settings.mode);
+        match Box::pin(prepared_rows::lock_ahead(self, text, &command, &settings)).await {
+            Ok(()) => {}
+            Err(WriteError::End(end)) => return Err(end),
+            Err(WriteError::StatementError(stopped)) => return self.stop(stopped, autocommit).await,
+        }
         let reach = self.reach_by(&settings, text, &command).await;
         if !self.stays_within(text) {
             self.settings.note_effect(crate::wire::mysql::scan::effect(text), Some(text));

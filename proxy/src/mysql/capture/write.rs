@@ -364,7 +364,7 @@ impl Session {
     }
 
     /// Reports a failed write, and rolls the local transaction back if necessary.
-    async fn stop(&mut self, stopped: StatementError, autocommit: bool) -> Result<(), End> {
+    pub async fn stop(&mut self, stopped: StatementError, autocommit: bool) -> Result<(), End> {
         let stopped = match (stopped, self.server.deadlock_error.take()) {
             (StatementError::Server(_) | StatementError::Failed(_), Some(failure)) => {
                 StatementError::Aborted(failure)

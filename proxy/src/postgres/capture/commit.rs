@@ -6,6 +6,7 @@ use crate::{
     backend::Entry,
     postgres::{
         End, IDLE, Session,
+        missed_rows::prepared_inserts::mark_params,
         multi_statement::queue_internal,
         pipeline::{Expected, Pipeline, ReplyAction, RunResult},
         sync::Due,
@@ -248,6 +249,10 @@ impl Local for LocalCommit<'_> {
         self.session.statements.names_in_use = true;
         let queries = &mut self.session.writes.counters;
         queries.queue(&mut pipeline, InternalQuery::Durable, Vec::new(), ReplyAction::Drop);
+        if undo.prepare.is_some() {
+            let params = mark_params(undo.xid, &self.session.writes.inserted);
+            queries.queue(&mut pipeline, InternalQuery::MarkInserts, params, ReplyAction::Drop);
+        }
         for (at, part) in undo.parts.iter().enumerate().rev() {
             let values = vec![
                 Some(undo.xid.to_string().into_bytes()),

@@ -61,6 +61,10 @@ pub enum InternalQuery {
     Target,
     /// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
     Durable,
+    /// The counts of inserted rows before the first statement, where the branch may be prepared.
+    InsertBaseline,
+    /// Marks the tables into which an XA branch has inserted.
+    MarkInserts,
     /// Inserts one part of an undo record.
     Undo,
 }
@@ -92,6 +96,8 @@ impl InternalQuery {
             Self::Locking => crate::postgres::isolation::read_committed::LOCKING,
             Self::Touched => crate::postgres::isolation::read_committed::TOUCHED,
             Self::Path => crate::postgres::isolation::fenced::PATH,
+            Self::InsertBaseline => crate::postgres::missed_rows::prepared_inserts::BASELINE,
+            Self::MarkInserts => crate::postgres::missed_rows::prepared_inserts::MARK,
             Self::Target => {
                 "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, \
                  pg_catalog.current_setting('atone.lock_wait', true)"

@@ -10,6 +10,7 @@ use crate::{
     postgres::{
         End, Session,
         isolation::local_writes::key_parts,
+        missed_rows,
         pipeline::{CapturedRow, ReplyAction, RunResult},
         prepared::Prepared,
         query::QUERY,
@@ -157,6 +158,7 @@ impl Session {
             Class::Locking(Some(locking)) if locking.skips => Box::pin(self.skip_locked(&write)).await?,
             _ => self.queue_write(&write, None),
         }
+        missed_rows::note(self, &write.prepared, &write.bind).await;
         Ok(())
     }
 
@@ -242,7 +244,8 @@ impl Session {
         self.observe(&mut ran);
         self.place_commit_notices(&mut ran);
         let RunResult { kept, seen, overflow, writes, error, last_complete, .. } = ran;
-        let RunResult { mut rest, suspended, refused, flushed, .. } = ran;
+        let RunResult { mut rest, suspended, refused, flushed, completions, .. } = ran;
+        let to_check = std::mem::take(&mut self.writes.to_check);
         self.state.refused |= refused;
         if flushed {
             self.replay.forbid();
@@ -361,6 +364,9 @@ impl Session {
                 Some(counts) => self.compare(counts, &rows, last_complete).await?,
                 None => return self.uncountable().await,
             }
+        }
+        if !to_check.is_empty() && !self.state.skipping {
+            Box::pin(missed_rows::check(self, to_check, &completions)).await?;
         }
         Ok(())
     }

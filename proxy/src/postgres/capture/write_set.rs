@@ -1,13 +1,18 @@
 //! What the open local transaction has written, as far as the proxy knows.
 
 use super::{counters::Counters, write::Running};
-use crate::{ids, txn::Branch};
+use crate::{ids, postgres::missed_rows::Pending, txn::Branch};
+use std::collections::BTreeSet;
 
 /// The three sources of that knowledge.
 #[derive(Default)]
 pub struct WriteSet {
     /// Writes in the pipeline, whose rows have not arrived yet.
     pub running: Vec<Running>,
+    /// Writes in the pipeline that may miss rows.
+    pub to_check: Vec<Pending>,
+    /// The tables of the branch's captured inserts.
+    pub inserted: BTreeSet<u32>,
     /// The captured rows. Outside a global transaction only their keys are kept.
     pub branch: Option<Branch>,
     /// The server's row counters, which reveal uncaptured changes.
@@ -19,7 +24,10 @@ pub struct WriteSet {
 impl WriteSet {
     /// The branch, created on first use.
     pub fn open_branch(&mut self) -> &mut Branch {
-        self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
+        self.branch.get_or_insert_with(|| {
+            self.inserted.clear();
+            Branch::new(ids::branch())
+        })
     }
 
     /// Whether changes have been captured.

@@ -138,7 +138,7 @@ macro_rules! plain {
          WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped AND t.typsend = 0)"
     };
 }
-pub(super) use plain;
+pub(in crate::postgres) use plain;
 
 const IS_PLAIN: &str = concat!(
     "SELECT CASE WHEN ",

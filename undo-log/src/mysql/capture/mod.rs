@@ -24,7 +24,7 @@ pub use predicted::{foreseen, proof};
 pub(crate) use query::where_key;
 pub use query::{
     ALL_ROWS, computed, decode, generated_keys, hold_rows, image_by, image_of_inserts, image_of_rows,
-    image_of_write, image_without_lock, keys_of, on_captured_rows,
+    image_of_write, image_without_lock, keys_of, lock_matching, on_captured_rows,
 };
 pub use whole_row::Scope;
 pub(crate) use whole_row::{is_row, rows_condition};

@@ -92,6 +92,14 @@ pub fn image_of_write(
     query
 }
 
+/// The query that only locks the rows that an UPDATE matches. Without `params` it locks all rows of the table.
+pub fn lock_matching(sql: &str, write: &Write, params: Option<&[String]>) -> String {
+    let with = params.map(|params| with_clause(sql, write, params)).unwrap_or_default();
+    let tail = params.zip(write.tail.clone()).map(|(params, tail)| splice(sql, tail, write, params));
+    let (target, tail) = (&sql[write.target.clone()], tail.unwrap_or_default());
+    format!("{with}SELECT COUNT(*) FROM (SELECT 1 FROM {target} {tail}\nFOR UPDATE) locked LIMIT 1")
+}
+
 /// An expression for a value of the statement, in the image form of this column kind. None if the conversion
 /// is not modelled.
 pub fn computed(

@@ -1,0 +1,89 @@
+//! Keeps an uncaptured UPDATE from passing over the rows of a prepared XA branch of its own global transaction.
+//!
+//! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
+//! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
+
+use super::{
+    plan::Planner,
+    write_error::{StatementError, WriteError, rows_of},
+};
+use crate::{
+    backend::BackendError,
+    mysql::{Command, Session, Settings, isolation_level::IsolationLevel},
+    txn::ClientError,
+    wire::{
+        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params},
+        text::mentions,
+    },
+};
+use atone_undo_log::mysql::{
+    analyze::{Selection, Verb, Write, analyze_write},
+    capture::lock_matching,
+};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Locks the rows that the statement will change, if it could otherwise miss such a row.
+pub async fn lock_ahead(
+    session: &mut Session,
+    text: &Bytes,
+    command: &Command,
+    settings: &Arc<Settings>,
+) -> Result<(), WriteError> {
+    let mysql = session.frontend.mysql.clone();
+    if !mentions(text, b"UPDATE")
+        || session.settings.isolation.level(&mut session.server, settings, mysql.is_mariadb()).await?
+            == IsolationLevel::RepeatableRead
+    {
+        return Ok(());
+    }
+    let text = settings.in_utf8(text);
+    let write = session
+        .frontend
+        .analyses
+        .get(&text, settings.mode, || analyze_write(&text, settings.mode).map(Arc::new));
+    let (Ok(write), Ok(sql)) = (write, std::str::from_utf8(&text)) else { return Ok(()) };
+    let needed = may_skip_own_rows(session, &write, settings).await;
+    if !needed.map_err(|error| StatementError::Refused(ClientError::backend(&error)))? {
+        return Ok(());
+    }
+    let attributes = session.server.capabilities & QUERY_ATTRIBUTES != 0;
+    let values =
+        (command.code() == STMT_EXECUTE).then(|| session.statements.params(&command.payload, attributes));
+    let values = values.flatten().unwrap_or_default();
+    let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
+    let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
+    let repeatable = values.len() == write.params.len()
+        && !write.assigns_variable
+        && Selection::of(sql, settings.mode).unrepeatable_call().is_none()
+        && planner.refuse_writers(tail.as_bytes()).await.is_ok();
+    let literals =
+        repeatable.then(|| params::literals(&values, &write.params, write.limit, &settings.charset));
+    rows_of(session.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
+    Ok(())
+}
+
+/// A join and a lookup by primary key always wait.
+async fn may_skip_own_rows(
+    session: &Session,
+    write: &Write,
+    settings: &Settings,
+) -> Result<bool, BackendError> {
+    if write.verb != Verb::Update || write.join.is_some() {
+        return Ok(false);
+    }
+    if let Some(schema) = write.table.schema.as_ref().or(settings.schema.as_ref())
+        && let Some(entry) = session.frontend.mysql.table(schema, &write.table.name).await?
+        && let Ok(table) = &entry.table
+        && !table.is_keyless()
+        && table
+            .key
+            .parts
+            .iter()
+            .all(|part| write.pinned.iter().any(|(name, _)| table.column(name) == Some(part.column)))
+    {
+        return Ok(false);
+    }
+    let (prepared, _) = session.resource.backend.prepared().await?;
+    Ok(prepared.iter().any(|(xid, _)| Some(*xid) == session.binding.xid()))
+}

@@ -1,0 +1,43 @@
+//! A write must not silently miss the rows that a prepared branch of its own global transaction has inserted.
+
+use super::Setup;
+use crate::deployment::run;
+use atone_tests::form::tagged;
+use atone_tests::session::Session;
+
+const MISSES: [&str; 5] = [
+    "UPDATE t SET v = 0 WHERE id = 3",
+    "UPDATE t SET v = 0 WHERE v = 30",
+    "UPDATE t SET v = 0 WHERE id = 1 OR v = 30",
+    "DELETE FROM t WHERE v = 30",
+    "DELETE FROM t WHERE id IN (1, 3)",
+];
+
+/// `first` runs XA branches. `later` may use another proxy.
+pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) {
+    let postgres = setup.kind.is_postgres();
+    let (scope, refused) =
+        if postgres { ("SESSION CHARACTERISTICS AS", "55000") } else { ("SESSION", "1568") };
+    run(later, &format!("SET {scope} TRANSACTION ISOLATION LEVEL READ COMMITTED")).await;
+    let xid = run(first, "SELECT atone_create()").await;
+    run(first, &tagged("INSERT INTO t VALUES (3, 30)", &xid)).await;
+    for sql in MISSES.map(|sql| tagged(sql, &xid)) {
+        assert_eq!(later.query(&sql).await.expect_err(&sql).0, refused, "{sql}");
+    }
+    run(later, "BEGIN").await;
+    assert_eq!(later.execute(&tagged(MISSES[1], &xid)).await.unwrap_err().0, refused);
+    run(later, "ROLLBACK").await;
+    run(later, &tagged("UPDATE t SET v = 11 WHERE (t.id = 1 AND v > 0)", &xid)).await;
+    run(first, &format!("SELECT atone_commit('{xid}')")).await;
+    assert_eq!(setup.values().await, "11 20 30");
+
+    // Neither an update nor the insert of another transaction hides a row from this one.
+    let (other, xid) = (run(first, "SELECT atone_create()").await, run(first, "SELECT atone_create()").await);
+    run(first, &tagged("INSERT INTO t VALUES (4, 40)", &other)).await;
+    run(first, &tagged("UPDATE t SET v = 31 WHERE id = 3", &xid)).await;
+    run(later, &tagged("DELETE FROM t WHERE id = 77", &xid)).await;
+    run(later, &tagged("UPDATE t SET v = 12 WHERE id < 2", &xid)).await;
+    run(first, &format!("SELECT atone_commit('{xid}'); SELECT atone_commit('{other}')")).await;
+    assert_eq!(setup.values().await, "12 20 31 40");
+    setup.reset().await;
+}
