@@ -261,6 +261,8 @@ impl Session {
             failed || !deprecate_eof || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
         let diagnostics = Diagnostics::keep(&mut self.server, NO_ROWS, warned).await?;
         let branch = self.branch.take().filter(|branch| !branch.changes.is_empty() && !failed);
+        // The proxy's transaction ends here, even if phase one fails.
+        self.state.status = outside(self.state.status);
         let mut lost = false;
         match branch {
             None => self.roll_back_local().await?,
@@ -272,7 +274,6 @@ impl Session {
                 }
             },
         }
-        self.state.status = outside(self.state.status);
         self.diagnostics.saved = Some(diagnostics.outside(deprecate_eof));
         let reply = ended_outside(&end.payload, failed, deprecate_eof);
         self.client.write(&held).await?;

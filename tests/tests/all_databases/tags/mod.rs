@@ -36,6 +36,7 @@ async fn on(kind: Kind) {
     for keys in MODES {
         shop.restart_with(keys);
         carriers::check(&shop).await;
+        a_failed_autocommit_statement_frees_its_connection(&shop).await;
         match kind.is_postgres() {
             true => pipelines::check(&shop).await,
             false => attributes::check(&shop).await,
@@ -43,6 +44,19 @@ async fn on(kind: Kind) {
     }
     rules::check(&mut shop).await;
     round_trips::check(&mut shop).await;
+}
+
+/// Phase one refuses each statement, because its transaction has ended.
+async fn a_failed_autocommit_statement_frees_its_connection(shop: &Shop) {
+    let mut app = shop.app().await;
+    for sql in ["SELECT v FROM t WHERE id = 1 FOR UPDATE", "UPDATE t SET v = v + 1 WHERE id = 1"] {
+        let (ended, next) = (create(&mut app).await, create(&mut app).await);
+        survivors(shop, &ended).await;
+        let (code, message) = app.query(&format!("{sql} {}", tag(&ended))).await.expect_err(sql);
+        assert!(["1792", "25006"].contains(&code.as_str()), "{sql}: {code} {message}");
+        run(&mut app, &[&(insert(3) + &tag(&next)), &insert(4)]).await;
+        assert_eq!(survivors(shop, &next).await, "4", "{sql}");
+    }
 }
 
 /// Runs statements that must succeed.
