@@ -10,6 +10,7 @@ use crate::{
 };
 use atone_protocol::{
     CallError, Client, TxStatus,
+    primaries::Standing,
     targets::{OutboxList, OutboxRequest, backoff},
 };
 use futures_util::future::join_all;
@@ -67,7 +68,9 @@ async fn deliver_all(backend: &Arc<Backend>, coordinator: &Client) {
     let mut running: HashMap<tokio::task::Id, (String, String)> = HashMap::new();
     loop {
         retries = retries.split_off(&Instant::now());
-        let targets = if coordinator.connected() { log(backend, backend.due_targets().await) } else { None };
+        // A copy holds messages that the primary has delivered, or will.
+        let acts = coordinator.connected() && coordinator.standing(backend.name()) == Some(Standing::Primary);
+        let targets = if acts { log(backend, backend.due_targets().await) } else { None };
         for target in targets.unwrap_or_default() {
             let free = SLOTS - running.values().filter(|(of, _)| *of == target).count();
             let due = if free > 0 { log(backend, backend.due_messages(&target, free).await) } else { None };

@@ -93,6 +93,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         primary: "p1".into(),
         lineage: Lineage::new(7),
         address: "db:3306".into(),
+        ..Resource::default()
     };
     let options = ClientOptions {
         coordinators: vec![running.grpc.to_string()],

@@ -11,6 +11,7 @@ mod filter;
 mod forward;
 mod health;
 mod metrics;
+mod primaries;
 mod show;
 mod transactions;
 
@@ -157,6 +158,7 @@ pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
         .route("/v1/waits", get(activity::waits))
         .route("/v1/sessions", get(activity::sessions))
         .route("/v1/sessions/{resource}/{connection}/kill", post(activity::kill))
+        .route("/v1/resources/{resource}/primary", post(primaries::set))
         .route("/v1/overview", get(activity::overview))
         .route("/v1/cluster/nodes", post(cluster::add))
         .route("/v1/cluster/nodes/{node}/remove", post(cluster::remove))

@@ -7,6 +7,7 @@ mod doctor;
 mod files;
 mod http;
 mod messages;
+mod primary;
 mod rows;
 mod table;
 mod token;
@@ -96,6 +97,9 @@ enum Command {
     /// List and retry undelivered messages.
     #[command(subcommand)]
     Messages(messages::Messages),
+    /// Name the server that has replaced a database's primary.
+    #[command(subcommand)]
+    Primary(primary::Primary),
     /// Watch rates, the oldest transactions, the hottest rows and blocked rollbacks.
     Top {
         /// The time between updates, such as 500ms or 5s.
@@ -400,6 +404,7 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
             (server.post(&page, &body)?, table::resolved)
         }
         Command::Messages(command) => command.run(&server)?,
+        Command::Primary(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
         Command::Sessions(command) => command.run(&server)?,
     };

@@ -221,6 +221,15 @@ impl Cluster {
                 async move { driven.maintain_enlistments().await },
             );
             let driven = Arc::clone(&leader);
+            while_leading(
+                &spawner,
+                "open branches",
+                &leader,
+                async move { driven.sweep_open_branches().await },
+            );
+            let driven = Arc::clone(&leader);
+            while_leading(&spawner, "primaries", &leader, async move { driven.maintain_primaries().await });
+            let driven = Arc::clone(&leader);
             while_leading(&spawner, "targets", &leader, async move { driven.call_targets().await });
             let driven = Arc::clone(&leader);
             while_leading(&spawner, "observe", &leader, async move { driven.observe().await });

@@ -15,8 +15,11 @@ mod enlistment;
 mod inspect;
 mod jobs;
 mod memory;
+mod open_branches;
+mod open_requests;
 mod origins;
 mod outboxes;
+mod primaries;
 mod proxies;
 mod reads;
 mod requests;
@@ -25,6 +28,8 @@ mod rollback;
 mod sessions;
 #[cfg(feature = "planted-bugs")]
 mod stale;
+mod streams;
+mod succession;
 mod tenants;
 mod upgrade;
 mod wait;
@@ -96,6 +101,7 @@ pub struct Leader {
     activity: Mutex<activity::Activity>,
     accepted: begin::Accepted,
     leases: enlistment::Leases,
+    primaries: primaries::Signals,
     /// Signalled when task reports wait to be proposed.
     reported: Notify,
     /// Signalled when calls to targets are due.
@@ -131,6 +137,7 @@ impl Leader {
             activity: Mutex::default(),
             accepted: begin::Accepted::default(),
             leases: enlistment::Leases::default(),
+            primaries: primaries::Signals::default(),
             reported,
             due: Notify::new(),
             clock,
@@ -139,6 +146,7 @@ impl Leader {
             former,
         });
         leader.with(|state, memory| {
+            memory.open = open_branches::OpenTable::new(state);
             for (xid, _) in state.unfinished() {
                 memory.refresh(state, xid);
             }

@@ -209,7 +209,8 @@ impl Running {
     /// directory.
     pub async fn stop(self) {
         if let Some(leader) = self.cluster.leader() {
-            let _ = tokio::time::timeout(Duration::from_secs(1), leader.flush_begins()).await;
+            let flush = async { tokio::join!(leader.flush_begins(), leader.retire_reporters()) };
+            let _ = tokio::time::timeout(Duration::from_secs(1), flush).await;
         }
         self.cluster.transfer_leadership().await;
         drop(self.service);

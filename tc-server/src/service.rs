@@ -5,13 +5,14 @@ use crate::cluster::Cluster;
 use crate::drain::Spawner;
 use crate::leader::{LeaderRef, SessionId};
 use crate::raft::{ApiRequest, ApiResponse, PeerMessage, PeerReply, PeerRequest, decode, encode};
+use crate::state::{FIRST_UPGRADE, TOPOLOGY_FORMAT};
 use atone_protocol::client::InProcess;
 use atone_protocol::messages::{Answer, FromProxy, ToProxy};
 use atone_protocol::tls::Peer;
 use atone_protocol::wire::coordinator_server::Coordinator;
 use atone_protocol::wire::peers_server::Peers;
 use atone_protocol::wire::{self, CoordinatorMessage};
-use atone_protocol::{BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERSION, convert};
+use atone_protocol::{BLOCKED, LEADER, LOG, OLDEST, Refusal, SIGNED_UNDO, VERDICTS, VERSION, convert};
 use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
@@ -147,8 +148,9 @@ impl Service {
             tracing::error!(proxy, "proxy refused: {why}");
             return Err(Status::failed_precondition(why));
         }
+        let format = if version >= VERDICTS { TOPOLOGY_FORMAT } else { FIRST_UPGRADE };
         if version >= SIGNED_UNDO
-            && let Err(why) = leader.upgrade().await
+            && let Err(why) = leader.require_format(format).await
         {
             tracing::warn!(proxy, "proxy refused: {why}");
             return Err(Status::unavailable(why));
@@ -269,9 +271,8 @@ impl Session {
                     self.pending.extend([accepted.boxed(), logged.boxed()].map(|answer| abortable(answer).0));
                     return Ok(());
                 }
-                let (leader, tenant) = (LeaderRef::clone(leader), Arc::clone(&self.tenant));
-                let answer =
-                    async move { convert::answer_to_wire(id, leader.answer_for(&tenant, request).await) };
+                let answer = leader.answer_from(self.connected.id, Arc::clone(&self.tenant), request);
+                let answer = answer.map(move |answer| convert::answer_to_wire(id, answer));
                 let (answer, handle) = abortable(answer.boxed());
                 self.pending.push(answer);
                 self.handles.insert(id, handle);
@@ -280,6 +281,8 @@ impl Session {
             Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
                 leader.report_committed(xid, branch, &resource, &primary);
             }
+            Ok(FromProxy::Completed(key)) => leader.report_completed(key),
+            Ok(FromProxy::OpenBranches(list)) => leader.report_open_branches(self.connected.id, list),
             Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),
             Ok(FromProxy::Bound(bound)) => leader.report_binding(self.connected.id, bound),
             Ok(FromProxy::Details(details)) => leader.report_details(&self.connected.proxy, details),

@@ -17,6 +17,7 @@ mod phase_two;
 mod pivot;
 mod resolve;
 mod stored;
+mod topology;
 mod transaction;
 mod undo_counts;
 mod view;
@@ -27,6 +28,7 @@ pub use entry::{Command, Effects, Entry, Reply, Resolution};
 pub use key::{Key, Keys};
 pub use locks::{Hold, Lock, Locks};
 pub use stored::{Additions, LoggedOrigins, StateV1, StateV2, StateV3};
+pub use topology::{Primary, Reporter, TOPOLOGY_FORMAT, Topology, TopologyChange};
 pub use transaction::{Branch, BranchStatus, Decision, Event, EventKind, Transaction};
 pub use undo_counts::UndoCounts;
 pub use view::{LockRow, Totals};
@@ -92,6 +94,9 @@ pub struct State {
     /// Snapshots store them after the [`StoredKinds`].
     #[serde(skip_serializing)]
     enlistments: Enlistments,
+    /// Snapshots store it after the enlisted tables.
+    #[serde(skip_serializing)]
+    topology: Topology,
 }
 
 impl State {
@@ -162,12 +167,13 @@ impl State {
             nodes: self.nodes,
             sagas: BTreeMap::new(),
             enlistments: self.enlistments.clone(),
+            topology: self.topology.clone(),
         }
     }
 
     /// A checksum that is equal on all nodes that have applied the same entries.
     pub fn hash(&self) -> u32 {
-        let all = (self, self.additions(), self.origins(), self.kinds(), &self.enlistments);
+        let all = (self, self.additions(), self.origins(), self.kinds(), &self.enlistments, &self.topology);
         crc32fast::hash(&postcard::to_stdvec(&all).unwrap_or_default())
     }
 }

@@ -11,6 +11,7 @@ use crate::{
 use atone_protocol::{
     Client, ClientOptions, Resource as Announced,
     client::{InProcess, LogVerifier, accepts},
+    primaries::Evidence,
     tls::Tls,
 };
 use futures_util::future::try_join_all;
@@ -161,7 +162,8 @@ fn announced(backends: &Backends) -> Vec<Announced> {
         name: backend.name().to_owned(),
         primary: backend.primary_info().primary.to_string(),
         lineage: Some(backend.lineage()),
-        address: format!("{}:{}", backend.account().host, backend.account().port),
+        address: backend.address(),
+        evidence: Evidence { unusable: backend.primary_info().refused.is_some(), ..Evidence::default() },
     };
     backends.values().map(announced).collect()
 }

@@ -13,6 +13,7 @@ use crate::{
 use atone_protocol::{
     Client,
     metrics::{self, Scrape, labels},
+    primaries::Standing,
     socket,
 };
 use axum::{
@@ -105,7 +106,12 @@ async fn health(State(page): State<HttpState>) -> impl IntoResponse {
         listening.insert(backend.name().to_owned(), *address);
         let primary_info = backend.primary_info();
         primaries.insert(backend.name().to_owned(), primary_info.primary.to_string());
-        refused.extend(primary_info.refused.map(|why| (backend.name().to_owned(), why)));
+        let verdict =
+            status_view.coordinators.iter().find_map(|client| match client.standing(backend.name())? {
+                Standing::Refused(why) => Some(why),
+                Standing::Primary | Standing::Undecided(_) => None,
+            });
+        refused.extend(primary_info.refused.or(verdict).map(|why| (backend.name().to_owned(), why)));
     }
     let mut waiting = BTreeMap::new();
     for database in &status_view.waiting {

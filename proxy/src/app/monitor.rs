@@ -4,7 +4,7 @@ use crate::{
     backend::{Backend, RETRY_PAUSE},
     isolation::deadlock::DeadlockMonitor,
 };
-use atone_protocol::Client;
+use atone_protocol::{Client, primaries::Standing};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -32,31 +32,34 @@ pub async fn watch_catalog(backend: Arc<Backend>) {
     }
 }
 
-/// Probes the primary every second and after a broken connection, and reports it to the coordinator. A probe
+/// Probes the primary every second, after a broken connection and at the coordinator's request. A probe
 /// opens a connection, so most are skipped while the database is idle.
 pub async fn watch(backend: Arc<Backend>, coordinator: Client, sessions: Arc<DeadlockMonitor>) {
-    let mut last = Instant::now();
+    let (mut last, mut round) = (Instant::now(), 0);
     loop {
         backend.close_idle();
-        if tokio::time::timeout(PROBE_INTERVAL, backend.probe_requested()).await.is_ok() {
+        let requested = async {
+            tokio::select! {
+                () = backend.probe_requested() => {}
+                () = coordinator.next_probe_round(backend.name(), round) => {}
+            }
+        };
+        if tokio::time::timeout(PROBE_INTERVAL, requested).await.is_ok() {
             tokio::time::sleep(DEBOUNCE).await;
         } else if last.elapsed() < IDLE_PROBE_INTERVAL
+            && !matches!(coordinator.standing(backend.name()), Some(Standing::Undecided(_)))
             && !sessions.has_bound_sessions()
             && backend.skip_probe().await
         {
             backend.metrics().reached(true);
             continue;
         }
-        last = Instant::now();
+        (last, round) = (Instant::now(), coordinator.probe_round(backend.name()));
         let probed = backend.probe().await;
         backend.metrics().reached(probed.is_ok());
-        match probed {
-            // A refused server is reported too: the previous server is no longer the primary either.
-            Ok(primary_info) => coordinator.report_primary(backend.name(), &primary_info.primary),
-            Err(error) => {
-                tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
+        if let Err(error) = probed {
+            tracing::debug!(resource = backend.name(), %error, "cannot identify the primary");
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }

@@ -143,6 +143,16 @@ impl Backend {
         &self.account
     }
 
+    /// The configured address of the server.
+    pub fn address(&self) -> String {
+        let Account { host, port, database, .. } = &self.account;
+        match &self.side {
+            Side::MySql(_) => format!("{host}:{port}"),
+            // A dump may be restored into another database of the same server.
+            Side::Postgres(_) => format!("{host}:{port}/{database}"),
+        }
+    }
+
     /// How a local transaction becomes a branch.
     pub fn mode(&self) -> Mode {
         self.account.mode
@@ -190,8 +200,8 @@ impl Backend {
     /// Reports each new primary to this coordinator before the proxy uses it.
     pub fn announce_to(&self, coordinator: Client) {
         match &self.side {
-            Side::MySql(mysql) => mysql.primary().announce_to(coordinator),
-            Side::Postgres(postgres) => postgres.primary().announce_to(coordinator),
+            Side::MySql(mysql) => mysql.primary().announce_to(coordinator, self.address()),
+            Side::Postgres(postgres) => postgres.primary().announce_to(coordinator, self.address()),
         }
     }
 

@@ -6,7 +6,7 @@
 //! means.
 
 use super::BackendError;
-use atone_protocol::Client;
+use atone_protocol::{Client, Resource, primaries::Evidence};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::Semaphore;
 
@@ -26,8 +26,8 @@ pub(super) struct Primary<P> {
     now: Mutex<(PrimaryInfo, P)>,
     /// Serializes probes, so that the last to finish is the newest.
     turn: Semaphore,
-    /// Is notified of a new primary before the proxy uses it.
-    coordinator: OnceLock<Client>,
+    /// Gets the result of each probe before the proxy uses it. With it, the probed address.
+    coordinator: OnceLock<(Client, String)>,
 }
 
 impl<P: Clone> Primary<P> {
@@ -36,9 +36,9 @@ impl<P: Clone> Primary<P> {
         Self { now: Mutex::new((primary_info, pools)), turn: Semaphore::new(1), coordinator: OnceLock::new() }
     }
 
-    pub(super) fn announce_to(&self, coordinator: Client) {
+    pub(super) fn announce_to(&self, coordinator: Client, address: String) {
         // Set once, at startup.
-        let _ = self.coordinator.set(coordinator);
+        let _ = self.coordinator.set((coordinator, address));
     }
 
     fn now(&self) -> MutexGuard<'_, (PrimaryInfo, P)> {
@@ -101,7 +101,22 @@ pub(super) trait Server: Sync {
             if unless(&before) {
                 return Ok(before);
             }
+            let round = primary.coordinator.get().map_or(0, |(coordinator, _)| coordinator.probe_round(name));
             let primary_info = self.probe_server(&before).await?;
+            if let Some((coordinator, address)) = primary.coordinator.get() {
+                // Report first, so that any request based on a new primary is ordered after the report.
+                coordinator.report_primary(Resource {
+                    name: name.to_owned(),
+                    primary: primary_info.primary.to_string(),
+                    lineage: None,
+                    address: address.clone(),
+                    evidence: Evidence {
+                        history: Vec::new(),
+                        unusable: primary_info.refused.is_some(),
+                        round,
+                    },
+                });
+            }
             if primary_info.refused.is_some() && primary_info.refused != before.refused {
                 tracing::error!(
                     resource = name, server = %primary_info.primary, why = primary_info.refused,
@@ -114,11 +129,6 @@ pub(super) trait Server: Sync {
             }
             if primary_info.refused.is_none() {
                 tracing::warn!(resource = name, old = %before.primary, new = %primary_info.primary, "the primary has changed");
-            }
-            if let Some(coordinator) = primary.coordinator.get() {
-                // Report first, so that any commit request based on the new primary is ordered after the
-                // report.
-                coordinator.report_primary(name, &primary_info.primary);
             }
             let pools = self.pools(&primary_info.primary);
             let (_, old) = std::mem::replace(&mut *primary.now(), (primary_info.clone(), pools));

@@ -106,6 +106,7 @@ impl Session {
     /// Rolls the local transaction back without a request from the client.
     pub async fn roll_back_local(&mut self) -> Result<(), End> {
         self.branch = None;
+        self.binding.open_branch.roll_back(&mut self.client);
         if let QueryResult::Ok(ok, _) = self.server.roll_back().await? {
             self.state.status = ok.status;
         }
@@ -163,6 +164,7 @@ impl ControlSession for Session {
             .await
             .map_err(|error| ClientError::backend(&error))?;
         self.transaction_start.forget();
+        self.open_branch();
         match self.server.query_one(sql).await.map_err(|error| ControlError::End(error.into()))? {
             QueryResult::Ok(ok, _) => {
                 self.state.status = ok.status;

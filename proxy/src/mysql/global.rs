@@ -56,6 +56,7 @@ impl Session {
                 done
             }
             command::STMT_BULK_EXECUTE if self.frontend.mysql.is_mariadb() => {
+                self.open_branch();
                 let (text, mode) = (self.statements.text(&command.payload), self.settings.mode());
                 let text = text.filter(|_| self.state.aborted.is_none());
                 match text.filter(|text| self.is_never_captured(&classify(text, mode), text, mode)) {
@@ -140,6 +141,7 @@ impl Session {
             self.settings.note_effect(scan::effect(&text), Some(&text));
         }
         if self.is_never_captured(&class, &text, settings.mode) {
+            self.open_branch();
             return Box::pin(self.run_uncaptured(&text, command)).await;
         }
         match class {
@@ -178,6 +180,7 @@ impl Session {
                 }
                 let (text, command) =
                     if prepared { (text, command) } else { trimmed(text, command, settings.mode) };
+                self.open_branch();
                 self.write(text, command, execution, settings).await
             }
             // This commits only if autocommit was off.
@@ -188,6 +191,7 @@ impl Session {
             }
             Class::Autocommit(false) => self.relay(command).await.map(drop),
             Class::Rollback(_) => {
+                self.binding.open_branch.roll_back(&mut self.client);
                 // A killed ROLLBACK may leave the transaction open.
                 if self.relay(command).await?.outcome.error.is_none() {
                     self.branch = None;
@@ -221,6 +225,16 @@ impl Session {
                 }
                 self.refuse(&text, &command, &what).await
             }
+        }
+    }
+
+    /// Precedes a write. In autocommit, its reply follows Register anyway.
+    pub fn open_branch(&mut self) {
+        if let Some(xid) = self.binding.xid().filter(|_| !self.state.autocommits()) {
+            let sequence = self.state.reply_sequence;
+            self.binding
+                .open_branch
+                .open(xid, &mut self.client, move |error| packet::frames(&error.payload(), sequence).0);
         }
     }
 
@@ -299,7 +313,10 @@ impl Session {
 
     async fn refuse_writing_read(&mut self, text: &Bytes, command: Command, no: NoPlan) -> Result<(), End> {
         match super::capture::write_error::failure(no) {
-            why if self.runs_uncaptured(&why) => Box::pin(self.run_uncaptured(text, command)).await,
+            why if self.runs_uncaptured(&why) => {
+                self.open_branch();
+                Box::pin(self.run_uncaptured(text, command)).await
+            }
             why => self.fail(&why).await,
         }
     }
@@ -307,7 +324,10 @@ impl Session {
     /// Runs a statement that commits the open transaction, through phase one.
     async fn end_local(&mut self, text: &[u8], command: Command) -> Result<(), End> {
         let Some(branch) = self.branch.take().filter(|b| !b.is_empty()) else {
-            return self.relay(command).await.map(drop);
+            if self.relay(command).await?.outcome.error.is_none() {
+                self.binding.open_branch.complete();
+            }
+            return Ok(());
         };
         let Ok(commit) = std::str::from_utf8(text) else {
             return self
@@ -370,6 +390,7 @@ impl Session {
             session,
         };
         let settled = Box::pin(phase_one.commit_branch(branch)).await;
+        self.binding.open_branch.after_phase_one(&settled, &mut self.client);
         self.binding.set_paused(false);
         settled.as_ref().err().into_iter().for_each(|error| self.binding.retry.note(error));
         Ok(match settled {

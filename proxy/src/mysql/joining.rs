@@ -11,7 +11,7 @@ use super::{
     multi_statement::may_be_multi_statement,
 };
 use crate::{
-    txn::{ClientError, control::ControlError, tag},
+    txn::{Branch, ClientError, control::ControlError, tag},
     wire::mysql::{capability::QUERY_ATTRIBUTES, command},
 };
 use atone_undo_log::mysql::{
@@ -143,6 +143,9 @@ impl Session {
     /// Ends the binding of a local transaction that has ended.
     pub fn after_statement(&mut self, activity: Activity) {
         let ends = matches!(activity, Activity::Begin | Activity::Commit | Activity::Rollback);
+        let continues = self.branch.is_some() || self.state.in_transaction();
+        let writes = self.branch.as_ref().is_some_and(Branch::has_writes);
+        self.binding.open_branch.after_statement(continues, writes, &mut self.client);
         // A killed ROLLBACK leaves the branch open, and an aborted transaction lasts until the client ends it.
         if self.branch.is_some() || self.state.aborted.is_some() {
             return;

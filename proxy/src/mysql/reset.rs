@@ -14,6 +14,7 @@ use crate::{
 impl Session {
     pub async fn reset(&mut self, command: Command) -> Result<(), End> {
         self.server.give_back_multi_statements().await?;
+        self.binding.open_branch.roll_back(&mut self.client);
         let statement_text = command.payload.clone();
         let relayed = self.relay(command).await?;
         if relayed.outcome.error.is_none() {

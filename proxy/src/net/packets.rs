@@ -10,7 +10,10 @@ use crate::wire::{
 };
 use bytes::{Buf, Bytes, BytesMut};
 use std::{io, time::Duration};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::oneshot,
+};
 
 const READ_SIZE: usize = 16 << 10;
 /// Maximum replies buffered while a request is still being sent.
@@ -30,6 +33,8 @@ pub struct Packets {
     pub(super) wanted: usize,
     /// A stack of capture buffers. If it is not empty, writes go to the last one instead of the stream.
     held: Vec<Held>,
+    /// The next write waits for this.
+    gate: Option<oneshot::Receiver<Result<(), Vec<u8>>>>,
 }
 
 /// Writes that are held back.
@@ -67,6 +72,7 @@ impl Packets {
             unflushed: false,
             wanted: 0,
             held: Vec::new(),
+            gate: None,
         }
     }
 
@@ -194,8 +200,30 @@ impl Packets {
             held.add(bytes);
             return Ok(());
         }
+        if self.gate.is_some() {
+            Box::pin(self.pass_gate()).await?;
+        }
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
+    }
+
+    /// Makes the next write wait for the returned sender. If that sends `Err`, the peer gets those bytes instead, and the
+    /// stream is closed.
+    pub fn gate(&mut self) -> oneshot::Sender<Result<(), Vec<u8>>> {
+        let (sender, receiver) = oneshot::channel();
+        self.gate = Some(receiver);
+        sender
+    }
+
+    async fn pass_gate(&mut self) -> io::Result<()> {
+        let Some(gate) = &mut self.gate else { return Ok(()) };
+        let passed = gate.await.unwrap_or(Err(Vec::new()));
+        self.gate = None;
+        let Err(last) = passed else { return Ok(()) };
+        self.stream.write_all(&last).await?;
+        self.stream.flush().await?;
+        self.close().await;
+        Err(io::ErrorKind::ConnectionAborted.into())
     }
 
     /// Holds back all further writes. Calls can nest.

@@ -233,6 +233,9 @@ impl ControlSession for Session {
         if self.state.skipping {
             return Err(ClientError::misuse("an earlier statement has failed").into());
         }
+        if self.state.block {
+            self.open_branch(true);
+        }
         let ran = self.query_alone(sql).await.map_err(ControlError::End)?;
         let Some((error, _)) = ran.error else {
             if self.state.block && self.binding.joined().is_none() {

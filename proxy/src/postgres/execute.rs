@@ -118,6 +118,8 @@ impl Session {
             Class::Empty => self.pipeline.pass(frame, Expected::Execute),
             Class::Read => {
                 if self.proves_read(prepared) {
+                    self.binding.open_branch.has_written |=
+                        self.binding.is_bound() && self.side_effects(prepared.text.as_bytes()).writes;
                     self.begin_counting();
                 }
                 self.pipeline.pass(frame, Expected::Execute);
@@ -191,6 +193,7 @@ impl Session {
                     return Ok(());
                 }
                 (self.writes.branch, self.state.ended) = (None, None);
+                self.binding.open_branch.roll_back(&mut self.client);
                 self.writes.counters.forget();
                 self.targets.ended();
                 self.pipeline.pass(frame, Expected::Execute);

@@ -202,6 +202,8 @@ impl Session {
                 self.on_execute(&portal, most, &message).await
             }
             b'H' => {
+                // The client gets results before the Sync that commits them.
+                self.open_branch(false);
                 self.send().await?;
                 self.flush_reply().await
             }
@@ -284,8 +286,20 @@ impl Session {
         Ok(())
     }
 
+    /// Makes a global commit wait for the local transaction, if that `writes` next or has queued a write.
+    pub fn open_branch(&mut self, writes: bool) {
+        if let Some(xid) = self.binding.xid()
+            && (writes || self.binding.open_branch.has_written || self.writes.may_have_changed_rows())
+        {
+            self.binding.open_branch.open(xid, &mut self.client, ClientError::fatal_response);
+        }
+    }
+
     /// Sends the queued messages and reads their replies.
     pub async fn run_pipeline(&mut self) -> std::io::Result<RunResult> {
+        if self.state.block {
+            self.open_branch(false);
+        }
         self.pipeline.run(&mut self.server.packets, &mut self.client, &mut self.reply.bytes).await
     }
 

@@ -160,9 +160,14 @@ impl Session {
         }
     }
 
-    fn has_side_effects(&self, text: &[u8]) -> bool {
+    /// What the views and functions in `text` may do.
+    pub fn side_effects(&self, text: &[u8]) -> Hidden {
         let backend = self.resource.backend.postgres();
-        backend.is_some_and(|backend| backend.side_effects().within(text, false) != Hidden::default())
+        backend.map(|backend| backend.side_effects().within(text, false)).unwrap_or_default()
+    }
+
+    fn has_side_effects(&self, text: &[u8]) -> bool {
+        self.side_effects(text) != Hidden::default()
     }
 
     /// Joins the message's local transaction if a tag calls for it. Returns true if the message was refused.

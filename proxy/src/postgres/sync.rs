@@ -244,6 +244,8 @@ impl Session {
         }
         self.writes.running.clear();
         self.writes.to_check.clear();
+        let writes = self.writes.may_have_changed_rows();
+        self.binding.open_branch.after_statement(self.state.block, writes, &mut self.client);
         if !self.state.block {
             self.targets.ended();
             self.writes.branch = None;
@@ -281,6 +283,7 @@ impl Session {
         self.send().await?;
         (self.writes.branch, self.state.text_block, self.state.executed, self.state.queried) =
             (None, false, false, false);
+        self.binding.open_branch.roll_back(&mut self.client);
         self.writes.running.clear();
         self.writes.counters.forget();
         self.pipeline.poison();

@@ -1,13 +1,13 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
-use super::{ClientError, Retry};
+use super::{ClientError, Retry, open_branch::OpenBranch};
 use crate::{
     activity::{Activity, Phase},
     isolation::{deadlock, hot_rows::Turn},
     phase_two::Subscription,
     resource::Resource,
 };
-use atone_protocol::{TxStatus, Xid};
+use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use std::{
     hash::Hash,
     sync::{
@@ -33,6 +33,7 @@ pub struct Binding {
     published: AtomicBool,
     /// Of the running write.
     pub retry: Retry,
+    pub open_branch: OpenBranch,
 }
 
 /// How long a binding lasts.
@@ -61,6 +62,7 @@ impl Binding {
     pub fn new(resource: Arc<Resource>, connection: u64) -> Self {
         let activity = Activity::new(resource.backend.name(), connection);
         Self {
+            open_branch: OpenBranch::new(resource.clone(), connection),
             resource,
             connection,
             activity,
@@ -166,6 +168,7 @@ impl Binding {
 
     /// Unbinds the session. The global transaction continues.
     pub fn unbind(&mut self) -> Option<Xid> {
+        self.open_branch.finish(BranchEnd::RolledBack, None);
         self.bound.take().map(|bound| bound.xid).or(self.tag.take())
     }
 

@@ -152,6 +152,14 @@ impl Branch {
             && self.xa.is_none()
     }
 
+    /// Whether it has done more than lock rows.
+    pub fn has_writes(&self) -> bool {
+        self.changes.iter().any(|change| !matches!(change, Change::Locked { .. }))
+            || !self.uncaptured.is_empty()
+            || !self.unexplained.is_empty()
+            || self.xa.is_some()
+    }
+
     /// The index of a table, which is added if it is new.
     pub fn table(&mut self, entry: &Arc<Entry>) -> usize {
         (self.locked, self.opened, self.after) = (None, None, None);

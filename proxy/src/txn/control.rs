@@ -1,8 +1,8 @@
 //! Control operations: begin, create, join, leave, commit and rollback, for both protocols.
 
-use super::{Binding, ClientError, Scope, messaging};
+use super::{Binding, ClientError, ErrorKind, Scope, messaging};
 use crate::{ids, resource::Resource};
-use atone_protocol::{CallError, Refusal, TxStatus, Xid};
+use atone_protocol::{CallError, Refusal, TxStatus, Xid, primaries::Standing};
 use atone_undo_log::control::Function;
 use std::time::Duration;
 
@@ -98,12 +98,14 @@ pub async fn execute<S: ControlSession>(
     Ok(xid.map(|xid| xid.to_string()))
 }
 
-/// Checks that the session's `server` is the primary, and reports it to the coordinator before the session's first request.
+/// Checks that the session's `server` is the primary. Register would refuse a copy again.
 pub async fn confirm_primary(resource: &Resource, server: &str) -> Result<(), ClientError> {
     if !resource.backend.is_primary(server).await.map_err(|error| ClientError::backend(&error))? {
         return Err(ClientError::not_primary());
     }
-    resource.coordinator.report_primary(resource.backend.name(), server);
+    if let Some(Standing::Refused(why)) = resource.coordinator.standing(resource.backend.name()) {
+        return Err(ClientError::new(ErrorKind::Unavailable, why));
+    }
     Ok(())
 }
 
@@ -160,10 +162,17 @@ async fn join<S: ControlSession>(
     Err(ClientError::call(xid, &error).into())
 }
 
-fn leave(session: &mut impl ControlSession) -> Result<Option<Xid>, ClientError> {
-    if session.has_written() {
+/// Fails if the local transaction has written. Otherwise a commit must not wait for it.
+fn finish_unwritten(session: &mut impl ControlSession) -> Result<(), ClientError> {
+    if session.has_written() || session.binding().open_branch.has_published {
         return Err(ClientError::misuse(WRITTEN));
     }
+    session.binding().open_branch.complete();
+    Ok(())
+}
+
+fn leave(session: &mut impl ControlSession) -> Result<Option<Xid>, ClientError> {
+    finish_unwritten(session)?;
     Ok(session.binding().unbind())
 }
 
@@ -180,10 +189,9 @@ async fn decide<S: ControlSession>(
         })?,
     };
     let own = bound == Some(xid);
-    if own && session.binding().is_bound() && session.has_written() {
-        if commit {
-            return Err(ClientError::misuse(WRITTEN).into());
-        }
+    if own && session.binding().is_bound() && commit {
+        finish_unwritten(session)?;
+    } else if own && session.binding().is_bound() && session.has_written() {
         // The open local transaction goes first: its row locks would block phase two.
         session.discard_writes().await.map_err(ControlError::End)?;
     }
@@ -218,7 +226,6 @@ fn parse_timeout(milliseconds: Option<&str>) -> Result<Duration, ClientError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::ErrorKind;
 
     #[test]
     fn a_timeout_has_a_default_and_bounds() {

@@ -103,6 +103,10 @@ pub(super) async fn publish<S: ControlSession>(
     }
     backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
     if let Some(xid) = xid {
+        if session.in_local_transaction() {
+            // Like any write, it makes the local transaction an open branch.
+            super::tag::follow(session, None, true).await?;
+        }
         // The branch keeps the outcome at the coordinator until the outbox has learned it.
         let branch = TargetRequest::Messages {
             xid,
@@ -117,6 +121,8 @@ pub(super) async fn publish<S: ControlSession>(
     session.insert("atone.outbox", &backend.outbox_insert(&message, awaited)).await?;
     if xid.is_none() {
         session.binding().note_published();
+    } else {
+        session.binding().open_branch.has_published = session.in_local_transaction();
     }
     Ok(message.id)
 }

@@ -7,6 +7,7 @@ pub mod control;
 mod error;
 mod locks;
 pub mod messaging;
+mod open_branch;
 mod outcome;
 mod phase_one;
 mod retry;

@@ -345,8 +345,7 @@ impl<L: Local> PhaseOne<'_, L> {
         while asked.elapsed() < IN_DOUBT_LIMIT {
             // After a failover the old server must not be asked, even if it still replies.
             let resolved = async {
-                let primary_info = self.backend.probe().await?;
-                self.coordinator.report_primary(self.backend.name(), &primary_info.primary);
+                self.backend.probe().await?;
                 match is_xa {
                     true => Box::pin(xa::resolve(self.backend, xid, id)).await,
                     false => resolve(self.backend, xid, id).await,

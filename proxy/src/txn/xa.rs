@@ -66,7 +66,13 @@ impl<L: Local> PhaseOne<'_, L> {
         }
         failpoint::reach("proxy.before_register").await;
         let (begun, lineage) = (Instant::now(), Some(self.backend.lineage()));
-        let request = TargetRequest::Xa { xid, branch: branch.id, resource: resource.to_owned(), lineage };
+        let request = TargetRequest::Xa {
+            xid,
+            branch: branch.id,
+            resource: resource.to_owned(),
+            lineage,
+            session: self.session,
+        };
         let answer = self.coordinator.enlist(request).await;
         self.backend.metrics().register.observe(begun.elapsed());
         answer.map_err(|error| refused(error, registered))?;

@@ -8,6 +8,7 @@ mod connection;
 mod enlistment;
 mod in_process;
 mod log_position;
+mod open_branches;
 mod primaries;
 mod probe;
 mod targets;
@@ -124,6 +125,7 @@ struct Shared {
     ids: AtomicU64,
     calls: Semaphore,
     primaries: Primaries,
+    open_branches: open_branches::Registry,
     /// Signalled when the stream must be reopened with a new hello.
     reconnect: Notify,
     /// The latest log position that the coordinators reported.
@@ -180,6 +182,7 @@ impl Client {
             ids: AtomicU64::new(1),
             calls: Semaphore::new(CALLS),
             primaries: Primaries::new(&options.resources),
+            open_branches: open_branches::Registry::new(),
             reconnect: Notify::new(),
             log: Mutex::default(),
             verifier: OnceLock::new(),
@@ -313,17 +316,6 @@ impl Client {
             Ok(answer) => Err(self.unexpected(&answer)),
             Err(CallError::Refused(Refusal::Unknown)) => Ok(None),
             Err(error) => Err(error),
-        }
-    }
-
-    /// Reports the primary that a probe has just found. The coordinator handles the report before any later
-    /// call. While disconnected, it is kept for the next hello.
-    pub fn report_primary(&self, resource: &str, primary: &str) {
-        if self.shared.primaries.seen(Instant::now(), resource, primary) && self.connected() {
-            let (name, primary) = (resource.to_owned(), primary.to_owned());
-            let seen = Resource { name, primary, lineage: None, address: String::new() };
-            // Dropped when the queue is full: the next probe follows soon.
-            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(FromProxy::Primary(seen))));
         }
     }
 

@@ -2,8 +2,8 @@
 //! need not validate them.
 
 use crate::messages::{
-    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, Resource,
-    RowLockWait, Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
+    Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, RowLockWait,
+    Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
 use crate::targets::Policy;
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
@@ -39,18 +39,6 @@ fn ms(duration: Duration) -> u64 {
 /// 0 means no lineage.
 fn number(lineage: Option<Lineage>) -> u64 {
     lineage.map_or(0, Lineage::as_u64)
-}
-
-impl From<Resource> for wire::Resource {
-    fn from(r: Resource) -> Self {
-        Self { name: r.name, primary: r.primary, lineage: number(r.lineage), address: r.address }
-    }
-}
-
-impl From<wire::Resource> for Resource {
-    fn from(r: wire::Resource) -> Self {
-        Self { name: r.name, primary: r.primary, lineage: Lineage::new(r.lineage), address: r.address }
-    }
 }
 
 impl From<LockKey> for wire::LockKey {
@@ -115,6 +103,8 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             Body::PipelinedBegin(wire::Begin { xid: xid.to_string(), name, timeout_ms: ms(timeout) })
         }
         Request::Enlistment(request) => request.into(),
+        Request::Open(branch) => Body::Open(branch.into()),
+        Request::Close { key, lost } => Body::Close(wire::CloseBranch { key: Some(key.into()), lost }),
         Request::Register(r) => Body::Register(wire::Register {
             undo_key: undo_key_to_wire(r.undo_key),
             xid: r.xid.to_string(),
@@ -172,6 +162,8 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
             let branch = branch.as_u64();
             (0, Body::BranchReport(wire::BranchReport { xid: xid.to_string(), branch, resource, primary }))
         }
+        FromProxy::Completed(key) => (0, Body::Completed(key.into())),
+        FromProxy::OpenBranches(list) => (0, Body::OpenBranches(list.into())),
         FromProxy::Primary(resource) => (0, Body::Primary(resource.into())),
         FromProxy::Bound(Bound { resource, session, xid }) => {
             (0, Body::Bound(wire::Bound { resource, session, xid: shown(xid) }))
@@ -242,6 +234,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
+        Body::Completed(key) => return open_branches::key(Some(key)).map(FromProxy::Completed),
+        Body::OpenBranches(list) => return open_branches::list(list).map(FromProxy::OpenBranches),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
         Body::TaskReport(r) => {
             let outcome = match r.outcome.ok_or_else(|| missing("an outcome"))? {
@@ -262,6 +256,8 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::PipelinedBegin(wire::Begin { xid: text, name, timeout_ms }) => {
             Request::PipelinedBegin { xid: xid(&text)?, name, timeout: Duration::from_millis(timeout_ms) }
         }
+        Body::Open(branch) => Request::Open(open_branches::branch(branch)?),
+        Body::Close(close) => Request::Close { key: open_branches::key(close.key)?, lost: close.lost },
         Body::EnlistTables(request) => Request::Enlistment(request.into()),
         Body::LeaseRequest(request) => Request::Enlistment(request.into()),
         Body::Register(r) => Request::Register(Register {
@@ -400,6 +396,7 @@ fn refusal_from_wire(refusal: wire::Refusal) -> Result<Answer, WireError> {
 pub fn push_to_wire(message: ToProxy) -> wire::CoordinatorMessage {
     let body = match message {
         ToProxy::Task(task) => return task_to_wire(task),
+        ToProxy::Verdict(verdict) => coordinator_message::Body::Verdict(verdict.into()),
         ToProxy::Outbox(request) => coordinator_message::Body::OutboxRequest(request.into()),
         ToProxy::Sessions(request) => coordinator_message::Body::SessionRequest(request.into()),
         ToProxy::DeadlockRequest(DeadlockRequest::QueryBindings { resource, sessions }) => {
@@ -485,6 +482,8 @@ pub fn task_from_wire(task: wire::Task) -> Result<Task, WireError> {
 mod activity;
 mod enlistment;
 mod inspection;
+mod open_branches;
+mod primaries;
 mod targets;
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,9 @@ mod lock_key;
 pub mod log;
 pub mod messages;
 pub mod metrics;
+pub mod open_branches;
 pub mod planted;
+pub mod primaries;
 pub mod socket;
 mod status;
 pub mod targets;
@@ -48,7 +50,10 @@ pub const LOG: &str = "atone-log";
 pub const BLOCKED: &str = "atone-blocked";
 
 /// The protocol version, which a proxy sends in its hello.
-pub const VERSION: u32 = 10;
+pub const VERSION: u32 = 11;
+
+/// The first protocol version whose proxies report open branches and take verdicts on their servers.
+pub const VERDICTS: u32 = 11;
 
 /// The first protocol version whose proxies sign and verify undo records.
 pub const SIGNED_UNDO: u32 = 10;

@@ -2,12 +2,14 @@
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::enlistment::{EnlistmentRequest, Lease};
+use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
+use crate::primaries::{Evidence, Verdict};
 use crate::targets::{OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
 
 /// A database as a proxy currently sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resource {
     /// The name in the proxy's configuration.
     pub name: String,
@@ -17,6 +19,8 @@ pub struct Resource {
     pub lineage: Option<Lineage>,
     /// The database's address, for messages. Sent only in a hello.
     pub address: String,
+    /// What tells a successor of the primary from a copy.
+    pub evidence: Evidence,
 }
 
 /// Registers a branch and takes its locks.
@@ -159,6 +163,8 @@ pub enum ToProxy {
     Sessions(SessionRequest),
     /// An operator's request for undelivered messages.
     Outbox(OutboxRequest),
+    /// Whether the proxy's server is the primary.
+    Verdict(Verdict),
 }
 
 impl From<Task> for ToProxy {
@@ -190,6 +196,15 @@ pub enum Request {
     },
     /// Concerns the enlisted tables.
     Enlistment(EnlistmentRequest),
+    /// Makes a commit wait for a local transaction.
+    Open(OpenBranch),
+    /// An open branch has ended without its writes.
+    Close {
+        /// The branch.
+        key: OpenKey,
+        /// Its session has ended. Otherwise it has rolled back.
+        lost: bool,
+    },
     /// Registers a branch before its local commit.
     Register(Register),
     /// Checks that keys are free.
@@ -257,6 +272,10 @@ pub enum FromProxy {
         /// The primary it was committed on.
         primary: String,
     },
+    /// An open branch has committed, or has written nothing.
+    Completed(OpenKey),
+    /// Follows the hello.
+    OpenBranches(OpenBranches),
     /// The primary that a probe has just found.
     Primary(Resource),
     /// A statement starts or stops waiting for row locks.

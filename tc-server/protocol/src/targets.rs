@@ -37,6 +37,8 @@ pub enum TargetRequest {
         resource: String,
         /// The identity of the database.
         lineage: Option<Lineage>,
+        /// The database's id of its connection; 0 if unknown.
+        session: u64,
     },
     /// Asks for the [`Policy`] of the target with this name.
     Policy(String),

@@ -56,11 +56,17 @@ pub(super) async fn health(
     }
     body["proxies"] = json!([]);
     match (admin.cluster.leader(), leads.filter(|_| forwarded.is_none())) {
-        (Some(leader), _) => body["proxies"] = leader.proxies().iter().map(proxy).collect(),
+        (Some(leader), _) => {
+            body["proxies"] = leader.proxies().iter().map(proxy).collect();
+            body["refused_servers"] = json!(leader.refused_servers());
+        }
         (None, Some((id, address))) => {
             match Caller(&principal, &headers).get(&admin, (id, &address), "/v1/health", LEADER_TIMEOUT).await
             {
-                Ok(page) if page["leader"] == id => body["proxies"] = page["proxies"].clone(),
+                Ok(page) if page["leader"] == id => {
+                    body["proxies"] = page["proxies"].clone();
+                    body["refused_servers"] = page["refused_servers"].clone();
+                }
                 Ok(_) => body["proxies_unknown"] = json!("the leader has just changed"),
                 Err(why) => body["proxies_unknown"] = json!(format!("cannot ask the leader: {why}")),
             }

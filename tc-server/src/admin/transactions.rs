@@ -179,6 +179,9 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>, Path(text): Path<St
     });
     let mut page = page.ok_or_else(|| ApiError::unknown(xid))?;
     show::add_delay_reasons(&mut page, &leader, xid);
+    if page["status"] == "active" {
+        page["open_branches"] = json!(leader.open_branches(xid));
+    }
     Ok(Json(page))
 }
 

@@ -105,6 +105,10 @@ pub(super) fn transaction(answer: &Value) -> String {
             text.push_str(&format!("\n{}", super::rows::shown(branch)));
         }
     }
+    if !items(&answer["open_branches"]).is_empty() {
+        let columns = ["resource", "connection", "proxy", "awaited"];
+        text.push_str(&format!("\nopen branches\n{}", table(&answer["open_branches"], &columns, "none")));
+    }
     let locks = ["resource", "table", "index", "key", "mode"];
     text.push_str(&format!("\nlocks\n{}", table(&answer["locks"], &locks, "none")));
     if !items(&answer["waits"]).is_empty() {
@@ -160,6 +164,9 @@ pub(super) fn health(answer: &Value) -> String {
             &["xid", "name", "reason"],
             "a token is needed to list them",
         );
+    }
+    for refused in items(&answer["refused_servers"]) {
+        text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused["proxy"]), cell(&refused["reason"]));
     }
     if answer["nodes"].is_array() {
         text += &format!(

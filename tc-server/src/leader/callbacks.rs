@@ -88,7 +88,7 @@ impl Leader {
                 let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
                 Entry::Enlist { xid, branch, resource, lineage, kind: Kind::Messages }
             }
-            TargetRequest::Xa { xid, branch, resource, lineage } => {
+            TargetRequest::Xa { xid, branch, resource, lineage, .. } => {
                 Entry::Enlist { xid, branch, resource, lineage, kind: Kind::Xa }
             }
         };

@@ -1,5 +1,5 @@
-//! Global commit. It is proposed only when every registered branch is known to be locally committed, or
-//! prepared, on the current primary.
+//! Global commit. It is proposed only when no branch is open, and every registered one is known to be locally
+//! committed, or prepared, on the current primary.
 
 use super::Leader;
 use super::proxies::TaskTarget;
@@ -11,7 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long to resolve unreported branches before answering that the outcome is unknown.
+/// The least wait for phase two after the decision.
+const PHASE_TWO: Duration = Duration::from_secs(3);
+/// How long to wait for open branches before rolling back, and for unreported ones before answering that the outcome is
+/// unknown.
 const RESOLVE: Duration = Duration::from_secs(10);
 
 /// While this guard lives, the transaction's unreported branches get Resolve tasks.
@@ -50,6 +53,10 @@ impl Drop for Committing {
 enum Known {
     /// Propose the commit with these branches. The state still validates it.
     All(Vec<BranchId>),
+    /// The transaction has not begun, or only its outcome is retained.
+    Absent,
+    /// A branch is open, or may be. Holds the reason for a rollback.
+    Open(String),
     /// The unresolved branches, each with its resource and the reason for the delay.
     Unknown(Vec<(BranchId, String, String)>),
 }
@@ -60,6 +67,7 @@ impl Leader {
         let mut watch = Watch::new(self, xid);
         let deadline = Instant::now() + RESOLVE;
         let answer = self.decide_commit(xid, by, &mut watch, deadline).await;
+        let deadline = deadline.max(Instant::now() + PHASE_TWO);
         // If it was rolled back instead, wait for the undo, so that the caller usually finds the rows
         // restored.
         match answer {
@@ -112,6 +120,30 @@ impl Leader {
                         Err(error) => return unavailable(error),
                     }
                 }
+                Known::Absent => match self.status_of(xid).await {
+                    Answer::Status(TxStatus::Active, _) => continue,
+                    Answer::Status(status, reason) if status != TxStatus::Committed => {
+                        return Answer::Refused(Refusal::Finished { status, reason });
+                    }
+                    answer => return answer,
+                },
+                Known::Open(reason) => {
+                    // A guard insert would stop a branch that is about to commit.
+                    asking = None;
+                    if tokio::time::timeout_at(deadline, watch.changed()).await.is_ok() {
+                        continue;
+                    }
+                    return match self.propose(Entry::Rollback { xid, reason }).await {
+                        Answer::Status(status, reason) => {
+                            Answer::Refused(Refusal::Finished { status, reason })
+                        }
+                        Answer::Refused(Refusal::Finished {
+                            status: status @ TxStatus::Committed,
+                            reason,
+                        }) => Answer::Status(status, reason),
+                        answer => answer,
+                    };
+                }
                 Known::Unknown(unknown) => unknown,
             };
             match &asking {
@@ -130,10 +162,21 @@ impl Leader {
 
     fn known(&self, xid: Xid) -> Known {
         self.with(|state, memory| {
-            let Some(tx) = state.transaction(xid) else { return Known::All(Vec::new()) };
+            let Some(tx) = state.transaction(xid) else {
+                // Its begin may be logged just before the commit.
+                let tenant = self.accepted.tenant_of(xid);
+                return match tenant.map(|tenant| memory.open.request_commit(xid, &tenant)) {
+                    Some(Some(reason)) => Known::Open(reason),
+                    Some(None) => Known::All(Vec::new()),
+                    None => Known::Absent,
+                };
+            };
             // Already decided or rollback-only: the state replies without looking at the branches.
             if tx.status() != TxStatus::Active || tx.rollback_only.is_some() {
                 return Known::All(Vec::new());
+            }
+            if let Some(reason) = memory.open.request_commit(xid, &tx.tenant) {
+                return Known::Open(reason);
             }
             let is_committed = |id, resource: &str| memory.proxies.is_committed(xid, id, resource);
             let unknown: Vec<_> = tx

@@ -97,7 +97,10 @@ impl Leader {
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
     ) -> Result<SessionId, String> {
-        let id = self.memory().proxies.connect(who, resources, outbox)?;
+        let id = self.with(|state, memory| {
+            memory.proxies.connect(who, resources, outbox, (state.topology(), self.run))
+        })?;
+        self.primaries.reported.notify_one();
         self.inbox.wake.notify_one();
         Ok(id)
     }
@@ -109,15 +112,13 @@ impl Leader {
         self.inbox.wake.notify_one();
     }
 
-    /// Handles a proxy's report of a database's primary.
-    pub fn report_primary(&self, id: SessionId, resource: Resource) {
-        self.memory().proxies.report_primary(id, &resource.name, &resource.primary);
-    }
-
     /// Handles a report of a row-lock wait, and breaks any deadlock it completes.
     pub fn report_row_wait(&self, id: SessionId, stuck: RowLockWait) {
         self.with(|state, memory| {
-            if let Some(who) = memory.waiters.graph.report_row_wait(id, stuck) {
+            // The connection ids of a copy mean other sessions on the primary.
+            if (stuck.by.is_empty() || memory.proxies.is_at_primary(id, &stuck.resource))
+                && let Some(who) = memory.waiters.graph.report_row_wait(id, stuck)
+            {
                 memory.waiters.break_cycles_of(&who, state);
             }
         });

@@ -287,10 +287,15 @@ mod tests {
 
         let (mut proxies, (outbox, _tasks)) = (Proxies::default(), tokio::sync::mpsc::channel(1));
         for version in [SIGNED_UNDO - 1, SIGNED_UNDO] {
-            let served =
-                Resource { name: resource(), primary: "p".into(), lineage: None, address: String::new() };
-            let id =
-                proxies.connect((String::new(), "".into(), version), vec![served], outbox.clone()).unwrap();
+            let served = Resource { name: resource(), ..Resource::default() };
+            let id = proxies
+                .connect(
+                    (String::new(), "".into(), version),
+                    vec![served],
+                    outbox.clone(),
+                    (state.topology(), 0),
+                )
+                .unwrap();
             assert_eq!(proxies.choose(target, None), (version == SIGNED_UNDO).then_some(id));
         }
         state.apply(now, Entry::Done { xid, branches: vec![xa] });

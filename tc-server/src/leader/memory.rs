@@ -3,6 +3,7 @@
 use super::checks::Checks;
 use super::inspect::Inspections;
 use super::jobs::{Jobs, Phase, wanted};
+use super::open_branches::OpenTable;
 use super::outboxes::OutboxRequests;
 use super::proxies::{Proxies, Session, SessionId, TaskTarget};
 use super::reads::Readers;
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 
 pub(super) struct Memory {
     pub proxies: Proxies,
+    pub open: OpenTable,
     pub waiters: Waiters,
     pub checks: Checks,
     pub readers: Readers,
@@ -84,6 +86,7 @@ impl Memory {
     pub fn new(seed: u64) -> Self {
         Self {
             proxies: Proxies::default(),
+            open: OpenTable::default(),
             waiters: Waiters::default(),
             checks: Checks::default(),
             readers: Readers::default(),
@@ -181,7 +184,9 @@ impl Memory {
     pub fn disconnect(&mut self, id: SessionId) -> usize {
         self.waiters.graph.forget(id);
         self.inspections.disconnect(id);
-        let Some(session) = self.proxies.sessions.remove(&id) else { return 0 };
+        self.open.disconnect(id);
+        self.notify_all();
+        let Some(session) = self.proxies.disconnect(id) else { return 0 };
         let mut left = 0;
         for task in session.outstanding {
             if let Some(key) = self.jobs.find(task)
@@ -200,6 +205,11 @@ impl Memory {
             watchers.send_replace(());
         }
         self.readers.notify(xid);
+    }
+
+    /// Wakes the watchers of all transactions.
+    pub fn notify_all(&self) {
+        self.watchers.values().for_each(|watchers| watchers.send_replace(()));
     }
 
     pub fn watch(&mut self, xid: Xid) -> watch::Receiver<()> {

@@ -1,16 +1,14 @@
 //! The connected proxies, the primaries they report, and the branches they report as locally committed.
 
-use crate::state::{Branch, Transaction};
+use super::succession::Succession;
+use crate::state::{Branch, Topology, Transaction};
 use atone_protocol::messages::ToProxy;
-use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, Xid};
+use atone_protocol::primaries::Verdict;
+use atone_protocol::{BranchId, Lineage, Resource, SIGNED_UNDO, TaskId, VERDICTS, Xid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-/// Longer than a silent stream survives, so a message from a frozen proxy is never older than this.
-const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 /// Maximum outstanding tasks per proxy. Below the capacity of the client's task queue.
 pub(super) const OUTSTANDING: usize = 256;
 
@@ -37,8 +35,8 @@ pub(super) struct Served {
     pub lineage: Option<Lineage>,
     /// Its address, for messages.
     pub address: String,
-    /// The primary that this proxy reported last.
-    primary_seen: String,
+    /// The last one that the proxy was sent.
+    verdict: Option<Verdict>,
 }
 
 /// The database and tenant of a branch, which determine the proxies that may run its tasks.
@@ -82,11 +80,11 @@ impl Session {
 pub(super) struct Proxies {
     next: u64,
     pub sessions: BTreeMap<SessionId, Session>,
-    /// The last reported primary of each resource, and since when. Kept after its proxies disconnect.
-    primaries: BTreeMap<String, (String, Instant)>,
-    /// Branches reported as locally committed, with their resource. Always valid for the resource's current
-    /// primary.
-    branch_reports: BTreeMap<(Xid, BranchId), String>,
+    /// By resource name. Kept after its proxies disconnect.
+    pub databases: BTreeMap<String, Succession>,
+    /// Branches reported as locally committed, with their database's round. A later round voids them even if the same
+    /// server stays: it may have been rebuilt from another in between.
+    branch_reports: BTreeMap<(Xid, BranchId), u64>,
 }
 
 impl Proxies {
@@ -97,6 +95,7 @@ impl Proxies {
         (name, tenant, version): (String, Arc<str>, u32),
         resources: Vec<Resource>,
         outbox: mpsc::Sender<ToProxy>,
+        (topology, run): (&Topology, u64),
     ) -> Result<SessionId, String> {
         if let Some(why) = resources.iter().find_map(|resource| self.name_conflict(&name, &tenant, resource))
         {
@@ -105,9 +104,17 @@ impl Proxies {
         let id = SessionId(self.next);
         self.next += 1;
         let mut served = BTreeMap::new();
-        for Resource { name, primary, lineage, address } in resources {
-            self.set_primary(&name, &primary);
-            served.insert(name, Served { lineage, address, primary_seen: primary });
+        for resource in resources {
+            let (name, lineage, address) =
+                (resource.name.clone(), resource.lineage, resource.address.clone());
+            let known = self.databases.remove(&name).filter(|known| known.lineage == lineage);
+            let mut database = known.unwrap_or_else(|| {
+                let logged = topology.primaries.get(&(name.clone(), lineage)).cloned();
+                Succession::new(&resource, logged.unwrap_or_default(), run.wrapping_add(id.0 << 32))
+            });
+            database.connect(id, resource, version >= VERDICTS);
+            self.databases.insert(name.clone(), database);
+            served.insert(name, Served { lineage, address, verdict: None });
         }
         let outstanding = BTreeSet::new();
         self.sessions.insert(id, Session { name, tenant, version, resources: served, outbox, outstanding });
@@ -141,53 +148,55 @@ impl Proxies {
         ))
     }
 
-    /// Handles a reported primary. Only a change in the proxy's own view counts at once. A repeated report
-    /// may come from a frozen proxy and predate a failover that other proxies have reported.
-    pub fn report_primary(&mut self, id: SessionId, resource: &str, primary: &str) {
-        let session = self.sessions.get_mut(&id);
-        let Some(served) = session.and_then(|session| session.resources.get_mut(resource)) else { return };
-        let changed = served.primary_seen != primary;
-        primary.clone_into(&mut served.primary_seen);
-        let expired = |(_, since): &(String, Instant)| since.elapsed() > MAX_REPORT_AGE;
-        if changed || self.primaries.get(resource).is_none_or(expired) {
-            self.set_primary(resource, primary);
+    /// Sends each proxy the verdicts that it lacks. Returns whether any has changed.
+    pub fn send_verdicts(&mut self) -> bool {
+        let mut changed = false;
+        for (id, session) in &mut self.sessions {
+            for (name, served) in &mut session.resources {
+                let Some(database) = self.databases.get(name) else { continue };
+                let Some(view) = database.views.get(id) else { continue };
+                let verdict = Verdict {
+                    resource: name.clone(),
+                    server: view.server.clone(),
+                    standing: database.standing(view),
+                };
+                if served.verdict.as_ref() != Some(&verdict)
+                    && (session.version < VERDICTS
+                        || session.outbox.try_send(ToProxy::Verdict(verdict.clone())).is_ok())
+                {
+                    (served.verdict, changed) = (Some(verdict), true);
+                }
+            }
         }
+        changed
     }
 
-    /// Sets a resource's primary. A change drops its branch reports for good, even if the old primary
-    /// returns: it may have been rebuilt from the one in between. An empty name, from a proxy without a
-    /// recent probe, is ignored.
-    fn set_primary(&mut self, resource: &str, primary: &str) {
-        let known = self.primaries.get(resource).map(|(known, _)| known.as_str());
-        if !primary.is_empty() && known != Some(primary) {
-            if let Some(old) = known {
-                tracing::warn!(
-                    resource,
-                    old,
-                    new = primary,
-                    "the primary has changed; its undecided branches will be checked again"
-                );
-            }
-            self.primaries.insert(resource.to_owned(), (primary.to_owned(), Instant::now()));
-            self.branch_reports.retain(|_, place| place != resource);
-        }
+    pub fn disconnect(&mut self, id: SessionId) -> Option<Session> {
+        self.databases.values_mut().for_each(|database| drop(database.views.remove(&id)));
+        self.sessions.remove(&id)
+    }
+
+    /// Whether a proxy is at this resource's primary, as far as is known.
+    pub fn is_at_primary(&self, id: SessionId, resource: &str) -> bool {
+        self.databases.get(resource).is_none_or(|database| database.admits(id))
     }
 
     /// Whether this is the current primary. False until this leader has had a report for the resource.
     pub fn is_primary(&self, resource: &str, primary: &str) -> bool {
-        self.primaries.get(resource).is_some_and(|(now, _)| now == primary)
+        self.databases.get(resource).is_some_and(|database| database.is_primary(primary))
     }
 
     /// Records that a branch is locally committed on `primary`.
     pub fn record_commit(&mut self, xid: Xid, branch: BranchId, resource: &str, primary: &str) {
-        if self.is_primary(resource, primary) {
-            self.branch_reports.insert((xid, branch), resource.to_owned());
+        if let Some(database) = self.databases.get(resource).filter(|database| database.is_primary(primary)) {
+            self.branch_reports.insert((xid, branch), database.round);
         }
     }
 
     /// Whether the branch is known to be locally committed on the current primary.
     pub fn is_committed(&self, xid: Xid, branch: BranchId, resource: &str) -> bool {
-        self.branch_reports.get(&(xid, branch)).is_some_and(|place| place == resource)
+        let report = self.branch_reports.get(&(xid, branch));
+        self.databases.get(resource).is_some_and(|database| report == Some(&database.round))
     }
 
     /// Drops the branch reports of a decided transaction.
@@ -203,9 +212,13 @@ impl Proxies {
     /// Chooses the proxy for a task: the least busy one, avoiding `last`, which had it before. Retries rotate
     /// through the proxies, because a session on any one of them may be blocking the task.
     pub fn choose(&self, target: &TaskTarget, last: Option<SessionId>) -> Option<SessionId> {
+        // No outcome counts during a round.
+        if self.databases.get(&target.resource).is_some_and(|database| !database.is_settled()) {
+            return None;
+        }
         self.sessions
             .iter()
-            .filter(|(_, session)| session.serves(target))
+            .filter(|(id, session)| session.serves(target) && self.is_at_primary(**id, &target.resource))
             .filter(|(_, session)| session.outstanding.len() < OUTSTANDING && !session.outbox.is_closed())
             .min_by_key(|(id, session)| {
                 (Some(**id) == last, session.outstanding.len(), last.is_some_and(|last| **id < last))
@@ -215,7 +228,9 @@ impl Proxies {
 
     /// Whether a connected proxy serves the branch's database.
     pub fn reach(&self, target: &TaskTarget) -> bool {
-        self.sessions.values().any(|session| session.serves(target))
+        self.sessions
+            .iter()
+            .any(|(id, session)| session.serves(target) && self.is_at_primary(*id, &target.resource))
     }
 
     /// Why no proxy serves it, with advice for the operator.
@@ -224,6 +239,13 @@ impl Proxies {
             return None;
         }
         let TaskTarget { resource, lineage, tenant, signed } = target;
+        if let Some((id, _)) = self.sessions.iter().find(|(_, session)| session.serves(target)) {
+            let database = self.databases.get(resource)?;
+            return Some(format!(
+                "no proxy reaches the primary: {}",
+                database.refusal(database.views.get(id)?)
+            ));
+        }
         if *signed && self.reach(&TaskTarget { signed: false, ..target.clone() }) {
             return Some(format!(
                 "it is not AT or its undo record is signed, and only older proxies serve '{resource}': upgrade one"
@@ -248,40 +270,5 @@ impl Proxies {
              lineage = '{lineage}' there and restart its proxies. If the original is permanently lost: \
              atone tx resolve --gone"
         ))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// One of two proxies freezes during a failover, and its earlier report is read afterwards.
-    #[tokio::test(start_paused = true)]
-    async fn a_stale_report_does_not_restore_a_former_primary() {
-        let mut proxies = Proxies::default();
-        let (outbox, _tasks) = mpsc::channel(1);
-        let mut connect = |name: &str| {
-            let (primary, lineage, address) = ("first".to_owned(), None, String::new());
-            let resource = Resource { name: "db".to_owned(), primary, lineage, address };
-            proxies
-                .connect((name.to_owned(), "".into(), SIGNED_UNDO), vec![resource], outbox.clone())
-                .unwrap()
-        };
-        let (hangs, other) = (connect("hangs"), connect("other"));
-        let (xid, branch) = (Xid::from_u128(1), BranchId::new(1));
-        proxies.report_primary(other, "db", "second");
-        proxies.report_primary(hangs, "db", "first");
-        proxies.record_commit(xid, branch, "db", "first");
-        assert!(!proxies.is_committed(xid, branch, "db") && proxies.is_primary("db", "second"));
-        // A proxy that has seen the second primary can report that the first is back.
-        proxies.report_primary(other, "db", "first");
-        assert!(proxies.is_primary("db", "first"));
-        proxies.report_primary(hangs, "db", "third");
-        // That report was wrong, and its proxy never corrects it.
-        proxies.report_primary(other, "db", "first");
-        assert!(proxies.is_primary("db", "third"));
-        tokio::time::advance(MAX_REPORT_AGE + Duration::from_millis(1)).await;
-        proxies.report_primary(other, "db", "first");
-        assert!(proxies.is_primary("db", "first"));
     }
 }

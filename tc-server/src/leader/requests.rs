@@ -126,6 +126,8 @@ impl Leader {
                 self.begin(xid, name, timeout, "").await
             }
             Request::Enlistment(request) => self.answer_enlistment(request).await,
+            Request::Open(branch) => self.confirm_open(branch.key).await,
+            Request::Close { key, lost } => self.close_branch(key, lost).await,
             Request::Register(register) => {
                 failpoint::reach("tc.before_register").await;
                 let answer = self.register(register).await;

@@ -66,6 +66,8 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
         Request::Enlistment(_) => None,
+        // An open branch counts only in a transaction of its proxy's tenant.
+        Request::Open(_) | Request::Close { .. } => None,
         Request::Begin { xid, .. }
         | Request::PipelinedBegin { xid, .. }
         | Request::Failed { xid, .. }
@@ -84,6 +86,8 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::Bound(bound) => bound.xid,
         FromProxy::Details(details) => Some(details.xid),
         FromProxy::Hello { .. }
+        | FromProxy::Completed(_)
+        | FromProxy::OpenBranches(_)
         | FromProxy::GiveUp(_)
         | FromProxy::Sessions(..)
         | FromProxy::Outbox(_)

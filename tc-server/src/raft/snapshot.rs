@@ -2,7 +2,7 @@
 //! bytes). The checksum covers version and image; before version 3, only the image.
 
 use crate::raft::recover::REPLACE_NODE;
-use crate::state::{FORMAT, State, StateV1, StateV2, StateV3, StoredKinds};
+use crate::state::{FORMAT, State, StateV1, StateV2, StateV3, StoredKinds, Topology};
 use openraft::{BasicNode, SnapshotMeta};
 use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The snapshot format. Version 2 added shared locks and resolutions and dropped the stored lock table.
 /// Version 3 added the lineage of branches, version 4 tenants, and version 5 the keys of undo records,
-/// the kinds of branches and the enlisted tables. In version 6 a saga has a pivot.
+/// the kinds of branches and the enlisted tables. Version 6 added the pivot of a saga and the topology.
 const VERSION: u8 = FORMAT;
 /// The format that is written until the cluster is upgraded, because a snapshot may be sent to an older node.
 const PREVIOUS: u8 = 4;
@@ -69,7 +69,10 @@ impl Image {
             additions.map_or((PREVIOUS, Vec::new()), |bytes| (self.state.format(), bytes));
         // Empty sections at the end are left out.
         let (origins, kinds) = (self.state.origins(), self.state.kinds());
-        if !self.state.enlistments().is_empty() {
+        if *self.state.topology() != Topology::default() {
+            let sections = (origins, kinds, self.state.enlistments(), self.state.topology());
+            additions = postcard::to_extend(&sections, additions)?;
+        } else if !self.state.enlistments().is_empty() {
             additions = postcard::to_extend(&(origins, kinds, self.state.enlistments()), additions)?;
         } else if kinds != StoredKinds::default() {
             additions = postcard::to_extend(&(origins, kinds), additions)?;
@@ -99,24 +102,28 @@ impl Image {
             2 => postcard::from_bytes(body).map(|old: Old<StateV2>| old.into()),
             3 => postcard::from_bytes(body).map(|old: Old<StateV3>| old.into()),
             4 => postcard::from_bytes(body),
-            _ => {
-                postcard::take_from_bytes(body).and_then(|((mut image, additions), rest): ((Self, _), _)| {
-                    let (origins, rest) =
-                        if rest.is_empty() { (Vec::new(), rest) } else { postcard::take_from_bytes(rest)? };
-                    image.state.add(additions, origins);
-                    if !rest.is_empty() {
-                        let (kinds, rest) = postcard::take_from_bytes(rest)?;
-                        image.state.add_kinds(kinds);
-                        if !rest.is_empty() {
-                            image.state.add_enlistments(postcard::from_bytes(rest)?);
-                        }
-                    }
+            _ => postcard::take_from_bytes(body).and_then(
+                |((mut image, additions), mut rest): ((Self, _), _)| {
+                    image.state.add(additions, section(&mut rest)?);
+                    image.state.add_kinds(section(&mut rest)?);
+                    image.state.add_enlistments(section(&mut rest)?);
+                    image.state.add_topology(section(&mut rest)?);
                     Ok(image)
-                })
-            }
+                },
+            ),
         };
         image.map_err(|_| SnapshotError::Damaged("it cannot be decoded"))
     }
+}
+
+/// Decodes the next optional section.
+fn section<T: Default + serde::de::DeserializeOwned>(rest: &mut &[u8]) -> Result<T, postcard::Error> {
+    if rest.is_empty() {
+        return Ok(T::default());
+    }
+    let (section, after) = postcard::take_from_bytes(rest)?;
+    *rest = after;
+    Ok(section)
 }
 
 /// Validates the header and checksum, and returns the body.

@@ -95,6 +95,8 @@ impl State {
             }
             Entry::Enlistment { resource, change } => self.change_enlistment(resource, change),
             Entry::Declined { xid, branch, reason } => self.declined(xid, branch, reason, &mut effects),
+            Entry::Topology(change) => self.change_topology(change),
+            Entry::RollbackOnly { xid, reason } => self.set_rollback_only(xid, reason),
             Entry::Tick => self.tick(&mut effects),
             Entry::Resolve { xid, branch, how, by, reason } => {
                 self.resolve(xid, branch, how, &by, &reason, &mut effects)

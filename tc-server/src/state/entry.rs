@@ -2,7 +2,7 @@
 //!
 //! `Command` and `Entry` are stored with postcard, so the order of their fields and variants must not change.
 
-use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, SagaId};
+use super::{Callback, EnlistmentChange, Key, Keys, Kind, Millis, SagaId, TopologyChange};
 use atone_protocol::activity::Origin;
 use atone_protocol::{BranchId, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use serde::{Deserialize, Serialize};
@@ -246,6 +246,15 @@ pub enum Entry {
         xid: Xid,
         /// The step.
         branch: BranchId,
+        /// The reason, for display.
+        reason: String,
+    },
+    /// Changes the reporters of open branches, or a primary.
+    Topology(TopologyChange),
+    /// The writes of an open branch are lost, so the transaction cannot commit.
+    RollbackOnly {
+        /// The transaction.
+        xid: Xid,
         /// The reason, for display.
         reason: String,
     },

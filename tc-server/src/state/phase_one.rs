@@ -91,6 +91,18 @@ impl State {
         Reply::Registered(sequence)
     }
 
+    /// A saga is decided by its steps alone.
+    pub(super) fn set_rollback_only(&mut self, xid: Xid, reason: String) -> Reply {
+        let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };
+        let is_saga = tx.branches.values().any(|branch| matches!(branch.kind, super::Kind::Saga { .. }));
+        if tx.decision.is_none() && tx.rollback_only.is_none() && !is_saga {
+            let tx = Arc::make_mut(tx);
+            tx.record_event(self.clock, EventKind::Failed, None, &reason);
+            tx.rollback_only = Some(reason);
+        }
+        Reply::Done
+    }
+
     pub(super) fn failed(&mut self, xid: Xid, branch: BranchId, effects: &mut Effects) -> Reply {
         let forward_only = self.is_forward_only(xid);
         let Some(tx) = self.transactions.get_mut(&xid) else { return self.ended(xid) };

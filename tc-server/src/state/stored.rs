@@ -106,6 +106,7 @@ impl From<StateV4> for State {
             nodes,
             sagas: BTreeMap::new(),
             enlistments: BTreeMap::new(),
+            topology: super::Topology::default(),
         }
     }
 }

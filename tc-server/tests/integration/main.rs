@@ -19,4 +19,5 @@ mod security;
 mod state;
 mod stored_forms;
 mod tenants;
+mod topology;
 mod undo_keys;

@@ -240,7 +240,8 @@ async fn a_new_primary_invalidates_branch_reports() {
     // The report has arrived once a later call is answered.
     proxy.client.status(xid).await.unwrap();
     proxy.kill();
-    let mut other = Proxy::new(&address, &["orders"], "p2");
+    let mut other = Proxy::new(&address, &["orders"], "p1");
+    other.client.report_primary(crate::common::probed("p2"));
     let client = other.client.clone();
     let ended = tokio::spawn(async move { client.commit(xid).await });
     let task = other.task().await;
@@ -263,10 +264,10 @@ async fn a_failback_revives_no_branch_report() {
     let (xid, b) = (begin(&client).await, branch());
     client.register(register(xid, b, &[1], NOW)).await.unwrap();
     client.report_committed(xid, b, "orders", "p1");
-    client.report_primary("orders", "p2");
+    client.report_primary(crate::common::probed("p2"));
     // A late report.
     client.report_committed(xid, b, "orders", "p1");
-    client.report_primary("orders", "p1");
+    client.report_primary(crate::common::probed("p1"));
     let ended = tokio::spawn({
         let client = client.clone();
         async move { client.commit(xid).await }
@@ -294,7 +295,7 @@ async fn a_task_on_a_former_primary_is_repeated() {
     for (place, outcome) in [("p1", TaskOutcome::Committed), ("p2", TaskOutcome::Guarded)] {
         let task = proxy.task().await;
         assert_eq!((task.branch, task.kind), (b, TaskKind::Resolve));
-        client.report_primary("orders", "p2");
+        client.report_primary(crate::common::probed("p2"));
         client.report(task.id, outcome, place);
     }
     for (place, outcome) in [

@@ -53,6 +53,12 @@ pub enum Bug {
     AcknowledgeWhileBusy,
     /// A proxy skips lock checks after its lease has run out.
     ExpiredLease,
+    /// A client gets the reply to its write before the leader knows of the open branch.
+    ReplyBeforeOpen,
+    /// A proxy does not give a new leader its open branches.
+    OpenBranchForgotten,
+    /// The proxy of a copy claims that its address led to the primary before.
+    CopyClaimsSuccession,
 }
 
 /// What a run does besides AT branches. Each part slows the others down, so most seeds leave some out.
@@ -115,4 +121,7 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("xid_before_accepted", Bug::XidBeforeAccepted),
     ("acknowledge_while_busy", Bug::AcknowledgeWhileBusy),
     ("expired_lease", Bug::ExpiredLease),
+    ("reply_before_open", Bug::ReplyBeforeOpen),
+    ("open_branch_forgotten", Bug::OpenBranchForgotten),
+    ("copy_claims_succession", Bug::CopyClaimsSuccession),
 ];

@@ -10,6 +10,7 @@ use crate::begins::Begins;
 use crate::coordinators::Coordinators;
 use crate::database::{Branch, Database, Image, Undo, Value, Writer, brief, table};
 use crate::environment::Env;
+use crate::open_branches::Awaited;
 use atone_protocol::{LockKey, Xid};
 use atone_tc_server::state::{BranchStatus, Decision, Kind, State, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,7 @@ struct Memory {
     commit_requested: BTreeSet<Xid>,
     /// Their outcome was reported to a coordinator.
     reported: BTreeSet<Branch>,
-    /// Clients were told that these are locally committed.
+    /// Clients were told that these are locally committed, or rely on their writes.
     acknowledged: BTreeMap<Branch, Vec<(usize, usize)>>,
     /// Clients were told that these are not, and never will be.
     failed: BTreeSet<Branch>,
@@ -56,6 +57,7 @@ struct Memory {
 /// The invariant checker.
 pub struct Checker {
     pub begins: Begins,
+    pub awaited: Awaited,
     env: Arc<Env>,
     coordinators: Arc<Coordinators>,
     databases: OnceLock<Vec<Weak<Database>>>,
@@ -71,6 +73,7 @@ impl Checker {
         let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
         Arc::new(Self {
             begins: Begins::new(&env),
+            awaited: Awaited::default(),
             env,
             coordinators,
             databases: OnceLock::new(),
@@ -110,9 +113,14 @@ impl Checker {
         self.memory().reported.insert(branch);
     }
 
-    /// A client is told that its branch is committed.
+    /// A client is told that its branch is committed, or relies on its writes while it is open.
     pub fn branch_committed(&self, branch: Branch, rows: Vec<(usize, usize)>) {
         self.memory().acknowledged.insert(branch, rows);
+    }
+
+    /// A branch whose writes were acknowledged has rolled back before any commit. Its transaction may commit without it.
+    pub fn withdrawn(&self, branch: Branch) {
+        self.memory().acknowledged.remove(&branch);
     }
 
     /// A client is told that its branch has failed.

@@ -1,13 +1,15 @@
 //! A proxy's connection to the leader: requests with retries under the same ids, tasks, and branch reports.
 
+use crate::bugs::Bug;
 use crate::checker::Checker;
 use crate::coordinators::{Coordinators, Running};
 use crate::environment::{Env, Place, while_alive};
+use atone_protocol::Xid;
 use atone_protocol::messages::{Answer, Request, Resource, ToProxy};
-use atone_protocol::{Task, Xid};
+use atone_protocol::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
 use atone_tc_server::parts::{LeaderRef, SessionId};
 use atone_tc_server::state::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -45,6 +47,15 @@ impl Unlogged {
     }
 }
 
+/// What a new stream must be told.
+#[derive(Default)]
+struct Listed {
+    streams: u64,
+    branches: BTreeMap<OpenKey, OpenBranch>,
+    /// The begins that have no answer yet.
+    begins: BTreeSet<Xid>,
+}
+
 /// One stream to one leader.
 pub struct Stream {
     node: usize,
@@ -65,6 +76,8 @@ pub struct CoordinatorClient {
     coordinators: Arc<Coordinators>,
     checker: Arc<Checker>,
     unlogged: Arc<Unlogged>,
+    reporter: u64,
+    listed: Mutex<Listed>,
     proxy: usize,
     stream: watch::Sender<Option<Arc<Stream>>>,
 }
@@ -77,6 +90,8 @@ impl CoordinatorClient {
     ) -> Self {
         let (env, coordinators) = (Arc::clone(env), Arc::clone(coordinators));
         Self {
+            reporter: env.random(0..u64::MAX),
+            listed: Mutex::default(),
             env,
             coordinators,
             checker: Arc::clone(checker),
@@ -96,7 +111,7 @@ impl CoordinatorClient {
     }
 
     /// Keeps a stream open to the leader, forever.
-    pub async fn keep(&self, resources: impl Fn() -> Vec<Resource>, tasks: mpsc::Sender<Task>) {
+    pub async fn keep(&self, resources: impl Fn() -> Vec<Resource>, tasks: mpsc::Sender<ToProxy>) {
         let mut node = self.proxy;
         loop {
             let (there, running) = (Place::Node(node), self.coordinators.running(node));
@@ -116,7 +131,7 @@ impl CoordinatorClient {
         running: Arc<Running>,
         leader: LeaderRef,
         resources: Vec<Resource>,
-        tasks: &mpsc::Sender<Task>,
+        tasks: &mpsc::Sender<ToProxy>,
     ) {
         let (outbox, mut pushed) = mpsc::channel(512);
         let who = (format!("proxy-{}", self.proxy), "".into(), atone_protocol::VERSION);
@@ -137,6 +152,7 @@ impl CoordinatorClient {
             ended.leader.disconnect(id);
         });
         self.unlogged.lock().retain(|_, (_, accepted)| accepted.elapsed() < RESEND_ACCEPTED);
+        leader.report_open_branches(id, self.list());
         for (begin, _) in self.unlogged.lock().values() {
             drop(self.request(&stream, begin.clone()));
         }
@@ -148,7 +164,7 @@ impl CoordinatorClient {
                 () = stream.running.alive.cancelled() => break,
                 () = leader.leadership_lost() => break,
                 said = pushed.recv() => match said {
-                    Some(ToProxy::Task(task)) => {
+                    Some(task @ (ToProxy::Task(_) | ToProxy::Verdict(_))) => {
                         if !self.env.travel(there, self.here()).await || tasks.try_send(task).is_err() {
                             break;
                         }
@@ -169,9 +185,38 @@ impl CoordinatorClient {
         self.stream.send_replace(None);
     }
 
+    fn listed(&self) -> MutexGuard<'_, Listed> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn list(&self) -> OpenBranches {
+        let mut listed = self.listed();
+        listed.streams += 1;
+        let branches =
+            listed.branches.values().filter(|_| !self.env.has(Bug::OpenBranchForgotten)).cloned().collect();
+        let begins = self.unlogged.lock().keys().chain(&listed.begins).copied().collect();
+        OpenBranches { reporter: self.reporter, stream: listed.streams, branches, begins }
+    }
+
+    /// Returns whether a commit will wait for the branch.
+    pub async fn open_branch(&self, branch: OpenBranch) -> bool {
+        self.listed().branches.insert(branch.key, branch.clone());
+        self.call(Request::Open(branch), BUDGET).await.is_some()
+    }
+
+    pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
+        let close = Request::Close { key, lost: end == BranchEnd::Lost };
+        while end != BranchEnd::Completed && self.call(close.clone(), BUDGET).await.is_none() {}
+        self.listed().branches.remove(&key);
+        self.send(move |leader, _| leader.report_completed(key));
+    }
+
     /// Sends a request to the leader, with retries. Returns `None`, an unknown outcome, when the budget is spent.
     pub async fn call(&self, request: Request, budget: Duration) -> Option<Answer> {
         let deadline = Instant::now() + budget;
+        if let Request::PipelinedBegin { xid, .. } = &request {
+            self.listed().begins.insert(*xid);
+        }
         let mut streams = self.stream.subscribe();
         while Instant::now() < deadline {
             let stream = match timeout_at(deadline, streams.wait_for(Option::is_some)).await {
@@ -192,6 +237,11 @@ impl CoordinatorClient {
                 }
                 Ok(Some(answer)) => {
                     self.checker.begins.observe(&request, &answer, &stream.leader);
+                    match &request {
+                        Request::PipelinedBegin { xid, .. } => drop(self.listed().begins.remove(xid)),
+                        Request::Open(branch) => self.checker.awaited.opened(branch.key, &stream.leader),
+                        _ => {}
+                    }
                     return Some(answer);
                 }
                 Err(_) => return None,
@@ -204,7 +254,8 @@ impl CoordinatorClient {
     fn request(&self, stream: &Arc<Stream>, request: Request) -> oneshot::Receiver<Answer> {
         let (reply, answer) = oneshot::channel();
         let twice = !self.env.faults_stopped() && self.env.with_percent(5);
-        if twice {
+        // An Open counts only on the current stream, which keeps order.
+        if twice && !matches!(request, Request::Open(_)) {
             // A duplicate: a frame from a broken connection that is still read later.
             let (env, late, request) = (Arc::clone(&self.env), Arc::clone(stream), request.clone());
             tokio::spawn(async move {
@@ -216,9 +267,13 @@ impl CoordinatorClient {
         }
         let (there, back) = (self.carry(stream, true), Arc::clone(stream));
         let (env, proxy, unlogged) = (Arc::clone(&self.env), self.proxy, Arc::clone(&self.unlogged));
+        let checker = Arc::clone(&self.checker);
         tokio::spawn(async move {
             if !there.await {
                 return;
+            }
+            if let Request::Commit { xid, .. } = &request {
+                checker.awaited.commit_arrives(*xid, &back.leader);
             }
             let logged = back.accept_begin(&request);
             let said =
@@ -312,7 +367,7 @@ impl Stream {
 
     /// The leader's reply, unless the leader dies or the stream closes first.
     async fn answer(&self, request: Request) -> Option<Answer> {
-        let answer = while_alive(&self.noticed, self.leader.answer_for("", request));
+        let answer = while_alive(&self.noticed, self.leader.answer_from(self.id, "".into(), request));
         while_alive(&self.running.alive, answer).await.flatten()
     }
 }

@@ -172,7 +172,7 @@ async fn fail_over(scenario: &Arc<Scenario>, number: usize) {
     database.fail_over();
     let Some(epoch) = database.epoch() else { return };
     for proxy in scenario.all_proxies().iter().filter(|proxy| !proxy.alive.is_cancelled()) {
-        proxy.observe_primary(number, epoch, true);
+        proxy.observe_primary(number, epoch, None);
     }
 }
 

@@ -3,7 +3,9 @@
 
 mod enlistment;
 mod local;
+mod open_branch;
 mod phase_two;
+mod primaries;
 mod relay;
 mod xa;
 
@@ -13,12 +15,13 @@ use crate::client::{BUDGET, CoordinatorClient};
 use crate::coordinators::Coordinators;
 use crate::database::{Branch, Connection, Database, Image, Refused, Undo, Writer, table};
 use crate::environment::{Env, while_alive};
-use atone_protocol::messages::{Answer, Request, Resource};
+use atone_protocol::messages::{Answer, Request, ToProxy};
 use atone_protocol::{BranchId, Lineage, Register, TxStatus, UndoMark, Xid};
 use enlistment::Enlistment;
+use primaries::Seen;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -50,8 +53,8 @@ pub struct Proxy {
     env: Arc<Env>,
     checker: Arc<Checker>,
     databases: Vec<Arc<Database>>,
-    /// The last seen primary of each database.
-    seen: Mutex<Vec<u64>>,
+    /// By database.
+    seen: Mutex<Vec<Seen>>,
     /// The last primary that was reported with no delay. Older reports in flight are dropped, as a real stream keeps
     /// order.
     overtook: Arc<[AtomicU64]>,
@@ -77,7 +80,12 @@ impl Proxy {
             env: Arc::clone(env),
             checker: Arc::clone(checker),
             databases: databases.to_vec(),
-            seen: Mutex::new(databases.iter().map(|db| db.epoch().unwrap_or_default()).collect()),
+            seen: Mutex::new(
+                databases
+                    .iter()
+                    .map(|db| Seen { epochs: db.epoch().into_iter().collect(), round: 0 })
+                    .collect(),
+            ),
             overtook: databases.iter().map(|_| AtomicU64::new(0)).collect(),
             client: CoordinatorClient::new((env, checker), coordinators, number),
             enlistments: databases.iter().map(|db| Enlistment::new(env, db.name())).collect(),
@@ -90,7 +98,13 @@ impl Proxy {
         me.run(async move {
             while let Some(task) = given.recv().await {
                 let performer = Arc::clone(&worker);
-                worker.run(async move { performer.perform(task).await });
+                match task {
+                    ToProxy::Task(task) => worker.run(async move { performer.perform(task).await }),
+                    ToProxy::Verdict(verdict) => {
+                        worker.run(async move { performer.take_verdict(verdict).await })
+                    }
+                    ToProxy::DeadlockRequest(_) | ToProxy::Sessions(_) | ToProxy::Outbox(_) => {}
+                }
             }
         });
         let watcher = Arc::clone(&me);
@@ -124,62 +138,6 @@ impl Proxy {
         self.env.log(|| format!("proxy {} dies", self.number));
         self.alive.cancel();
         self.client.close();
-    }
-
-    /// The primary's name in reports to the coordinator.
-    fn primary(&self, epoch: u64) -> String {
-        let reported = if self.env.has(Bug::OldPrimary) { 1 } else { epoch };
-        format!("life {reported}")
-    }
-
-    fn seen(&self, database: usize) -> u64 {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)[database]
-    }
-
-    fn resource(&self, database: usize, epoch: u64) -> Resource {
-        let (name, lineage) = (self.databases[database].name(), Lineage::new(database as u64 + 1));
-        Resource { name, primary: self.primary(epoch), lineage, address: String::new() }
-    }
-
-    fn resources(&self) -> Vec<Resource> {
-        (0..self.databases.len()).map(|database| self.resource(database, self.seen(database))).collect()
-    }
-
-    /// Records and reports the current primary.
-    pub fn observe_primary(&self, database: usize, epoch: u64, at_once: bool) {
-        {
-            // A probe that began before a failover may finish after it.
-            let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            if epoch < seen[database] {
-                return;
-            }
-            seen[database] = epoch;
-        }
-        let resource = self.resource(database, epoch);
-        if at_once {
-            self.overtook[database].store(epoch, Relaxed);
-            return self.client.send_now(|leader, id| leader.report_primary(id, resource));
-        }
-        let overtook = Arc::clone(&self.overtook);
-        self.client.send(move |leader, id| {
-            if epoch >= overtook[database].load(Relaxed) {
-                leader.report_primary(id, resource);
-            }
-        });
-    }
-
-    /// Probes the primaries once a second.
-    async fn watch(&self) {
-        loop {
-            for (number, database) in self.databases.iter().enumerate() {
-                if let Ok(connection) = database.begin(self.number).await {
-                    let epoch = connection.epoch;
-                    connection.roll_back().await;
-                    self.observe_primary(number, epoch, false);
-                }
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
     }
 
     /// Removes guards and undone records of transactions that are finished.
@@ -226,8 +184,20 @@ impl Proxy {
 
     /// Runs an AT or an XA branch that writes these rows, and sometimes publishes a message.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
-        let db = &self.databases[database];
-        let Ok(connection) = db.begin(self.number).await else { return Ended::Failed };
+        match self.write_rows(of, database, rows).await {
+            Some(written) => self.phase_one(of, database, written).await,
+            None => Ended::Failed,
+        }
+    }
+
+    /// The statements of a branch. `None`: one has failed.
+    async fn write_rows(
+        &self,
+        of: Branch,
+        database: usize,
+        rows: &[usize],
+    ) -> Option<(Connection, Vec<Image>)> {
+        let connection = self.databases[database].begin(self.number).await.ok()?;
         let mut images = Vec::new();
         for row in rows {
             if self.env.mix.leases && self.env.with_percent(80) {
@@ -235,12 +205,12 @@ impl Proxy {
             }
             let Ok(before) = connection.lock(*row).await else {
                 connection.roll_back().await;
-                return Ended::Failed;
+                return None;
             };
             let mut after = before.clone();
             after.push(Writer::Branch(of.0, of.1));
             if connection.write(*row, after.clone()).await.is_err() {
-                return Ended::Failed;
+                return None;
             }
             images.push(Image { row: *row, before, after });
         }
@@ -249,8 +219,17 @@ impl Proxy {
             && self.publish(&connection, database, Some(of.0)).await.is_err()
         {
             connection.roll_back().await;
-            return Ended::Failed;
+            return None;
         }
+        Some((connection, images))
+    }
+
+    async fn phase_one(
+        &self,
+        of: Branch,
+        database: usize,
+        (connection, images): (Connection, Vec<Image>),
+    ) -> Ended {
         // The client pauses while the rows stay locked.
         if self.env.with_percent(20) {
             sleep(self.env.ms(1..400)).await;
@@ -258,7 +237,7 @@ impl Proxy {
         if self.env.mix.xa && self.env.with_percent(35) {
             return self.prepare(connection, of, database, images).await;
         }
-        let register = self.register(of, database, rows);
+        let register = self.register(of, database, &Vec::from_iter(images.iter().map(|image| image.row)));
         if self.env.has(Bug::CommitBeforeRegister) {
             let committed = self.commit(&connection, of, images).await;
             return match self.call(register, BUDGET).await {
@@ -307,7 +286,7 @@ impl Proxy {
             keys: rows.iter().map(|row| key(*row)).collect(),
             shared: Vec::new(),
             wait: LOCK_WAIT,
-            session: 0,
+            session: branch.as_u64(),
         })
     }
 

@@ -156,6 +156,7 @@ impl Scenario {
             (0..DATABASES).map(|database| tokio::spawn(Arc::clone(&self).run_local_writer(database))),
         );
         tokio::spawn(Arc::clone(&self).run_operator());
+        tokio::spawn(crate::copy::run(Arc::clone(&self), PROXIES));
         let workload = async {
             let long = match fault_mode {
                 Faults::Any => self.env.ms(FAULT_PERIOD),
@@ -283,6 +284,13 @@ impl Scenario {
             if !self.run_branch(xid).await && self.env.with_percent(70) {
                 break;
             }
+        }
+        if self.env.with_percent(25) {
+            // A service responds, and commits afterwards.
+            let (proxy, (responded, response)) = (self.proxy(), oneshot::channel());
+            let (of, row) = ((xid, proxy.new_branch_id()), (self.env.random(0..DATABASES), self.any_row()));
+            Arc::clone(&proxy).run(async move { proxy.late_branch(of, row, responded).await });
+            let _ = response.await;
         }
         // The client pauses.
         if self.env.with_percent(15) {

@@ -96,16 +96,24 @@ async fn one_transaction_mixes_the_kinds(kind: Kind) {
         }
     }
 
-    // A local transaction that commits after the decision follows it.
+    // A local transaction that is open when the decision is requested follows it.
     for (decision, body) in [("rollback", "late and dropped"), ("commit", "late")] {
         let xid = run(session, "SELECT atone_create()").await;
         run(session, &format!("BEGIN; /*atone_xid='{xid}'*/ SELECT atone_publish('events', 'k', '{body}')"))
             .await;
         let (api, path) = (coordinator.api(), format!("/v1/transactions/{xid}"));
-        api.post(&format!("{path}/{decision}"), &json!({})).unwrap();
-        until_page(&api, &path, "/branches/0/status", "done").await;
+        let (caller, request) = (coordinator.api(), format!("{path}/{decision}"));
+        let decided = tokio::task::spawn_blocking(move || caller.post(&request, &json!({})).unwrap());
+        wait::until("it is rolled back, or the commit waits", async || {
+            let page = api.get(&path).unwrap().1;
+            let reached = page["status"] == "rolled_back" || page["open_branches"][0]["awaited"] == true;
+            if reached { Ok(()) } else { Err(page) }
+        })
+        .await;
         // The proxy may have rolled it back already.
         let _ = session.query("COMMIT").await;
+        assert_eq!(decided.await.unwrap().0, 200);
+        until_page(&api, &path, "/branches/0/status", "done").await;
     }
     until_value(direct, "SELECT count(*) FROM atone.outbox", "0").await;
     assert_eq!(bodies(&target.calls("/events")), ["two", "late"]);

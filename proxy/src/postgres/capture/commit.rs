@@ -86,6 +86,10 @@ impl Session {
             if self.state.skipping {
                 return self.end_if_refused().await;
             }
+            match failed {
+                true => self.binding.open_branch.roll_back(&mut self.client),
+                false => self.binding.open_branch.complete(),
+            }
             self.state.set_block(chain);
             self.statements.end_of_transaction();
             return Ok(());
@@ -167,6 +171,7 @@ impl Session {
             activity: &activity,
         };
         let settled = Box::pin(phase_one.commit_branch(branch)).await;
+        self.binding.open_branch.after_phase_one(&settled, &mut self.client);
         self.binding.set_paused(false);
         self.writes.counters.forget();
         Ok(match settled {

@@ -2,6 +2,7 @@
 
 use super::{counters::Counters, write::Running};
 use crate::{ids, postgres::missed_rows::Pending, txn::Branch};
+use atone_undo_log::postgres::Class;
 use std::collections::BTreeSet;
 
 /// The three sources of that knowledge.
@@ -33,6 +34,13 @@ impl WriteSet {
     /// Whether changes have been captured.
     pub fn has_changes(&self) -> bool {
         self.branch.as_ref().is_some_and(|branch| !branch.is_empty())
+    }
+
+    /// Like [`Self::may_have_written`], but locking reads do not count.
+    pub fn may_have_changed_rows(&self) -> bool {
+        self.counters.relied_on()
+            || self.running.iter().any(|running| matches!(running.statement.class(), Class::Write(_)))
+            || self.branch.as_ref().is_some_and(Branch::has_writes)
     }
 
     /// Whether any statement so far has written or may have.

@@ -243,7 +243,8 @@ impl Connection {
         }
         let resources = self.shared.primaries.now(tokio::time::Instant::now());
         let hello = hello(&self.options.proxy, resources, &self.options.tenant);
-        let hello = wire::FromProxy { messages: vec![hello] };
+        let open = self.shared.open_branches.list(locked(&self.waiting).values().map(|call| &call.body));
+        let hello = wire::FromProxy { messages: vec![hello, open] };
         frames.try_send(hello).map_err(|error| broken(error.to_string()))?;
         let endpoint = endpoint(address).map_err(broken)?;
         let written = ReceiverStream::new(written);
@@ -431,6 +432,10 @@ async fn read(
                 }
                 Some(coordinator_message::Body::OutboxRequest(request)) => {
                     shared.outbox.get().inspect(|handler| handler(request.into()));
+                    Ok(())
+                }
+                Some(coordinator_message::Body::Verdict(verdict)) => {
+                    shared.primaries.judge(verdict.into());
                     Ok(())
                 }
                 None => Ok(()),

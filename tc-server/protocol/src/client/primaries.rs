@@ -1,83 +1,147 @@
-//! The primaries that the proxy's probes found: which to name in a hello, and which were just reported.
+//! The servers that the proxy's probes have found, and the leader's verdicts on them.
 
-use crate::Lineage;
-use crate::messages::Resource;
+use super::{Client, Outgoing};
+use crate::convert::proxy_to_wire;
+use crate::messages::{FromProxy, Resource};
+use crate::primaries::{Evidence, Standing, Verdict};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A hello names a primary only if it was probed this recently. An older one may have been replaced.
 const MAX_AGE: Duration = Duration::from_secs(3);
 /// Minimum interval between reports of an unchanged primary.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// The most servers in a history.
+const MAX_HISTORY: usize = 16;
 
-struct PrimaryInfo {
-    lineage: Option<Lineage>,
-    address: String,
-    primary: String,
-    at: Instant,
+struct Served {
+    /// As of the last probe.
+    resource: Resource,
+    probed_at: Instant,
     reported_at: Instant,
+    /// The last round that the leader has started.
+    round: u64,
+    verdict: Option<Verdict>,
 }
 
-/// Keyed by resource name.
-pub(super) struct Primaries(Mutex<BTreeMap<String, PrimaryInfo>>);
+impl Served {
+    fn extend_history(&mut self) {
+        let Resource { primary, evidence: Evidence { history, .. }, .. } = &mut self.resource;
+        history.retain(|server| server != primary);
+        history.push(primary.clone());
+        history.drain(..history.len().saturating_sub(MAX_HISTORY));
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Primaries {
+    /// By resource name.
+    served: Mutex<BTreeMap<String, Served>>,
+    judged: Notify,
+}
 
 impl Primaries {
     pub(super) fn new(resources: &[Resource]) -> Self {
-        let primaries = Self(Mutex::default());
+        let primaries = Self::default();
         primaries.serve(resources);
         primaries
     }
 
-    /// Replaces all resources with these, which were just probed.
+    /// Replaces all resources with these, which were just probed. A database keeps its history at a new address.
     pub(super) fn serve(&self, resources: &[Resource]) {
-        let now = Instant::now();
-        let info = |r: &Resource| {
-            let (lineage, address, primary) = (r.lineage, r.address.clone(), r.primary.clone());
-            (r.name.clone(), PrimaryInfo { lineage, address, primary, at: now, reported_at: now })
-        };
-        *self.infos() = resources.iter().map(info).collect();
+        let (now, mut all) = (Instant::now(), self.served());
+        let mut before = std::mem::take(&mut *all);
+        for mut resource in resources.iter().cloned() {
+            let same = before.remove(&resource.name).filter(|old| old.resource.lineage == resource.lineage);
+            resource.evidence.history = same.map(|old| old.resource.evidence.history).unwrap_or_default();
+            let mut served = Served { resource, probed_at: now, reported_at: now, round: 0, verdict: None };
+            served.extend_history();
+            all.insert(served.resource.name.clone(), served);
+        }
     }
 
-    fn infos(&self) -> MutexGuard<'_, BTreeMap<String, PrimaryInfo>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn served(&self) -> MutexGuard<'_, BTreeMap<String, Served>> {
+        self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a probe's result. Returns whether to report it.
-    pub(super) fn seen(&self, now: Instant, resource: &str, primary: &str) -> bool {
-        let mut infos = self.infos();
-        match infos.get_mut(resource) {
-            Some(info) if info.primary == primary => {
-                info.at = now;
-                let report = now.duration_since(info.reported_at) >= REPORT_INTERVAL;
-                if report {
-                    info.reported_at = now;
-                }
-                report
-            }
-            Some(info) => {
-                (info.primary, info.at, info.reported_at) = (primary.to_owned(), now, now);
-                true
-            }
-            None => false,
+    fn seen(&self, now: Instant, probed: &Resource) -> bool {
+        let mut all = self.served();
+        // After a reload, the old address is probed until its sessions have ended.
+        let current = |served: &&mut Served| served.resource.address == probed.address;
+        let Some(served) = all.get_mut(&probed.name).filter(current) else { return false };
+        let Resource { primary, evidence: Evidence { unusable, round, .. }, .. } = &mut served.resource;
+        let found = (probed.primary.clone(), probed.evidence.unusable, probed.evidence.round);
+        let report =
+            found != (primary.clone(), *unusable, *round) || now - served.reported_at >= REPORT_INTERVAL;
+        if *unusable && !found.1 {
+            served.verdict.take_if(|verdict| matches!(verdict.standing, Standing::Refused(_)));
         }
+        (*primary, *unusable, *round) = found;
+        served.extend_history();
+        served.probed_at = now;
+        if report {
+            served.reported_at = now;
+        }
+        report
     }
 
     /// All resources for a hello, each with its primary if that was probed recently.
     pub(super) fn now(&self, now: Instant) -> Vec<Resource> {
-        let fresh = |info: &PrimaryInfo| {
-            if now.duration_since(info.at) < MAX_AGE { info.primary.clone() } else { String::new() }
+        let describe = |served: &Served| match now - served.probed_at < MAX_AGE {
+            true => served.resource.clone(),
+            false => Resource { primary: String::new(), ..served.resource.clone() },
         };
-        self.infos()
-            .iter()
-            .map(|(name, info)| Resource {
-                name: name.clone(),
-                primary: fresh(info),
-                lineage: info.lineage,
-                address: info.address.clone(),
-            })
-            .collect()
+        self.served().values().map(describe).collect()
+    }
+
+    pub(super) fn judge(&self, verdict: Verdict) {
+        if let Some(served) = self.served().get_mut(&verdict.resource) {
+            if let Standing::Undecided(round) = verdict.standing {
+                served.round = round;
+            }
+            served.verdict = Some(verdict);
+        }
+        self.judged.notify_waiters();
+    }
+}
+
+impl Client {
+    /// Reports the server that a probe has just found. The coordinator handles the report before any later
+    /// call. While disconnected, it is kept for the next hello.
+    pub fn report_primary(&self, probed: Resource) {
+        if self.shared.primaries.seen(Instant::now(), &probed) && self.connected() {
+            let report = FromProxy::Primary(Resource { address: String::new(), ..probed });
+            // Dropped when the queue is full: the next probe follows soon.
+            let _ = self.queue.try_send(Outgoing::Report(proxy_to_wire(report)));
+        }
+    }
+
+    /// The round of a probe that begins now.
+    pub fn probe_round(&self, resource: &str) -> u64 {
+        self.shared.primaries.served().get(resource).map_or(0, |served| served.round)
+    }
+
+    /// Waits until the leader starts another round than this one.
+    pub async fn next_probe_round(&self, resource: &str, last: u64) {
+        loop {
+            let judged = self.shared.primaries.judged.notified();
+            if self.probe_round(resource) != last {
+                return;
+            }
+            judged.await;
+        }
+    }
+
+    /// The leader's verdict on the server that the last probe found, if there is one yet.
+    pub fn standing(&self, resource: &str) -> Option<Standing> {
+        let all = self.shared.primaries.served();
+        let served = all.get(resource)?;
+        let verdict = served.verdict.as_ref().filter(|verdict| verdict.server == served.resource.primary)?;
+        Some(verdict.standing.clone())
     }
 }
 
@@ -87,20 +151,24 @@ mod tests {
 
     #[test]
     fn a_hello_names_no_primary_of_long_ago() {
-        let resource = |primary: &str| Resource {
+        let resource = |primary: &str, history: &[&str]| Resource {
             name: "orders".into(),
             primary: primary.into(),
-            lineage: Lineage::new(7),
+            lineage: crate::Lineage::new(7),
             address: "db1:3306".into(),
+            evidence: Evidence {
+                history: history.iter().map(ToString::to_string).collect(),
+                ..Evidence::default()
+            },
         };
-        let primaries = Primaries::new(&[resource("p1")]);
+        let primaries = Primaries::new(&[resource("p1", &[])]);
         let start = Instant::now();
-        assert_eq!(primaries.now(start), [resource("p1")]);
-        assert!(!primaries.seen(start, "orders", "p1"), "just told");
-        assert!(primaries.seen(start, "orders", "p2"));
+        assert_eq!(primaries.now(start), [resource("p1", &["p1"])]);
+        assert!(!primaries.seen(start, &resource("p1", &[])), "just reported");
+        assert!(primaries.seen(start, &resource("p2", &[])));
         let later = start + REPORT_INTERVAL;
-        assert!(primaries.seen(later, "orders", "p2"));
-        assert_eq!(primaries.now(later), [resource("p2")]);
-        assert_eq!(primaries.now(later + MAX_AGE), [resource("")]);
+        assert!(primaries.seen(later, &resource("p2", &[])));
+        assert_eq!(primaries.now(later), [resource("p2", &["p1", "p2"])]);
+        assert_eq!(primaries.now(later + MAX_AGE), [resource("", &["p1", "p2"])]);
     }
 }

@@ -15,9 +15,9 @@ impl From<TargetRequest> for wire::TargetRequest {
             TargetRequest::Messages { xid, resource, lineage } => {
                 Body::Messages(wire::Messages { xid: xid.to_string(), resource, lineage: number(lineage) })
             }
-            TargetRequest::Xa { xid, branch, resource, lineage } => {
+            TargetRequest::Xa { xid, branch, resource, lineage, session } => {
                 let (xid, branch) = (xid.to_string(), branch.as_u64());
-                Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage) })
+                Body::Xa(wire::Xa { xid, branch, resource, lineage: number(lineage), session })
             }
             TargetRequest::Policy(target) => Body::Policy(target),
             TargetRequest::Deliver(Message { id, target, key, payload }) => {
@@ -44,6 +44,7 @@ pub(super) fn request(request: wire::TargetRequest) -> Result<TargetRequest, Wir
             branch: BranchId::new(xa.branch),
             resource: xa.resource,
             lineage: Lineage::new(xa.lineage),
+            session: xa.session,
         },
         Body::Policy(target) => TargetRequest::Policy(target),
         Body::Deliver(wire::Deliver { id, target, key, payload }) => {

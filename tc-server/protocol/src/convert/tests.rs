@@ -19,6 +19,11 @@ fn keys() -> impl Strategy<Value = Vec<LockKey>> {
 
 fn resource() -> impl Strategy<Value = Resource> {
     (".*", ".*", any::<u64>(), ".*").prop_map(|(name, primary, lineage, address)| Resource {
+        evidence: crate::primaries::Evidence {
+            history: vec![primary.clone()],
+            unusable: lineage % 2 == 0,
+            round: lineage,
+        },
         name,
         primary,
         lineage: Lineage::new(lineage),

@@ -43,7 +43,7 @@ impl Load {
         let looking = client.clone();
         writers.push(tokio::spawn(async move {
             loop {
-                looking.report_primary("orders", "p1");
+                looking.report_primary(crate::common::probed("p1"));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }));

@@ -105,6 +105,7 @@ impl Proxy {
                 primary: primary.to_owned(),
                 lineage: lineage.or(Lineage::new(7)),
                 address: format!("{primary}:3306"),
+                ..Resource::default()
             })
             .collect();
         let proxy = format!("proxy {}", NUMBER.fetch_add(1, Ordering::Relaxed));
@@ -192,4 +193,14 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, look: impl Fn()
         }
     };
     tokio::time::timeout(LONG, looking).await.unwrap_or_else(|_| panic!("never: {what}"))
+}
+
+/// What a probe of the database `orders` at the address of `p1` has found.
+pub fn probed(primary: &str) -> Resource {
+    Resource {
+        name: "orders".into(),
+        primary: primary.into(),
+        address: "p1:3306".into(),
+        ..Resource::default()
+    }
 }

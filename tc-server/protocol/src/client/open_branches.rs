@@ -1,0 +1,65 @@
+//! The client's calls for open branches, and the list of them that each new stream gets.
+
+use super::{CallError, Client, Outgoing, TIMEOUT};
+use crate::convert::proxy_to_wire;
+use crate::messages::{FromProxy, Request};
+use crate::open_branches::{BranchEnd, OpenBranch, OpenBranches, OpenKey};
+use crate::wire::{self, proxy_message::Body};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long the end of a branch is sent again. No transaction stays undecided for longer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) struct Registry {
+    reporter: u64,
+    streams: AtomicU64,
+    branches: Mutex<BTreeMap<OpenKey, OpenBranch>>,
+}
+
+impl Registry {
+    pub(super) fn new() -> Self {
+        Self { reporter: rand::random(), streams: AtomicU64::new(1), branches: Mutex::default() }
+    }
+
+    fn branches(&self) -> MutexGuard<'_, BTreeMap<OpenKey, OpenBranch>> {
+        self.branches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The list for a new stream, which will repeat the `unanswered` calls.
+    pub(super) fn list<'a>(&self, unanswered: impl Iterator<Item = &'a Body>) -> wire::ProxyMessage {
+        let begins = unanswered.filter_map(|body| {
+            let Body::PipelinedBegin(begin) = body else { return None };
+            begin.xid.parse().ok()
+        });
+        proxy_to_wire(FromProxy::OpenBranches(OpenBranches {
+            reporter: self.reporter,
+            stream: self.streams.fetch_add(1, Ordering::Relaxed),
+            branches: self.branches().values().cloned().collect(),
+            begins: begins.collect(),
+        }))
+    }
+}
+
+impl Client {
+    /// Makes a commit wait for this branch. [`Self::close_branch`] must follow, even after an error.
+    pub async fn open_branch(&self, branch: OpenBranch) -> Result<(), CallError> {
+        self.shared.open_branches.branches().insert(branch.key, branch.clone());
+        self.call(Request::Open(branch), TIMEOUT).await.map(drop)
+    }
+
+    /// Ends an open branch. Unless it has completed, this waits for the leader.
+    pub async fn close_branch(&self, key: OpenKey, end: BranchEnd) {
+        if end != BranchEnd::Completed
+            && let Err(error) =
+                self.call(Request::Close { key, lost: end == BranchEnd::Lost }, CLOSE_TIMEOUT).await
+        {
+            tracing::debug!(xid = %key.0, %error, "cannot report the end of an open branch");
+        }
+        self.shared.open_branches.branches().remove(&key);
+        // A new stream may just have listed it. If this report is lost, the next list replaces it.
+        let _ = self.queue.send(Outgoing::Report(proxy_to_wire(FromProxy::Completed(key)))).await;
+    }
+}

@@ -1,0 +1,41 @@
+//! Open branches: local transactions that have written under an xid and have not ended. A commit waits for them.
+
+use crate::{BranchId, Xid};
+
+/// Identifies an open branch. The id is random, and is not the one under which the branch registers.
+pub type OpenKey = (Xid, BranchId);
+
+/// An open branch. The leader must know of it before its client gets the reply to a write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenBranch {
+    /// Its transaction and id.
+    pub key: OpenKey,
+    /// The resource name.
+    pub resource: String,
+    /// The database's id of its connection.
+    pub session: u64,
+}
+
+/// How an open branch ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BranchEnd {
+    /// No acknowledged write is missing: it has committed, has written nothing, or is registered and in doubt.
+    Completed,
+    /// It has rolled back, and its client knows. That fails only a commit that was already requested.
+    RolledBack,
+    /// Its session has ended. The transaction can no longer commit.
+    Lost,
+}
+
+/// All open branches of a proxy. Each stream starts with this list, which replaces what the leader knew.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenBranches {
+    /// A random id that lasts as long as the proxy's process.
+    pub reporter: u64,
+    /// Counts its streams, so that the late list of an abandoned one is ignored.
+    pub stream: u64,
+    /// Includes rolled-back and lost ones until a leader has confirmed their end.
+    pub branches: Vec<OpenBranch>,
+    /// The transactions whose begin an earlier leader may have accepted without logging it.
+    pub begins: Vec<Xid>,
+}

@@ -1,0 +1,39 @@
+//! `atone primary`: which server acts for a database.
+
+use super::http::{CallError, Server, segment};
+use super::table::cell;
+use super::{Shown, Who};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Primary {
+    /// Declare that a refused server has replaced the primary.
+    ///
+    /// Unfinished branches are finished on it from then on, and one that it lacks counts as never committed. Refused
+    /// while a proxy still finds the old primary writable.
+    Set {
+        /// The database's name.
+        resource: String,
+        /// The server's address or identity, as `atone health` prints it.
+        address: String,
+        /// The reason, recorded in the audit log.
+        #[arg(long)]
+        reason: Option<String>,
+        #[command(flatten)]
+        who: Who,
+    },
+}
+
+impl Primary {
+    pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
+        let Self::Set { resource, address, reason, who } = self;
+        let body =
+            json!({ "server": address, "reason": reason.as_deref().unwrap_or_default(), "by": who.name() });
+        Ok((server.post(&format!("/v1/resources/{}/primary", segment(resource)), &body)?, show))
+    }
+}
+
+fn show(answer: &Value) -> String {
+    format!("the primary of {} is {}\n", cell(&answer["resource"]), cell(&answer["primary"]))
+}

@@ -1,0 +1,152 @@
+//! Logs each database's primary, keeps branches off its other servers, and shows them to operators.
+
+use super::succession::ROUND;
+use super::{Leader, SessionId};
+use crate::state::{Entry, TOPOLOGY_FORMAT, TopologyChange};
+use atone_protocol::messages::Answer;
+use atone_protocol::primaries::Standing;
+use atone_protocol::{Refusal, Resource};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The resolution of a round's timeout.
+const DECIDE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a request waits for a round.
+const ROUND_WAIT: Duration = ROUND.saturating_add(Duration::from_secs(1));
+
+#[derive(Default)]
+pub(super) struct Signals {
+    /// A proxy has connected or reported.
+    pub reported: Notify,
+    /// Signalled when a round may have ended.
+    decided: watch::Sender<()>,
+}
+
+/// A server that a connected proxy reaches, and that is not its database's primary.
+#[derive(serde::Serialize)]
+pub struct RefusedServer {
+    resource: String,
+    proxy: String,
+    address: String,
+    server: String,
+    primary: String,
+    reason: String,
+}
+
+impl Leader {
+    /// Handles the result of a proxy's probe.
+    pub fn report_primary(&self, id: SessionId, resource: Resource) {
+        if let Some(database) = self.memory().proxies.databases.get_mut(&resource.name) {
+            database.report(id, resource);
+        }
+        self.primaries.reported.notify_one();
+    }
+
+    /// Ends rounds, logs their results and sends the verdicts, forever.
+    pub async fn maintain_primaries(&self) {
+        loop {
+            let entries = self.with(|state, memory| {
+                let mut entries = Vec::new();
+                for database in memory.proxies.databases.values_mut() {
+                    database.decide();
+                    let key = (database.name.clone(), database.lineage);
+                    // During a rolling upgrade the log has no place for it.
+                    database.logged = match state.format() >= TOPOLOGY_FORMAT {
+                        true => state.topology().primaries.get(&key).cloned().unwrap_or_default(),
+                        false => database.primary.clone(),
+                    };
+                    if database.logged != database.primary {
+                        entries.push(Entry::Topology(TopologyChange::Primary(
+                            key.0,
+                            key.1,
+                            database.primary.clone(),
+                        )));
+                    }
+                }
+                if entries.is_empty() && memory.proxies.send_verdicts() {
+                    memory.notify_all();
+                    self.inbox.wake.notify_one();
+                }
+                entries
+            });
+            self.primaries.decided.send_replace(());
+            if entries.is_empty() || self.proposer.propose_all(entries).await.is_err() {
+                let _ = timeout(DECIDE_INTERVAL, self.primaries.reported.notified()).await;
+            }
+        }
+    }
+
+    /// Evaluates `decided` until it has a result, for as long as a round may take.
+    async fn await_round<T>(&self, decided: impl Fn() -> Option<T>) -> Option<T> {
+        let (mut changes, deadline) = (self.primaries.decided.subscribe(), Instant::now() + ROUND_WAIT);
+        loop {
+            if let Some(result) = decided() {
+                return Some(result);
+            }
+            timeout_at(deadline, changes.changed()).await.ok()?.ok()?;
+        }
+    }
+
+    /// Fails unless this proxy's server is the primary. A branch on any other would never be undone.
+    pub(super) async fn require_primary(&self, id: SessionId, resource: &str) -> Result<(), Answer> {
+        let decided = self.await_round(|| {
+            let memory = self.memory();
+            let database = memory.proxies.databases.get(resource);
+            let Some(database) = database.filter(|db| !db.is_settled() || !db.admits(id)) else {
+                return Some(Ok(()));
+            };
+            match database.standing(database.views.get(&id)?) {
+                Standing::Primary => Some(Ok(())),
+                Standing::Undecided(_) => None,
+                Standing::Refused(why) => Some(Err(why)),
+            }
+        });
+        match decided.await {
+            Some(result) => result.map_err(|why| Answer::Refused(Refusal::Invalid(why))),
+            None => Err(Answer::Unavailable(format!("the primary of '{resource}' is changing"))),
+        }
+    }
+
+    /// Makes the server with this identity or address the primary, and returns its identity.
+    pub async fn set_primary(&self, resource: &str, wanted: &str) -> Result<String, String> {
+        let server = match self.memory().proxies.databases.get_mut(resource) {
+            Some(database) => database.nominate(wanted)?,
+            None => return Err(format!("no connected proxy serves a database '{resource}'")),
+        };
+        self.primaries.reported.notify_one();
+        let settled = || {
+            Some(self.memory().proxies.databases.get(resource).filter(|db| db.is_settled())?.primary.clone())
+        };
+        match self.await_round(settled).await {
+            Some(primary) if primary.server == server => Ok(server),
+            Some(primary) => Err(format!(
+                "the primary at {} is still writable; make it read-only or stop its proxies first",
+                primary.addresses.join(", ")
+            )),
+            None => Err("the change is not decided yet; see atone health".to_owned()),
+        }
+    }
+
+    /// The replicas and copies that connected proxies reach.
+    pub fn refused_servers(&self) -> Vec<RefusedServer> {
+        let (proxies, mut refused) = (&self.memory().proxies, Vec::new());
+        for database in proxies.databases.values() {
+            for (id, view) in &database.views {
+                if let (Standing::Refused(reason), Some(proxy)) =
+                    (database.standing(view), proxies.sessions.get(id))
+                {
+                    refused.push(RefusedServer {
+                        resource: database.name.clone(),
+                        proxy: proxy.name.clone(),
+                        address: view.address.clone(),
+                        server: view.server.clone(),
+                        primary: database.primary.server.clone(),
+                        reason,
+                    });
+                }
+            }
+        }
+        refused
+    }
+}

@@ -1,0 +1,51 @@
+//! The part of a request that depends on the stream it came on: its proxy's open branches, and its proxy's server.
+
+use super::{Leader, SessionId};
+use atone_protocol::Xid;
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::targets::TargetRequest;
+use std::sync::Arc;
+
+impl Leader {
+    /// Starts a proxy's request. Call it in the order of the stream.
+    pub fn answer_from(
+        self: &Arc<Self>,
+        stream: SessionId,
+        tenant: Arc<str>,
+        request: Request,
+    ) -> impl Future<Output = Answer> + use<> {
+        if let Request::Open(branch) = &request {
+            let mut memory = self.memory();
+            memory.open.open(stream, branch.clone());
+            memory.notify(branch.key.0);
+        }
+        let leader = Arc::clone(self);
+        async move {
+            let branch = registration(&request);
+            if let Some((_, resource, _)) = &branch
+                && let Err(refusal) = leader.require_primary(stream, resource).await
+            {
+                return refusal;
+            }
+            let answer = leader.answer_for(&tenant, request).await;
+            if let (Answer::Registered(_), Some((xid, resource, Some(session)))) = (&answer, branch) {
+                leader.memory().open.set_registered(xid, &resource, session);
+            }
+            answer
+        }
+    }
+}
+
+/// The transaction and resource of a request that registers a branch, and the session if that is in phase one.
+fn registration(request: &Request) -> Option<(Xid, String, Option<u64>)> {
+    if let Request::Register(register) = request {
+        // Without an undo record, it only takes locks.
+        return Some((register.xid, register.resource.clone(), register.undo_key.map(|_| register.session)));
+    }
+    let Request::Target(request) = request else { return None };
+    match request {
+        TargetRequest::Xa { xid, resource, session, .. } => Some((*xid, resource.clone(), Some(*session))),
+        TargetRequest::Messages { xid, resource, .. } => Some((*xid, resource.clone(), None)),
+        TargetRequest::Tcc(_) | TargetRequest::Policy(_) | TargetRequest::Deliver(_) => None,
+    }
+}
