@@ -153,6 +153,12 @@ async fn sqlalchemy_with_a_hook() {
 
 #[tokio::test]
 #[ignore = "full tier"]
+async fn fastapi_that_commits_after_its_response() {
+    check(&[Kind::Pg15], vec![examples::python("fastapi").unwrap()]).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
 async fn gorm_with_a_hook() {
     check(&[Kind::Maria], vec![examples::go("gorm").unwrap()]).await;
 }
