@@ -249,6 +249,7 @@ impl Session {
         if !self.state.block {
             self.targets.ended();
             self.writes.branch = None;
+            self.writes.marks = Default::default();
             self.writes.counters.forget();
             self.statements.end_of_transaction();
         }

@@ -209,7 +209,7 @@ impl SkippingInsert {
 }
 
 /// The text of a constant, with its parameters added to `params` and numbered accordingly.
-fn renumbered(sql: &str, constant: &[Token], params: &mut Vec<usize>) -> Option<String> {
+pub(super) fn renumbered(sql: &str, constant: &[Token], params: &mut Vec<usize>) -> Option<String> {
     let (mut text, mut copied) = (String::new(), constant.first()?.start);
     for param in constant.iter().filter(|token| token.kind == Kind::Param) {
         params.push(sql[param.start + 1..param.end].parse::<usize>().ok()?.checked_sub(1)?);

@@ -3,10 +3,11 @@
 use super::{
     analyze::{Tokens, Write},
     lexer::tokens,
+    on_conflict::renumbered,
 };
 use crate::{
     table::{Key, Table},
-    token::LISTED,
+    token::{Kind, LISTED, Token},
 };
 use std::{collections::BTreeMap, ops::Range};
 
@@ -19,9 +20,8 @@ impl Write {
         let sql = &sql.as_bytes()[..self.end];
         let all = tokens(sql, standard).ok().filter(|all| all.len() < LISTED)?;
         let words = Tokens { sql, tokens: &all };
-        let reference = words.name(all.iter().position(|token| token.span() == self.reference)?)?;
-        let clause = |word| words.top_level(0..all.len()).find(|at| words.is(*at, word));
-        let pinned = words.pinned(clause("WHERE")? + 1..clause("RETURNING").unwrap_or(all.len()), &reference);
+        let pinned: BTreeMap<String, u64> =
+            words.column_conditions(self)?.into_iter().filter_map(|range| words.equality(range)).collect();
         let combinations = |key: &Key| {
             key.parts
                 .iter()
@@ -30,12 +30,37 @@ impl Write {
         let key = Some(&table.key).filter(|_| !table.is_keyless());
         key.into_iter().chain(&table.uniques).filter_map(combinations).min()
     }
+
+    /// The part of its WHERE clause that compares these columns with constants, and the indexes of the parameters in it.
+    pub fn condition_on(&self, sql: &str, standard: bool, columns: &[&str]) -> Option<(String, Vec<usize>)> {
+        let text = &sql.as_bytes()[..self.end];
+        let all = tokens(text, standard).ok().filter(|all| all.len() < LISTED)?;
+        let words = Tokens { sql: text, tokens: &all };
+        let (mut parts, mut params) = (Vec::new(), Vec::new());
+        for range in words.column_conditions(self)? {
+            // The first use of a parameter decides its type, and so how the client encodes it.
+            let reused = |token: &Token| {
+                token.kind == Kind::Param
+                    && all[..range.start].iter().any(|earlier| earlier.text(text) == token.text(text))
+            };
+            if words.name(range.start).is_some_and(|name| columns.contains(&name.as_str()))
+                && words.is_comparison(range.clone())
+                && !all[range.clone()].iter().any(reused)
+            {
+                parts.push(renumbered(sql, &all[range], &mut params)?);
+            }
+        }
+        (!parts.is_empty()).then(|| (parts.join(" AND "), params))
+    }
 }
 
 impl Tokens<'_> {
-    /// The columns that a condition restricts to constants, with the number of those.
-    fn pinned(&self, condition: Range<usize>, reference: &str) -> BTreeMap<String, u64> {
-        let (mut pinned, mut open) = (BTreeMap::new(), vec![condition]);
+    /// The conjuncts of the WHERE clause that may start with a column of the written table, without its qualifier.
+    fn column_conditions(&self, write: &Write) -> Option<Vec<Range<usize>>> {
+        let reference = self.name(self.tokens.iter().position(|token| token.span() == write.reference)?)?;
+        let clause = |word| self.top_level(0..self.tokens.len()).find(|at| self.is(*at, word));
+        let condition = clause("WHERE")? + 1..clause("RETURNING").unwrap_or(self.tokens.len());
+        let (mut found, mut open) = (Vec::new(), vec![condition]);
         for _ in 0..MAX_CONDITIONS {
             let Some(range) = open.pop() else { break };
             if self.top_level(range.clone()).any(|at| self.is(at, "OR") || self.is(at, "CASE")) {
@@ -45,22 +70,33 @@ impl Tokens<'_> {
                 match self.tuple(part.clone()) {
                     Some(_) if self.is(part.start + 1, "SELECT") || self.is(part.start + 1, "WITH") => {}
                     Some(inner) => open.extend(inner),
-                    None => pinned.extend(self.equality(part, reference)),
+                    None => found.extend(self.unqualified(part, &reference)),
                 }
             }
         }
-        pinned
+        Some(found)
     }
 
-    /// Reads `column = constant` or `column IN (constants)`.
-    fn equality(&self, range: Range<usize>, reference: &str) -> Option<(String, u64)> {
+    fn unqualified(&self, range: Range<usize>, reference: &str) -> Option<Range<usize>> {
         let mut at = range.start;
         while self.is_punct(at + 1, b'.') {
             at += 2;
         }
-        if at > range.start && self.name(at - 2)? != reference {
-            return None;
-        }
+        (at == range.start || self.name(at - 2)? == reference).then_some(at..range.end)
+    }
+
+    /// Whether only a comparison operator and constants follow the column.
+    fn is_comparison(&self, range: Range<usize>) -> bool {
+        let operator = |at: usize| {
+            b"<=>".iter().any(|sign| self.is_punct(at, *sign)) || self.is(at, "IN") || self.is(at, "ANY")
+        };
+        let values = (range.start + 1..range.end).find(|at| !operator(*at));
+        values.is_some_and(|at| at > range.start + 1 && self.is_constant(at..range.end))
+    }
+
+    /// Reads `column = constant` or `column IN (constants)`: the column, and the number of constants.
+    fn equality(&self, range: Range<usize>) -> Option<(String, u64)> {
+        let at = range.start;
         let values = at + 2..range.end;
         let count = match self.is_punct(at + 1, b'=') {
             true => 1,

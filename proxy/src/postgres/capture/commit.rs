@@ -6,7 +6,6 @@ use crate::{
     backend::Entry,
     postgres::{
         End, IDLE, Session,
-        missed_rows::prepared_inserts::mark_params,
         multi_statement::queue_internal,
         pipeline::{Expected, Pipeline, ReplyAction, RunResult},
         sync::Due,
@@ -254,9 +253,10 @@ impl Local for LocalCommit<'_> {
         self.session.statements.names_in_use = true;
         let queries = &mut self.session.writes.counters;
         queries.queue(&mut pipeline, InternalQuery::Durable, Vec::new(), ReplyAction::Drop);
+        let marks = std::mem::take(&mut self.session.writes.marks);
         if undo.prepare.is_some() {
-            let params = mark_params(undo.xid, &self.session.writes.inserted);
-            queries.queue(&mut pipeline, InternalQuery::MarkInserts, params, ReplyAction::Drop);
+            let params = marks.into_params(undo.xid);
+            queries.queue(&mut pipeline, InternalQuery::MarkWrites, params, ReplyAction::Drop);
         }
         for (at, part) in undo.parts.iter().enumerate().rev() {
             let values = vec![

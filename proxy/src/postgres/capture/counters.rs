@@ -61,10 +61,10 @@ pub enum InternalQuery {
     Target,
     /// Turns `synchronous_commit` on. A crash must not lose a commit that other branches rely on.
     Durable,
-    /// The counts of inserted rows before the first statement, where the branch may be prepared.
-    InsertBaseline,
-    /// Marks the tables into which an XA branch has inserted.
-    MarkInserts,
+    /// The counts of inserted and updated rows before the first statement, where the branch may be prepared.
+    MarkBaseline,
+    /// Marks the tables in which an XA branch has inserted or updated rows.
+    MarkWrites,
     /// Inserts one part of an undo record.
     Undo,
 }
@@ -96,8 +96,8 @@ impl InternalQuery {
             Self::Locking => crate::postgres::isolation::read_committed::LOCKING,
             Self::Touched => crate::postgres::isolation::read_committed::TOUCHED,
             Self::Path => crate::postgres::isolation::fenced::PATH,
-            Self::InsertBaseline => crate::postgres::missed_rows::prepared_inserts::BASELINE,
-            Self::MarkInserts => crate::postgres::missed_rows::prepared_inserts::MARK,
+            Self::MarkBaseline => crate::postgres::missed_rows::prepared_rows::BASELINE,
+            Self::MarkWrites => crate::postgres::missed_rows::prepared_rows::MARK,
             Self::Target => {
                 "SELECT 'target', pg_catalog.to_regclass($1::pg_catalog.text)::pg_catalog.oid::pg_catalog.text, \
                  pg_catalog.current_setting('atone.lock_wait', true)"

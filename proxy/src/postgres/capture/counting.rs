@@ -28,7 +28,7 @@ impl Session {
         if !self.writes.counters.known() && !self.writes.counters.requested && !self.state.failed() {
             self.queue_counters(InternalQuery::Baseline);
             if self.resource.backend.mode().may_prepare() {
-                self.queue_query(InternalQuery::InsertBaseline, ReplyAction::Drop);
+                self.queue_query(InternalQuery::MarkBaseline, ReplyAction::Drop);
             }
             self.writes.counters.before = self.writes.running.len();
         }

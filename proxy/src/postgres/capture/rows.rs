@@ -111,9 +111,7 @@ impl Session {
         } else {
             branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
         }
-        if verb == Verb::Insert {
-            self.writes.inserted.insert(meant);
-        }
+        self.writes.marks.note_captured(verb, meant);
         for child in children {
             let rows = rows.iter().filter(|row| row.found == child).count() as u64;
             let table = format!("a table that inherits from {}", entry.name);

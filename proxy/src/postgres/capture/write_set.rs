@@ -1,9 +1,12 @@
 //! What the open local transaction has written, as far as the proxy knows.
 
 use super::{counters::Counters, write::Running};
-use crate::{ids, postgres::missed_rows::Pending, txn::Branch};
+use crate::{
+    ids,
+    postgres::missed_rows::{Pending, prepared_rows::Marks},
+    txn::Branch,
+};
 use atone_undo_log::postgres::Class;
-use std::collections::BTreeSet;
 
 /// The three sources of that knowledge.
 #[derive(Default)]
@@ -12,8 +15,8 @@ pub struct WriteSet {
     pub running: Vec<Running>,
     /// Writes in the pipeline that may miss rows.
     pub to_check: Vec<Pending>,
-    /// The tables of the branch's captured inserts.
-    pub inserted: BTreeSet<u32>,
+    /// What the branch marks if it is prepared.
+    pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.
     pub branch: Option<Branch>,
     /// The server's row counters, which reveal uncaptured changes.
@@ -25,10 +28,7 @@ pub struct WriteSet {
 impl WriteSet {
     /// The branch, created on first use.
     pub fn open_branch(&mut self) -> &mut Branch {
-        self.branch.get_or_insert_with(|| {
-            self.inserted.clear();
-            Branch::new(ids::branch())
-        })
+        self.branch.get_or_insert_with(|| Branch::new(ids::branch()))
     }
 
     /// Whether changes have been captured.

@@ -2,7 +2,7 @@
 //!
 //! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
 
-pub mod prepared_inserts;
+pub mod prepared_rows;
 mod queries;
 mod skipped_inserts;
 
@@ -24,7 +24,7 @@ pub struct Pending {
 enum Check {
     /// With the statement's parameters, and the undo mark from before it ran.
     SkippedInserts(Bind, Option<UndoMark>),
-    PreparedInserts,
+    PreparedRows(Bind),
 }
 
 /// Notes the statement that was queued last.
@@ -35,9 +35,12 @@ pub async fn note(session: &mut Session, statement: &Arc<Prepared>, bind: &Bind)
         Class::Counted(_) => false,
         _ => return,
     };
-    let check = if matches_rows && session.binding.is_bound() && session.resource.backend.mode().may_prepare()
-    {
-        Check::PreparedInserts
+    let may_prepare = session.binding.is_bound() && session.resource.backend.mode().may_prepare();
+    if may_prepare {
+        session.writes.marks.note_statement(statement.class());
+    }
+    let check = if matches_rows && may_prepare {
+        Check::PreparedRows(bind.clone())
     } else if !matches_rows && !statement.skipping_inserts().is_empty() {
         Check::SkippedInserts(bind.clone(), Box::pin(skipped_inserts::mark(session, statement)).await)
     } else {
@@ -60,7 +63,9 @@ pub async fn check(
             Check::SkippedInserts(bind, mark) => {
                 skipped_inserts::check(session, &statement, &bind, completion.rows, mark).await
             }
-            Check::PreparedInserts => prepared_inserts::check(session, &statement, completion.rows).await,
+            Check::PreparedRows(bind) => {
+                prepared_rows::check(session, &statement, &bind, completion.rows).await
+            }
         };
         let (response, server_skips) = match checked {
             Ok(()) => continue,

@@ -5,6 +5,7 @@ use crate::{
     postgres::{
         Session,
         pipeline::{Pipeline, ReplyAction},
+        prepared::Prepared,
     },
     txn::ClientError,
     wire::postgres::Bind,
@@ -38,6 +39,15 @@ pub struct Param {
 }
 
 impl Param {
+    /// One of the client's parameters, as it was sent.
+    pub fn of_client(statement: &Prepared, bind: &Bind, at: usize) -> Self {
+        Self {
+            kind: statement.types.get(at).copied().unwrap_or(0),
+            format: bind.formats.get(at).or(bind.formats.first()).copied().unwrap_or(0),
+            value: bind.values.get(at).cloned().flatten(),
+        }
+    }
+
     pub fn text(text: &str) -> Self {
         Self { kind: 0, format: 0, value: Some(text.into()) }
     }

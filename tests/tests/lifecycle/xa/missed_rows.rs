@@ -1,4 +1,4 @@
-//! A write must not silently miss the rows that a prepared branch of its own global transaction has inserted.
+//! A write must not silently miss the rows that a prepared branch of its own global transaction has written.
 
 use super::Setup;
 use crate::deployment::run;
@@ -40,4 +40,42 @@ pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) 
     run(first, &format!("SELECT atone_commit('{xid}'); SELECT atone_commit('{other}')")).await;
     assert_eq!(setup.values().await, "12 20 31 40");
     setup.reset().await;
+    if postgres {
+        after_update(setup, first, later).await;
+    }
+}
+
+async fn after_update(setup: &mut Setup, first: &mut Session, later: &mut Session) {
+    const UPDATE: &str = "UPDATE t SET v = 5 WHERE id = 1";
+    // The old row's xmax is a transaction, a subtransaction and a multixact.
+    for before in ["", "SAVEPOINT s;", "SELECT FROM t WHERE id = 1 FOR KEY SHARE;SAVEPOINT s;"] {
+        let xid = run(first, "SELECT atone_create()").await;
+        run(first, &tagged(&format!("BEGIN;{before}{UPDATE};COMMIT"), &xid)).await;
+        for condition in ["v = 5", "id = 1 AND v = 5", "id < 3 AND v = 5", "id = 2 OR v = 5"] {
+            for verb in ["UPDATE t SET v = 0", "DELETE FROM t"] {
+                let sql = tagged(&format!("{verb} WHERE {condition}"), &xid);
+                assert_eq!(later.query(&sql).await.expect_err(&sql).0, "55000", "{before} {sql}");
+            }
+        }
+        for condition in ["id = 77", "x.id = 2 AND v = 5", "id >= 3", "id = ANY ('{7,8}')", "id IN (2, 77)"] {
+            later
+                .execute(&tagged(&format!("UPDATE t x SET v = v + 1 WHERE {condition}"), &xid))
+                .await
+                .expect(condition);
+        }
+        run(first, &format!("SELECT atone_commit('{xid}')")).await;
+        assert_eq!(setup.values().await, "5 21");
+        setup.reset().await;
+    }
+    for moves in ["UPDATE t SET id = 7 WHERE id = 1", "WITH w AS (UPDATE t SET id = 7 WHERE id = 1) SELECT 1"]
+    {
+        let xid = run(first, "SELECT atone_create()").await;
+        run(first, &tagged(moves, &xid)).await;
+        assert_eq!(
+            later.query(&tagged("DELETE FROM t WHERE id = 7", &xid)).await.expect_err(moves).0,
+            "55000"
+        );
+        run(first, &format!("SELECT atone_rollback('{xid}')")).await;
+        assert_eq!(setup.values().await, "10 20");
+    }
 }
