@@ -1,6 +1,7 @@
 //! Every message survives encoding and decoding.
 
 use super::*;
+use crate::Resource;
 use crate::{InspectedColumn, InspectedRow};
 use proptest::prelude::*;
 
