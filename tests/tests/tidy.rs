@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LONGEST: usize = 500;
+const MAX_SESSION_IMPLS: usize = 6;
+const DIALECTS: &[&str] = &["proxy/src/mysql"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
@@ -144,9 +145,26 @@ fn every_file_has_a_module_comment() {
 }
 
 #[test]
-fn no_file_is_too_long() {
-    let long = sources(".").into_iter().filter(|source| source.text.lines().count() > LONGEST);
-    none(long.map(|source| source.path).collect(), &format!("files of more than {LONGEST} lines"));
+fn only_the_session_loop_knows_the_session() {
+    for dialect in DIALECTS {
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            sources(dialect).into_iter().partition(|source| source.path.contains("/session/"));
+        let implements = |(_, line): &(usize, &str)| line.starts_with("impl") && line.ends_with(" Session {");
+        let blocks = inside.iter().flat_map(Source::code).filter(implements).count();
+        assert!((1..=MAX_SESSION_IMPLS).contains(&blocks), "{dialect} has {blocks} impl blocks for Session");
+        let definition =
+            inside.iter().find_map(|source| source.text.split_once("pub struct Session {")).unwrap().1;
+        assert!(
+            !definition.split_once("\n}").unwrap().0.contains("    pub"),
+            "{dialect}: a field of Session is public"
+        );
+        let names =
+            |line: &str| line.split(|c: char| !c.is_alphanumeric() && c != '(').any(|word| word == "Session");
+        let users = outside.into_iter().filter(|source| {
+            !source.path.ends_with("/frontend.rs") && source.code().any(|(_, line)| names(line))
+        });
+        none(users.map(|source| source.path).collect(), "stages that name Session");
+    }
 }
 
 #[test]

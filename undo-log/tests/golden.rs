@@ -204,8 +204,8 @@ fn rows(sql: &str, write: &Write, (table, before, after): (Table, Row, Row)) -> 
                     .replace('\n', " ");
             let _ = writeln!(page, "  image    {image}");
             let expected = Some(()).filter(|()| !moves && table.assigns_unique(&write.assigned));
-            if let Some(expected) =
-                expected.and_then(|()| capture::foreseen(&table, sql, SqlMode::default(), write, &params))
+            if let Some(expected) = expected
+                .and_then(|()| capture::predicted_keys(&table, sql, SqlMode::default(), write, &params))
             {
                 let _ = writeln!(page, "  expects  {}", expected.join(", ").replace('\n', " "));
                 let weights = expected.len() - before.0.len();

@@ -178,8 +178,7 @@ impl Listener {
         match &self.frontend {
             Frontend::MySql(frontend) => {
                 let (session, _ticket) = Box::pin(frontend.accept(client, origin)).await?;
-                self.run(session.binding.activity().clone(), peer, Box::pin(session.run(self.stop.clone())))
-                    .await;
+                self.run(session.activity().clone(), peer, Box::pin(session.run(self.stop.clone()))).await;
                 Some(())
             }
             Frontend::Postgres(entry) => Box::pin(self.postgres(entry, client, origin, peer)).await,

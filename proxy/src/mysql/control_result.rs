@@ -3,9 +3,9 @@
 //! The server renders the first, so that it has the client's character set, flags and format. Later results of the same
 //! shape reuse those packets, and cost no round trip.
 
-use super::{Command, End, Session, Settings, server::one_row};
+use super::{Command, Connection, End, Settings, server::one_row};
 use crate::wire::mysql::{
-    capability::{AUTOCOMMIT, DEPRECATE_EOF, IN_TRANS, IN_TRANS_READONLY},
+    capability::{AUTOCOMMIT, IN_TRANS, IN_TRANS_READONLY},
     packet,
     reply::OkPacket,
 };
@@ -42,80 +42,76 @@ struct Rendered {
 #[derive(Default)]
 pub struct ControlResults(Vec<Rendered>);
 
-impl Session {
-    /// Sends one value as a result set, in text or binary format.
-    pub async fn send_control_result(
-        &mut self,
-        value: Option<&str>,
-        column: &str,
-        binary: bool,
-    ) -> Result<(), End> {
-        let query = || {
-            let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
-            one_row(&format!("SELECT {value} AS {}", identifier(column)))
-        };
-        // With state tracking or a failed statement before it, the reply may tell the client something new.
-        let is_plain =
-            self.server.tracked.is_quiet() && !self.state.tracked && self.state.unverified_error.is_none();
-        let settings = self.settings.current.clone().filter(|known| is_plain && known.unreadable.is_none());
-        if settings.is_none() && !binary {
-            return self.relay(Command::new(self.server.query_payload(&query()))).await.map(drop);
-        }
-        let shape = Shape {
-            column: column.to_owned(),
-            length: value.map(str::len),
-            status: self.state.status & LASTING,
-        };
-        let known = &mut self.control_results.0;
-        known.retain(|known| settings.as_ref().is_some_and(|now| Arc::ptr_eq(now, &known.settings)));
-        let mut packets = match known.iter().find(|known| known.shape == shape) {
-            Some(known) => {
-                let mut packets = known.packets.clone();
-                let row = packets.len() - 2;
-                packets[row] = packet::text_row(&[value.map(|value| value.as_bytes().to_vec())]);
-                packets
-            }
-            None => self.render(&query(), shape, settings).await?,
-        };
-        if let (true, [.., row, end]) = (binary, &mut packets[..])
-            && end.first() != Some(&ERROR)
-        {
-            // Header, NULL bitmap with two unused bits, value.
-            *row = if row.first() == Some(&NULL) { vec![0, 0b100] } else { [&[0, 0], &row[..]].concat() };
-        }
-        let frames =
-            packets.iter().zip(1..).flat_map(|(payload, sequence)| packet::frames(payload, sequence).0);
-        Ok(self.client.write(&Vec::from_iter(frames)).await?)
+/// Sends one value as a result set, in text or binary format.
+pub async fn send_control_result(
+    conn: &mut Connection,
+    control_results: &mut ControlResults,
+    value: Option<&str>,
+    column: &str,
+    binary: bool,
+) -> Result<(), End> {
+    let query = || {
+        let value = value.map_or("NULL".to_owned(), |value| format!("'{value}'"));
+        one_row(&format!("SELECT {value} AS {}", identifier(column)))
+    };
+    // With state tracking or a failed statement before it, the reply may tell the client something new.
+    let is_plain =
+        conn.server.tracked.is_quiet() && !conn.state.tracked && conn.state.unverified_error.is_none();
+    let settings = conn.settings.current.clone().filter(|known| is_plain && known.unreadable.is_none());
+    if settings.is_none() && !binary {
+        return conn.relay(Command::new(conn.server.query_payload(&query()))).await.map(drop);
     }
+    let shape =
+        Shape { column: column.to_owned(), length: value.map(str::len), status: conn.state.status & LASTING };
+    let known = &mut control_results.0;
+    known.retain(|known| settings.as_ref().is_some_and(|now| Arc::ptr_eq(now, &known.settings)));
+    let mut packets = match known.iter().find(|known| known.shape == shape) {
+        Some(known) => {
+            let mut packets = known.packets.clone();
+            let row = packets.len() - 2;
+            packets[row] = packet::text_row(&[value.map(|value| value.as_bytes().to_vec())]);
+            packets
+        }
+        None => render(conn, control_results, &query(), shape, settings).await?,
+    };
+    if let (true, [.., row, end]) = (binary, &mut packets[..])
+        && end.first() != Some(&ERROR)
+    {
+        // Header, NULL bitmap with two unused bits, value.
+        *row = if row.first() == Some(&NULL) { vec![0, 0b100] } else { [&[0, 0], &row[..]].concat() };
+    }
+    let frames = packets.iter().zip(1..).flat_map(|(payload, sequence)| packet::frames(payload, sequence).0);
+    Ok(conn.client.write(&Vec::from_iter(frames)).await?)
+}
 
-    /// Runs the query. With `settings`, its reply is remembered unless it says more than the value.
-    async fn render(
-        &mut self,
-        query: &str,
-        shape: Shape,
-        settings: Option<Arc<Settings>>,
-    ) -> Result<Vec<Vec<u8>>, End> {
-        self.server.packets.send(&self.server.query_payload(query), 0).await?;
-        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        let mut packets = Vec::new();
-        while packets.len() < if deprecate_eof { 4 } else { 5 } {
-            packets.push(self.server.packets.packet(1 << 20).await?.payload.to_vec());
-            if packets.last().is_some_and(|payload| payload.first() == Some(&ERROR)) {
-                return Ok(packets);
-            }
+/// Runs the query. With `settings`, its reply is remembered unless it says more than the value.
+async fn render(
+    conn: &mut Connection,
+    control_results: &mut ControlResults,
+    query: &str,
+    shape: Shape,
+    settings: Option<Arc<Settings>>,
+) -> Result<Vec<Vec<u8>>, End> {
+    conn.server.packets.send(&conn.server.query_payload(query), 0).await?;
+    let deprecate_eof = conn.server.deprecates_eof();
+    let mut packets = Vec::new();
+    while packets.len() < if deprecate_eof { 4 } else { 5 } {
+        packets.push(conn.server.packets.packet(1 << 20).await?.payload.to_vec());
+        if packets.last().is_some_and(|payload| payload.first() == Some(&ERROR)) {
+            return Ok(packets);
         }
-        let end = packets.last().map_or(&[][..], Vec::as_slice);
-        let (status, warnings) = match (deprecate_eof, end) {
-            (true, _) => OkPacket::read(end).map(|ok| (ok.status, ok.warnings)),
-            (false, &[_, a, b, c, d, ..]) => Some((u16::from_le_bytes([c, d]), u16::from_le_bytes([a, b]))),
-            (false, _) => None,
-        }
-        .unzip();
-        self.state.status = status.unwrap_or(self.state.status);
-        let is_bare = warnings == Some(0) && self.state.status & (STATE_CHANGED | LASTING) == shape.status;
-        if let (Some(settings), true) = (settings, is_bare && self.control_results.0.len() < SHAPES) {
-            self.control_results.0.push(Rendered { shape, settings, packets: packets.clone() });
-        }
-        Ok(packets)
     }
+    let end = packets.last().map_or(&[][..], Vec::as_slice);
+    let (status, warnings) = match (deprecate_eof, end) {
+        (true, _) => OkPacket::read(end).map(|ok| (ok.status, ok.warnings)),
+        (false, &[_, a, b, c, d, ..]) => Some((u16::from_le_bytes([c, d]), u16::from_le_bytes([a, b]))),
+        (false, _) => None,
+    }
+    .unzip();
+    conn.state.status = status.unwrap_or(conn.state.status);
+    let is_bare = warnings == Some(0) && conn.state.status & (STATE_CHANGED | LASTING) == shape.status;
+    if let (Some(settings), true) = (settings, is_bare && control_results.0.len() < SHAPES) {
+        control_results.0.push(Rendered { shape, settings, packets: packets.clone() });
+    }
+    Ok(packets)
 }

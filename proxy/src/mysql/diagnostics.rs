@@ -2,7 +2,7 @@
 //! statement. The proxy's own queries, COMMIT and ROLLBACK overwrite them on the server.
 
 use super::{
-    Command, End, QueryResult, ServerConnection, Session,
+    Command, Connection, End, QueryResult, ServerConnection,
     result_set::{count_in, each_frame, first_rows, rows_in, with_values},
 };
 use crate::wire::mysql::{
@@ -219,9 +219,9 @@ impl Diagnostics {
         let [first, rest @ ..] = tokens.as_slice() else { return None };
         if first.is_word(text, "SHOW") {
             self.reply.as_ref()?;
-            let read_kind_of: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
-            let read_kind_of: Vec<&[u8]> = read_kind_of.iter().map(Vec::as_slice).collect();
-            return match read_kind_of.as_slice() {
+            let words: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
+            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+            return match words.as_slice() {
                 [b"WARNINGS"] => Some(Asked::DiagnosticsReplies(0, None)),
                 [b"ERRORS"] => Some(Asked::DiagnosticsReplies(1, None)),
                 [b"WARNINGS", b"LIMIT", most] => Some(Asked::DiagnosticsReplies(0, Some(number(most)?))),
@@ -292,66 +292,62 @@ fn left(text: &[u8], item: &[Token]) -> Option<Left> {
     named.then_some(found)
 }
 
-impl Session {
-    /// Replies from the saved diagnostics. Returns both arguments if the command does not ask for them.
-    pub async fn reply_from_diagnostics(
-        &mut self,
-        diagnostics: Diagnostics,
-        command: Command,
-    ) -> Result<Option<(Command, Diagnostics)>, End> {
-        if command.code() == command::PING {
-            return self.ping(diagnostics, command).await.map(|()| None);
-        }
-        let prepared = command.code() == command::STMT_EXECUTE;
-        let cursor = prepared && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0);
-        if !(command.code() == command::QUERY || prepared) || cursor {
-            return Ok(Some((command, diagnostics)));
-        }
-        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        let text = self.text_of(&command);
-        match text.and_then(|text| diagnostics.asked(&text, deprecate_eof)) {
-            None => return Ok(Some((command, diagnostics))),
-            Some(Asked::DiagnosticsReplies(..)) if prepared => return Ok(Some((command, diagnostics))),
-            Some(Asked::DiagnosticsReplies(which, most)) => {
-                let Some(reply) = &diagnostics.reply else { return Ok(Some((command, diagnostics))) };
-                let cut = most.and_then(|most| first_rows(&reply[which], most, deprecate_eof));
-                self.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
-                // The client may ask again.
-                self.diagnostics.saved = Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics });
-            }
-            Some(Asked::Values(values, counts)) => {
-                self.server.restore_multi_statements(&command.payload).await?;
-                self.server.send(&command.frames).await?;
-                let result = buffer_reply(&mut self.server, Expect::Results).await?;
-                let reply = with_values(&result, &values, prepared, deprecate_eof).unwrap_or(result);
-                self.client.write(&reply).await?;
-                if counts && self.frontend.mysql.is_mariadb() {
-                    self.diagnostics.saved =
-                        Some(Diagnostics { rows: Some(NO_ROWS), found: None, ..diagnostics });
-                }
-            }
-        }
-        Ok(None)
+/// Replies from the saved diagnostics. Returns both arguments if the command does not ask for them.
+pub async fn reply_from_diagnostics(
+    conn: &mut Connection,
+    diagnostics: Diagnostics,
+    command: Command,
+) -> Result<Option<(Command, Diagnostics)>, End> {
+    if command.code() == command::PING {
+        return ping(conn, diagnostics, command).await.map(|()| None);
     }
+    let prepared = command.code() == command::STMT_EXECUTE;
+    let cursor = prepared && command.payload.get(5).is_none_or(|flags| flags & CURSORS != 0);
+    if !(command.code() == command::QUERY || prepared) || cursor {
+        return Ok(Some((command, diagnostics)));
+    }
+    let deprecate_eof = conn.server.deprecates_eof();
+    let text = conn.text_of(&command);
+    match text.and_then(|text| diagnostics.asked(&text, deprecate_eof)) {
+        None => return Ok(Some((command, diagnostics))),
+        Some(Asked::DiagnosticsReplies(..)) if prepared => return Ok(Some((command, diagnostics))),
+        Some(Asked::DiagnosticsReplies(which, most)) => {
+            let Some(reply) = &diagnostics.reply else { return Ok(Some((command, diagnostics))) };
+            let cut = most.and_then(|most| first_rows(&reply[which], most, deprecate_eof));
+            conn.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
+            // The client may ask again.
+            conn.diagnostics.saved = Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics });
+        }
+        Some(Asked::Values(values, counts)) => {
+            conn.server.restore_multi_statements(&command.payload).await?;
+            conn.server.send(&command.frames).await?;
+            let result = buffer_reply(&mut conn.server, Expect::Results).await?;
+            let reply = with_values(&result, &values, prepared, deprecate_eof).unwrap_or(result);
+            conn.client.write(&reply).await?;
+            if counts && conn.frontend.mysql.is_mariadb() {
+                conn.diagnostics.saved =
+                    Some(Diagnostics { rows: Some(NO_ROWS), found: None, ..diagnostics });
+            }
+        }
+    }
+    Ok(None)
 }
 
-impl Session {
-    /// A ping preserves the warnings, and MySQL's reply counts them.
-    async fn ping(&mut self, diagnostics: Diagnostics, command: Command) -> Result<(), End> {
-        let QueryResult::Ok(ok, payload) = self.server.run_raw(&command.frames).await? else {
-            return Err(End::Done);
-        };
-        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        let reply = diagnostics.reply.as_ref().filter(|_| !self.frontend.mysql.is_mariadb());
-        let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
-        let mut payload = payload.to_vec();
-        if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
-            payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
-        }
-        self.state.status = ok.status;
-        self.diagnostics.saved = Some(diagnostics);
-        self.send_reply(&payload).await
+/// A ping preserves the warnings, and MySQL's reply counts them.
+async fn ping(conn: &mut Connection, diagnostics: Diagnostics, command: Command) -> Result<(), End> {
+    let QueryResult::Ok(ok, payload) = conn.server.run_raw(&command.frames).await? else {
+        return Err(End::Done);
+    };
+    let deprecate_eof = conn.server.deprecates_eof();
+    let reply = diagnostics.reply.as_ref().filter(|_| !conn.frontend.mysql.is_mariadb());
+    let warnings = reply.and_then(|reply| count_in(&reply[2], deprecate_eof));
+    let mut payload = payload.to_vec();
+    if let Some(warnings) = warnings.and_then(|count| u16::try_from(count).ok()) {
+        payload[ok.status_at + 2..ok.status_at + 4].copy_from_slice(&warnings.to_le_bytes());
     }
+    conn.state.status = ok.status;
+    conn.diagnostics.saved = Some(diagnostics);
+    conn.send_reply(&payload).await
 }
 
 /// Reads one whole reply as raw frames.

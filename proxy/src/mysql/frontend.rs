@@ -1,7 +1,7 @@
 //! The MySQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    Session, capture::analysis_cache::AnalysisCache, error, handshake, settings_cache::SettingsCache,
+    capture::analysis_cache::AnalysisCache, error, handshake, session::Session, settings_cache::SettingsCache,
 };
 use crate::{
     backend::MySql,

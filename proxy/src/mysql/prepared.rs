@@ -1,21 +1,17 @@
 //! The session's prepared statements: their text, parameter types and long data.
 
-use super::{Command, End, Session, session_settings::Epochs};
+use super::{
+    Command, Connection, End, ServerConnection, diagnostics::buffer_reply, session_settings::Epochs,
+};
 use crate::{
     txn::ClientError,
     wire::mysql::{
-        capability, command, packet,
-        params::{self, Param, ParamType},
+        command, packet, params,
+        params::{Param, ParamType},
+        reply::Expect,
     },
 };
-use atone_undo_log::{
-    carrier::Carried,
-    control::Control,
-    mysql::{
-        analyze::split,
-        sql::{SqlMode, is_unconditional},
-    },
-};
+use atone_undo_log::{carrier::Carried, control::Control};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 
@@ -109,7 +105,7 @@ impl Statements {
         match (params::statement_id(&command.payload), self.last) {
             (Some(u32::MAX), Some(last)) if names.contains(&command.code()) => {
                 let payload = [&command.payload[..1], &last.to_le_bytes(), &command.payload[5..]].concat();
-                Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() }
+                Command::new(payload)
             }
             _ => command,
         }
@@ -239,51 +235,50 @@ impl Statements {
     }
 }
 
-/// One statement without the comments before and after it.
-pub fn without_outer_comments(text: Bytes, mode: SqlMode) -> Bytes {
-    match split(&text, mode).as_deref() {
-        Ok([one]) if is_unconditional(&text, mode) => text.slice(one.clone()),
-        _ => text,
+/// Refuses a statement before it is dispatched.
+pub async fn refuse_command(
+    conn: &mut Connection,
+    command: &Command,
+    failure: &ClientError,
+) -> Result<(), End> {
+    conn.fail(failure).await?;
+    if command.code() != command::STMT_EXECUTE {
+        return Ok(());
     }
+    let (payload, ahead) = (&command.payload, conn.statements.sent_ahead(&command.payload));
+    conn.statements.note_types(payload, conn.server.has_attributes());
+    conn.statements.forget_long_data(payload);
+    finish_execution(conn, payload, false, ahead).await
 }
 
-impl Session {
-    /// Refuses a statement before it is dispatched.
-    pub async fn refuse_command(&mut self, command: &Command, failure: &ClientError) -> Result<(), End> {
-        self.fail(failure).await?;
-        if command.code() != command::STMT_EXECUTE {
-            return Ok(());
-        }
-        let (payload, ahead) = (&command.payload, self.statements.sent_ahead(&command.payload));
-        self.statements.note_types(payload, self.server.capabilities & capability::QUERY_ATTRIBUTES != 0);
-        self.statements.forget_long_data(payload);
-        self.finish_execution(payload, false, ahead).await
+/// `sent`: the execution reached the server. `ahead`: it had long data.
+pub async fn finish_execution(
+    conn: &mut Connection,
+    payload: &[u8],
+    sent: bool,
+    ahead: bool,
+) -> Result<(), End> {
+    conn.statements.executed(payload, sent);
+    if !sent && ahead {
+        let reset = [&[command::STMT_RESET], &payload[1..5]].concat();
+        conn.server.run_raw(&packet::frames(&reset, 0).0).await?;
     }
+    Ok(())
+}
 
-    /// Runs an execution that the proxy may refuse. The server must end up as if it had seen it: knowing the
-    /// parameter types, which clients send only once, and without the long data.
-    pub async fn dispatch_execution(&mut self, mut command: Command) -> Result<(), End> {
-        let attributes = self.server.capabilities & capability::QUERY_ATTRIBUTES != 0;
-        if let Some(payload) = self.statements.with_unseen_types(&command.payload, attributes) {
-            let frames = packet::frames(&payload, 0).0.into();
-            command = Command { frames, payload: payload.into() };
-        }
-        let payload = command.payload.clone();
-        let ahead = self.statements.sent_ahead(&payload);
-        self.server.executed = false;
-        self.dispatch_by_binding(command).await?;
-        self.finish_execution(&payload, self.server.executed, ahead).await
-    }
-
-    /// `sent`: the execution reached the server. `ahead`: it had long data.
-    async fn finish_execution(&mut self, payload: &[u8], sent: bool, ahead: bool) -> Result<(), End> {
-        self.statements.executed(payload, sent);
-        if !sent && ahead {
-            let reset = [&[command::STMT_RESET], &payload[1..5]].concat();
-            self.server.run_raw(&packet::frames(&reset, 0).0).await?;
-        }
-        Ok(())
-    }
+/// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
+/// closes it. `None`: the server rejects it, as it will usually reject the original.
+pub async fn prepare_once(server: &mut ServerConnection, sql: &str) -> Result<Option<Command>, End> {
+    let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
+    server.packets.write(&packet::frames(&prepare, 0).0).await?;
+    let result = buffer_reply(server, Expect::Prepared).await?;
+    let prepared = result.get(packet::HEADER..).filter(|result| result.first() == Some(&0));
+    Ok(prepared.and_then(|result| result.get(1..5)).map(|number| {
+        let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
+        let close = [&[command::STMT_CLOSE], number].concat();
+        let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
+        Command { frames: frames.into(), payload: payload.into() }
+    }))
 }
 
 #[cfg(test)]

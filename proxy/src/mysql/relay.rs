@@ -1,15 +1,19 @@
 //! Relays commands and replies byte for byte.
 
-use super::{Command, End, ServerConnection, interrupt::INTERRUPTED, isolation::local_writes::outside};
+use super::{Command, End, ServerConnection, autocommit::outside, interrupt::INTERRUPTED};
 use crate::{
     net::{Packet, Packets},
     wire::mysql::{
-        command::{self, expect},
+        command,
+        command::expect,
         packet::{HEADER, MAX_PAYLOAD, header},
         reply::{Expect, OkPacket, Outcome, Progress, Tracker},
     },
 };
 use std::io;
+
+/// The maximum of `max_allowed_packet`.
+const MAX_LENGTH: usize = 1 << 30;
 
 /// The size limit for a reply's final frame.
 const END_LIMIT: usize = 1 << 20;
@@ -247,4 +251,20 @@ async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> 
             Err(error) => return End::Broken(error),
         }
     }
+}
+
+/// Buffers the whole command, so that a slow client cannot prolong a fence. Returns its size and last
+/// sequence id.
+pub async fn await_whole(client: &mut Packets) -> Result<(usize, u8), End> {
+    let mut bytes = 0;
+    while bytes <= MAX_LENGTH {
+        client.fill_to(bytes + HEADER).await?;
+        let (length, sequence) = header(&client.arrived()[bytes..]).unwrap_or_default();
+        bytes += HEADER + length;
+        client.fill_to(bytes).await?;
+        if length < MAX_PAYLOAD {
+            return Ok((bytes, sequence));
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidData, "the query exceeds 1 GiB").into())
 }

@@ -2,83 +2,74 @@
 //! own.
 
 use super::{
-    Command, End, QueryResult, Session,
+    Command, Connection, End, QueryResult, ServerConnection,
     auth::{AuthExchange, AuthOutcome, legs},
-    prepared::Statements,
+    global::GlobalState,
 };
 use crate::{
-    txn::ClientError,
+    txn::{Binding, ClientError},
     wire::mysql::{auth::Method, capability, command, greeting, packet, scan},
 };
 
-impl Session {
-    pub async fn reset(&mut self, command: Command) -> Result<(), End> {
-        self.server.give_back_multi_statements().await?;
-        self.binding.open_branch.roll_back(&mut self.client);
-        let statement_text = command.payload.clone();
-        let relayed = self.relay(command).await?;
-        if relayed.outcome.error.is_none() {
-            self.forget();
-            self.settings.note_effect(scan::Effect::Everything, Some(&statement_text));
+/// Returns whether the server has reset the session.
+pub async fn reset_connection(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    command: Command,
+) -> Result<bool, End> {
+    conn.server.give_back_multi_statements().await?;
+    global.binding.open_branch.roll_back(&mut conn.client);
+    let payload = command.payload.clone();
+    let relayed = global.relay(conn, command).await?;
+    if relayed.outcome.error.is_none() {
+        conn.settings.note_effect(scan::Effect::Everything, Some(&payload));
+    }
+    Ok(relayed.outcome.error.is_none())
+}
+
+/// Returns whether the server has reset the session.
+pub async fn change_user(conn: &mut Connection, binding: &Binding, command: Command) -> Result<bool, End> {
+    // User, password and schema are separated by NUL bytes.
+    let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
+    if command.payload.windows(7).any(schema) {
+        return conn.fail(&ClientError::reserved_schema()).await.map(|()| false);
+    }
+    let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
+    let method = Method::new(plugin, conn.server.auth_method.nonce());
+    if !method.first_may_pass(legs(&conn.frontend, &conn.client, &conn.server.packets)) {
+        return conn.fail(&ClientError::cleartext_password_refused()).await.map(|()| false);
+    }
+    conn.server.auth_method = method;
+    conn.server.give_back_multi_statements().await?;
+    let exchange = AuthExchange {
+        frontend: &conn.frontend,
+        client: &mut conn.client,
+        to_client: 1,
+        database: &mut conn.server.packets,
+        to_database: 1,
+        capabilities: conn.server.capabilities,
+        method: &mut conn.server.auth_method,
+    };
+    match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
+        AuthOutcome::Accepted(status) => {
+            conn.state.status = status;
+            binding.activity().set_account(&command.payload[1..]);
         }
-        Ok(())
+        AuthOutcome::Refused => conn.state.status = status_when_refused(&mut conn.server).await?,
+        AuthOutcome::Failed => return Err(End::Done),
     }
 
-    pub async fn change_user(&mut self, command: Command) -> Result<(), End> {
-        // User, password and schema are separated by NUL bytes.
-        let schema = |w: &[u8]| w.eq_ignore_ascii_case(b"\0atone\0");
-        if command.payload.windows(7).any(schema) {
-            return self.fail(&ClientError::reserved_schema()).await;
-        }
-        let plugin = greeting::plugin_of_change_user(&command.payload).unwrap_or_default();
-        let method = Method::new(plugin, self.server.auth_method.nonce());
-        if !method.first_may_pass(legs(&self.frontend, &self.client, &self.server.packets)) {
-            return self.fail(&ClientError::cleartext_password_refused()).await;
-        }
-        self.server.auth_method = method;
-        self.server.give_back_multi_statements().await?;
-        let exchange = AuthExchange {
-            frontend: &self.frontend,
-            client: &mut self.client,
-            to_client: 1,
-            database: &mut self.server.packets,
-            to_database: 1,
-            capabilities: self.server.capabilities,
-            method: &mut self.server.auth_method,
-        };
-        match Box::pin(exchange.run(&command.frames, &command.payload[1..])).await? {
-            AuthOutcome::Accepted(status) => {
-                self.state.status = status;
-                self.binding.activity().set_account(&command.payload[1..]);
-            }
-            AuthOutcome::Refused => self.state.status = self.status_when_refused().await?,
-            AuthOutcome::Failed => return Err(End::Done),
-        }
-        self.forget();
-        self.settings.forget();
-        self.settings.note_effect(scan::Effect::Everything, None);
-        Ok(())
-    }
+    conn.settings.forget();
+    conn.settings.note_effect(scan::Effect::Everything, None);
+    Ok(true)
+}
 
-    /// After a failed COM_CHANGE_USER, MariaDB keeps the old account with a reset session, and MySQL
-    /// disconnects. ERR packets carry no status flags.
-    async fn status_when_refused(&mut self) -> Result<u16, End> {
-        let ping = packet::frames(&[command::PING], 0).0;
-        match self.server.run_raw(&ping).await {
-            Ok(QueryResult::Ok(ok, _)) if ok.status & capability::IN_TRANS == 0 => Ok(ok.status),
-            _ => Err(End::Done),
-        }
-    }
-
-    fn forget(&mut self) {
-        self.binding.unbind();
-        (self.branch, self.state.aborted) = (None, None);
-        (self.statements, self.state.tables_locked, self.diagnostics.saved) =
-            (Statements::default(), false, None);
-        self.local_writes.clear();
-        self.joining.written = false;
-        (self.server.xa, self.beginning) = (None, super::xa::Beginning::default());
-
-        self.server.server_multi = None;
+/// After a failed COM_CHANGE_USER, MariaDB keeps the old account with a reset session, and MySQL
+/// disconnects. ERR packets carry no status flags.
+async fn status_when_refused(server: &mut ServerConnection) -> Result<u16, End> {
+    let ping = packet::frames(&[command::PING], 0).0;
+    match server.run_raw(&ping).await {
+        Ok(QueryResult::Ok(ok, _)) if ok.status & capability::IN_TRANS == 0 => Ok(ok.status),
+        _ => Err(End::Done),
     }
 }

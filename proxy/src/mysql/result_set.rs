@@ -1,7 +1,10 @@
 //! Reads and edits small result sets that are buffered as raw frames.
 
 use super::server::text_row;
-use crate::wire::mysql::packet::{self, HEADER, Reader};
+use crate::wire::mysql::{
+    packet,
+    packet::{HEADER, Reader},
+};
 
 /// Visits each frame's payload. All frames must be small.
 pub fn each_frame(bytes: &mut [u8], mut look: impl FnMut(&mut [u8]) -> Option<()>) -> Option<()> {

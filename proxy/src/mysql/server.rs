@@ -9,8 +9,8 @@ use crate::{
     wire::mysql::{
         auth::Method,
         capability::{DEPRECATE_EOF, IN_TRANS, MORE_RESULTS, MULTI_STATEMENTS, QUERY_ATTRIBUTES},
-        command,
-        packet::{self, Reader},
+        command, packet,
+        packet::Reader,
         reply::OkPacket,
     },
 };
@@ -118,6 +118,16 @@ impl ServerConnection {
             prepared_wait: None,
             xa: None,
         }
+    }
+
+    /// Whether commands carry query attributes.
+    pub fn has_attributes(&self) -> bool {
+        self.capabilities & QUERY_ATTRIBUTES != 0
+    }
+
+    /// Whether a result set ends with an OK packet.
+    pub fn deprecates_eof(&self) -> bool {
+        self.capabilities & DEPRECATE_EOF != 0
     }
 
     /// A COM_QUERY payload.
@@ -289,8 +299,8 @@ impl ServerConnection {
             return Ok(());
         }
         let text = payload.strip_suffix(b";").unwrap_or(payload);
-        let run_multi_statement = payload.first() == Some(&command::QUERY) && text.contains(&b';');
-        if run_multi_statement { self.give_back_multi_statements().await } else { Ok(()) }
+        let has_several = payload.first() == Some(&command::QUERY) && text.contains(&b';');
+        if has_several { self.give_back_multi_statements().await } else { Ok(()) }
     }
 
     /// Disables multi-statements if only the proxy enabled them.

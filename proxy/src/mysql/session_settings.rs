@@ -1,10 +1,10 @@
 //! Tracks when a session's [`Settings`] may have changed, so that they are queried only then.
 
 use super::{
-    End, Session, Settings,
-    isolation::local_writes::kind::calls,
+    Settings,
     isolation_level::LevelTracker,
     settings_cache::{ChangeLog, SettingsCache, joined},
+    statement::kind::calls,
 };
 use crate::wire::{
     mysql::scan::{Effect, first_word},
@@ -41,7 +41,7 @@ pub struct SessionSettings {
     /// `None`: they may have changed since they were last queried.
     pub current: Option<Arc<Settings>>,
     /// The last value seen of `@atone_lock_wait_ms`.
-    lock_wait: Option<Duration>,
+    pub lock_wait: Option<Duration>,
     /// Tables known not to be shadowed by a temporary table.
     pub real_tables: BTreeSet<String>,
     pub isolation: LevelTracker,
@@ -185,7 +185,7 @@ impl SessionSettings {
     }
 
     /// Whether `sql`, prepared at `then`, would mean the same if it were prepared under `now`.
-    fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
+    pub fn means_the_same(&self, sql: &[u8], then: Epochs, now: &Settings) -> bool {
         // Non-ASCII bytes may be other characters now, and may hide quotes.
         if then.charset != self.epochs.charset && !sql.is_ascii() {
             return false;
@@ -193,36 +193,6 @@ impl SessionSettings {
         let same =
             |context: &ParseContext| (&context.schema, &context.sql_mode) == (&now.schema, &now.sql_mode);
         then.context == self.epochs.context || self.context(then.context).is_some_and(same)
-    }
-}
-
-impl Session {
-    /// The settings, queried from the server if they may have changed.
-    pub async fn settings(&mut self) -> Result<Arc<Settings>, End> {
-        if let Some(known) = &self.settings.current {
-            return Ok(known.clone());
-        }
-        let settings = match self.server.identity {
-            Some(_) => Settings::read(&mut self.server).await?,
-            None => {
-                let (settings, identity) =
-                    Settings::read_first(&mut self.server, self.resource.backend.identity()).await?;
-                self.server.identity = Some(identity);
-                settings
-            }
-        };
-        Ok(self.settings.confirm(settings, &self.frontend.settings_cache))
-    }
-
-    /// How long the session waits for global locks.
-    pub fn lock_wait(&self) -> Duration {
-        self.settings.lock_wait.unwrap_or(self.resource.lock_wait)
-    }
-
-    /// Whether the statement that `payload` executes would mean the same if it were prepared under `now`.
-    pub fn reads_as_prepared(&self, payload: &[u8], now: &Settings) -> bool {
-        let prepared = self.statements.text(payload).zip(self.statements.reading(payload));
-        prepared.is_some_and(|(sql, then)| self.settings.means_the_same(&sql, then, now))
     }
 }
 

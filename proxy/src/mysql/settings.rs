@@ -1,8 +1,9 @@
 //! The session variables that decide how statements are parsed and captured.
 
 use super::{
-    isolation::read_kind::WAIT,
-    server::{QueryResult, STOPPED, ServerConnection, one_row},
+    QueryResult, ServerConnection,
+    server::{STOPPED, one_row},
+    statement::read_kind::WAIT,
 };
 use crate::isolation::lock_wait;
 use atone_undo_log::{
@@ -168,8 +169,8 @@ async fn query(server: &mut ServerConnection, queries: &[&str]) -> io::Result<Ve
 /// Settings under which the proxy's own queries would give wrong results.
 fn unreadable(modes: &str, charsets: [&str; 2], results: &str) -> Option<Unsupported> {
     let wide = |c: &str| ["ucs2", "utf16", "utf32"].iter().any(|w| c.starts_with(w));
-    let statement_text = charsets.into_iter().find(|c| wide(c));
-    if let Some(charset) = statement_text.or(wide(results).then_some(results)) {
+    let of_statements = charsets.into_iter().find(|c| wide(c));
+    if let Some(charset) = of_statements.or(wide(results).then_some(results)) {
         return Some(Unsupported::new(format!("a session whose character set is {charset} (use utf8mb4)")));
     }
     let mode = modes.split(',').find(|m| matches!(*m, "ORACLE" | "EMPTY_STRING_IS_NULL"))?;

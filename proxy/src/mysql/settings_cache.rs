@@ -4,7 +4,7 @@
 //! planned with the prediction and confirms it in its own round trip. Nothing else relies on it.
 
 use super::{
-    Command, End, QueryResult, Session, Settings,
+    Command, Connection, End, QueryResult, Settings,
     server::{FOUND_ROWS, one_row, with_found},
     settings::QUERY,
 };
@@ -36,29 +36,29 @@ pub struct ChangeLog {
     /// The last known settings.
     before: Option<Arc<Settings>>,
     /// The statements that may have changed them. `None`: unknown.
-    statement_text: Option<Vec<u8>>,
+    history: Option<Vec<u8>>,
 }
 
 impl ChangeLog {
     /// The log of a new session, with the handshake fields that decide its defaults.
     pub fn for_account(result: Vec<u8>) -> Self {
-        Self { before: None, statement_text: Some(result) }
+        Self { before: None, history: Some(result) }
     }
 
     /// An empty log after these settings.
     pub fn known(before: Arc<Settings>) -> Self {
-        Self { before: Some(before), statement_text: Some(Vec::new()) }
+        Self { before: Some(before), history: Some(Vec::new()) }
     }
 
     /// Appends a statement. `None`: an unknown one.
     pub fn record(&mut self, text: Option<&[u8]>) {
-        self.statement_text = joined(self.statement_text.take(), text);
+        self.history = joined(self.history.take(), text);
     }
 
     fn key(&self) -> Option<(Vec<u8>, Vec<u8>)> {
         Some((
             self.before.as_ref().map(|before| before.fingerprint()).unwrap_or_default(),
-            self.statement_text.clone()?,
+            self.history.clone()?,
         ))
     }
 
@@ -80,88 +80,78 @@ impl ChangeLog {
 }
 
 /// Appends to a statement history. `None` if it is unknown or too long.
-pub fn joined(statement_text: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
-    let (mut statement_text, more) = (statement_text?, more?);
-    statement_text.extend(more);
-    statement_text.push(0);
-    (statement_text.len() <= MAX_LENGTH).then_some(statement_text)
+pub fn joined(history: Option<Vec<u8>>, more: Option<&[u8]>) -> Option<Vec<u8>> {
+    let (mut history, more) = (history?, more?);
+    history.extend(more);
+    history.push(0);
+    (history.len() <= MAX_LENGTH).then_some(history)
 }
 
-impl Session {
-    /// The predicted settings. `None` if they are known, or must be queried first.
-    pub fn predicted(&self) -> Option<Arc<Settings>> {
-        if self.state.tracked || self.state.tables_locked {
-            return None;
-        }
-        self.settings.predicted(&self.frontend.settings_cache)
+/// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
+/// the prediction is right.
+pub fn settings_query(conn: &Connection, predicted: Option<&Settings>) -> String {
+    let mut query = QUERY.to_owned();
+    if conn.server.identity.is_none() {
+        query += &format!(", ({})", conn.resource.backend.identity());
     }
+    if let Some(predicted) = predicted {
+        query += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
+    }
+    one_row(&query)
+}
 
-    /// The settings query, with the server's identity if that is unknown. With `predicted`, it fails unless
-    /// the prediction is right.
-    pub fn settings_query(&self, predicted: Option<&Settings>) -> String {
-        let mut question = QUERY.to_owned();
-        if self.server.identity.is_none() {
-            question += &format!(", ({})", self.resource.backend.identity());
-        }
-        if let Some(predicted) = predicted {
-            question += &format!(", {} + ({FINGERPRINT_SQL} <> {})", i64::MAX, hex(&predicted.fingerprint()));
-        }
-        one_row(&question)
+/// Stores the result of [`settings_query`]. An error is ignored.
+pub fn store_settings(conn: &mut Connection, result: QueryResult) {
+    if let (None, QueryResult::Rows(rows)) = (&conn.server.identity, &result) {
+        let server_identity = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
+        conn.server.identity =
+            server_identity.map(|server_identity| String::from_utf8_lossy(&server_identity).as_ref().into());
     }
+    if let Ok(settings) = Settings::parse(result) {
+        conn.settings.confirm(settings, &conn.frontend.settings_cache);
+    }
+}
 
-    /// Stores the result of [`Self::settings_query`]. An error is ignored.
-    pub fn store_settings(&mut self, result: QueryResult) {
-        if let (None, QueryResult::Rows(rows)) = (&self.server.identity, &result) {
-            let server_identity = rows.first().and_then(|row| row.get(Settings::COLUMNS)).cloned().flatten();
-            self.server.identity = server_identity
-                .map(|server_identity| String::from_utf8_lossy(&server_identity).as_ref().into());
-        }
-        if let Ok(settings) = Settings::parse(result) {
-            self.settings.confirm(settings, &self.frontend.settings_cache);
-        }
-    }
+/// Pipelines the queries in `before` and then a command. With `asks`, the settings query goes first.
+/// Returns the results of `before`.
+pub async fn send_after(
+    conn: &mut Connection,
+    before: &[&str],
+    asks: bool,
+    command: &Command,
+) -> Result<Vec<QueryResult>, End> {
+    send_between(conn, before, asks, command, &[]).await
+}
 
-    /// Pipelines the queries in `before` and then a command. With `asks`, the settings query goes first.
-    /// Returns the results of `before`.
-    pub async fn send_after(
-        &mut self,
-        before: &[&str],
-        asks: bool,
-        command: &Command,
-    ) -> Result<Vec<QueryResult>, End> {
-        self.send_between(before, asks, command, &[]).await
+/// Like [`send_after`], with queries in `behind` whose results stay unread.
+pub async fn send_between(
+    conn: &mut Connection,
+    before: &[&str],
+    asks: bool,
+    command: &Command,
+    behind: &[&str],
+) -> Result<Vec<QueryResult>, End> {
+    conn.server.restore_multi_statements(&command.payload).await?;
+    let query = asks.then(|| settings_query(conn, None));
+    let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();
+    let mut found = with_found(&mut all, conn.server.found);
+    if found.is_none() && conn.server.found.is_none() && !behind.is_empty() {
+        found = Some(all.len());
+        all.push(FOUND_ROWS);
     }
-
-    /// Like [`Self::send_after`], with queries in `behind` whose results stay unread.
-    pub async fn send_between(
-        &mut self,
-        before: &[&str],
-        asks: bool,
-        command: &Command,
-        behind: &[&str],
-    ) -> Result<Vec<QueryResult>, End> {
-        self.server.restore_multi_statements(&command.payload).await?;
-        let question = asks.then(|| self.settings_query(None));
-        let mut all: Vec<&str> = question.as_deref().into_iter().chain(before.iter().copied()).collect();
-        let mut found = with_found(&mut all, self.server.found);
-        if found.is_none() && self.server.found.is_none() && !behind.is_empty() {
-            found = Some(all.len());
-            all.push(FOUND_ROWS);
-        }
-        let mut frames = self.server.frames_of(&all);
-        frames.extend(&command.frames[..]);
-        frames.extend(self.server.frames_of(behind));
-        self.server.executed |= command.code() == command::STMT_EXECUTE;
-        self.server.packets.write(&frames).await?;
-        let mut results = self.server.results(all.len()).await?;
-        if let Some(at) = found {
-            self.server.note_found(results.remove(at));
-        }
-        if asks {
-            self.store_settings(results.remove(0));
-        }
-        Ok(results)
+    let mut frames = conn.server.frames_of(&all);
+    frames.extend(&command.frames[..]);
+    frames.extend(conn.server.frames_of(behind));
+    conn.server.executed |= command.code() == command::STMT_EXECUTE;
+    conn.server.packets.write(&frames).await?;
+    let mut results = conn.server.results(all.len()).await?;
+    if let Some(at) = found {
+        conn.server.note_found(results.remove(at));
     }
+    if asks {
+        store_settings(conn, results.remove(0));
+    }
+    Ok(results)
 }
 
 #[cfg(test)]
@@ -174,9 +164,9 @@ mod tests {
     fn the_same_statement_predicts_the_same_settings() {
         let (settings_cache, plain, ansi) =
             (SettingsCache::default(), Arc::new(sample("")), Arc::new(sample("ANSI_QUOTES")));
-        let behind = |since: ChangeLog, statement_text: Option<&str>| {
+        let behind = |since: ChangeLog, history: Option<&str>| {
             let mut since = since;
-            since.record(statement_text.map(str::as_bytes));
+            since.record(history.map(str::as_bytes));
             let predicted = since.predicted(&settings_cache).map(|predicted| predicted.sql_mode.clone());
             (since, predicted)
         };

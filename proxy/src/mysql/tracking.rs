@@ -3,10 +3,7 @@
 //! The server reports each state change once, possibly in reply to one of the proxy's queries. The client
 //! must get the changes that it caused, and no others.
 
-use crate::wire::mysql::{
-    changes::{self, TRANSACTION},
-    reply::OkPacket,
-};
+use crate::wire::mysql::{changes, changes::TRANSACTION, reply::OkPacket};
 use std::borrow::Cow;
 
 /// Eight flag characters, as described under "Server Tracking of Client Session State" in the MySQL manual.

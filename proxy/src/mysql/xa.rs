@@ -5,13 +5,18 @@
 //! that commits or rolls back, because the server would refuse that.
 
 use super::{
-    Command, End, QueryResult, ServerConnection, Session,
-    isolation::{
-        local_writes::kind::{self, Kind},
-        locking_reads::may_lock,
-    },
-    multi_statement::{may_be_multi_statement, parts},
+    Command, Connection, End, Next, QueryResult, ServerConnection, Statement,
+    global::GlobalState,
+    isolation::local_writes::{commit::check_so_far, write_set::WriteSet},
+    prepared::refuse_command,
     server::STOPPED,
+    statement::{
+        kind,
+        kind::Kind,
+        parts::{may_be_multi_statement, parts},
+        read_kind::may_lock,
+        route::is_never_captured,
+    },
 };
 use crate::{
     backend::XaName,
@@ -113,169 +118,192 @@ fn reads_table(text: &[u8]) -> bool {
     mentions(text, b"FROM") && !first_word(text).eq_ignore_ascii_case(b"SHOW")
 }
 
-impl Session {
-    /// Starts or ends the XA transaction before a statement. Returns true if the client has its reply.
-    pub async fn follow_xa(&mut self, command: &Command) -> Result<bool, End> {
-        let runs =
-            matches!(command.code(), command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
-        let Some(text) = self.text_of(command).filter(|_| runs) else { return Ok(false) };
-        let (mode, open) = (self.settings.mode(), self.state.in_transaction());
-        if !open {
-            (self.beginning.has_read, self.beginning.pinned) = (false, false);
-        }
-        // Most statements outside global transactions end here, before they are lexed.
-        let plain = !may_be_multi_statement(&text) && (kind::is_read(&text) || kind::writes(&text));
-        if plain && self.state.autocommits() && self.beginning.level.is_none() {
-            return Ok(false);
-        }
-        if command.code() == command::QUERY && self.server.multi_statements && may_be_multi_statement(&text) {
-            let concerned = self.server.xa.is_some() || self.binding.joined().is_some();
-            if concerned {
-                let settings = self.settings().await?;
-                if let Some(parts) = parts(&text, settings.mode).filter(|_| settings.readable(&text)) {
-                    return self.run_multi_statement(&text, parts, command.clone()).await.map(|()| true);
-                }
-            }
-            for part in split(&text, mode).unwrap_or_default() {
-                self.beginning.note(&classify(&text[part.clone()], mode), &text[part], mode, open);
-            }
-            return Ok(false);
-        }
-        let class = classify(&text, mode);
-        if let Err(failure) = self.start_or_end_xa(&class, &text).await? {
-            self.refuse_command(command, &failure).await?;
-            return Ok(true);
-        }
-        // In autocommit a write takes its level from the server, and uses it up.
-        if self.state.autocommits() && (class == Class::Write || class == Class::Read && reads_table(&text)) {
-            self.beginning = Beginning::default();
-        }
-        self.beginning.note(&class, &text, mode, open);
-        Ok(false)
+/// Starts or ends the XA transaction before a statement. `written`: the transaction has local writes.
+pub async fn follow_xa(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    writes: &mut WriteSet,
+    statement: &Statement,
+    command: Command,
+    written: bool,
+) -> Result<Next, End> {
+    let runs = matches!(command.code(), command::QUERY | command::STMT_EXECUTE | command::STMT_BULK_EXECUTE);
+    let Some(text) = conn.text_of(&command).filter(|_| runs) else { return Ok(Next::Pass(command)) };
+    let (mode, open) = (conn.settings.mode(), conn.state.in_transaction());
+    if !open {
+        (global.beginning.has_read, global.beginning.pinned) = (false, false);
     }
-
-    async fn start_or_end_xa(&mut self, class: &Class, text: &Bytes) -> Result<Result<(), ClientError>, End> {
-        let mode = self.settings.mode();
-        let (starts, commits) = match class {
-            Class::Rollback(_) if self.server.xa.is_some() => return self.roll_back_local().await.map(Ok),
-            Class::Begin | Class::Commit(_) => (false, true),
-            Class::Autocommit(on) => (false, *on && !self.state.autocommit()),
-            Class::Write => (true, false),
-            Class::Read | Class::Set => (reads_table(text), false),
-            Class::Control(control) => (control.function.carries_data(), false),
-            // The session has left its global transaction, so DDL is not refused.
-            Class::Unsupported(_) if self.server.xa.is_some() && !self.binding.is_bound() => {
-                let ends = matches!(kind::kind(text, mode), Kind::Commits { .. } | Kind::Ddl(_) | Kind::Lock);
-                (false, ends && may_commit(text, mode) == Some(true))
-            }
-            Class::Unsupported(_) => (self.is_never_captured(class, text, mode), false),
-            Class::Empty
-            | Class::Rollback(_)
-            | Class::Savepoint(_)
-            | Class::RollbackTo(_)
-            | Class::Release(_)
-            | Class::Use => (false, false),
-        };
-        if starts && !self.state.autocommits() {
-            self.start_xa().await
-        } else if commits && self.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
-            self.commit_xa().await
-        } else {
-            Ok(Ok(()))
-        }
+    // Most statements outside global transactions end here, before they are lexed.
+    let plain = !may_be_multi_statement(&text) && (kind::is_read(&text) || kind::writes(&text));
+    if plain && conn.state.autocommits() && global.beginning.level.is_none() {
+        return Ok(Next::Pass(command));
     }
-
-    /// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
-    pub async fn start_xa(&mut self) -> Result<Result<(), ClientError>, End> {
-        let Some(xid) = self.binding.joined() else { return Ok(Ok(())) };
-        let (state, autocommit) = (&self.state, self.state.autocommits());
-        if self.server.xa.as_ref().is_some_and(|xa| xa.xid == xid)
-            || state.aborted.is_some()
-            || state.read_only()
-            || state.tables_locked
-        {
-            return Ok(Ok(()));
-        }
-        let written =
-            self.branch.is_some() || self.joining.written || !self.local_writes.entries().is_empty();
-        if !autocommit && (written || self.beginning.pinned || self.reads_are_protected().await?) {
-            // The name of an open one belongs to another xid.
-            let foreign = self.server.xa.is_some();
-            return Ok(if foreign {
-                Err(ClientError::misuse(crate::txn::control::ALREADY_WRITTEN))
-            } else {
-                Ok(())
-            });
-        }
-        if self.server.xa.is_some() {
-            self.roll_back_local().await?;
-        }
-        let branch = crate::ids::branch();
-        let name = self.resource.backend.xa_name(xid, branch);
-        let mut statements = Vec::new();
-        if !autocommit {
-            statements.push("ROLLBACK AND NO CHAIN NO RELEASE".to_owned());
-            statements
-                .extend(self.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
-        }
-        statements.push(format!("XA START {name}"));
-        let savepoints = self.beginning.savepoints.iter().filter(|_| !autocommit);
-        statements.extend(savepoints.map(|name| format!("SAVEPOINT {}", identifier(name))));
-        self.server.xa = Some(OpenXa { xid, branch, name });
-        // SKIP LOCKED must not release its row locks with ROLLBACK.
-        self.transaction_start.forget();
-        let results = self.server.query_pipelined(&statements).await?;
-        let started = self.own_results(results).await?;
-        if let (Err(failure), false) = (&started, autocommit) {
-            self.state.aborted = Some(failure.clone());
-        }
-        Ok(started)
-    }
-
-    /// Whether the server guards the transaction's earlier reads against other writers.
-    async fn reads_are_protected(&mut self) -> Result<bool, End> {
-        if !self.beginning.has_read {
-            return Ok(false);
-        }
-        let QueryResult::Rows(rows) = self.server.query_one(ISOLATION).await? else { return Ok(true) };
-        let has = |value: &str| {
-            rows.iter().any(|row| row.get(1).and_then(Option::as_deref) == Some(value.as_bytes()))
-        };
-        let is = |level: &str| {
-            self.beginning.level.map_or_else(|| has(&level.replace(' ', "-")), |own| own == level)
-        };
-        Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
-    }
-
-    /// Commits an XA transaction that is no branch.
-    async fn commit_xa(&mut self) -> Result<Result<(), ClientError>, End> {
-        if self.server.xa.is_none() {
-            return Ok(Ok(()));
-        }
-        if let Err(failure) = self.check_so_far().await? {
-            return Ok(Err(failure));
-        }
-        let end = self.server.xa.as_ref().map(|xa| xa.end(false, false)).unwrap_or_default();
-        let results = self.server.query_pipelined(&Vec::from_iter(end.split_terminator("; "))).await?;
-        let committed = self.own_results(results).await?;
-        self.server.xa = None;
-        Ok(committed)
-    }
-
-    /// Follows the results of the proxy's statements. After an error the local transaction is rolled back.
-    async fn own_results(&mut self, results: Vec<QueryResult>) -> Result<Result<(), ClientError>, End> {
-        for result in results {
-            match result {
-                QueryResult::Ok(ok, _) => self.state.status = ok.status,
-                QueryResult::Error(error) => {
-                    self.roll_back_local().await?;
-                    return Ok(Err(ClientError::database(error.code, &error.message())));
-                }
-                QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
+    if command.code() == command::QUERY && conn.server.multi_statements && may_be_multi_statement(&text) {
+        let concerned = conn.server.xa.is_some() || global.binding.joined().is_some();
+        if concerned {
+            let settings = conn.settings().await?;
+            if let Some(parts) = parts(&text, settings.mode).filter(|_| settings.readable(&text)) {
+                return Ok(Next::Split(parts, command));
             }
         }
+        for part in split(&text, mode).unwrap_or_default() {
+            global.beginning.note(&classify(&text[part.clone()], mode), &text[part], mode, open);
+        }
+        return Ok(Next::Pass(command));
+    }
+    let class = statement.class(mode);
+    if let Err(failure) = start_or_end_xa(conn, global, writes, &class, &text, written).await? {
+        refuse_command(conn, &command, &failure).await?;
+        return Ok(Next::Done);
+    }
+    // In autocommit a write takes its level from the server, and uses it up.
+    if conn.state.autocommits() && (*class == Class::Write || *class == Class::Read && reads_table(&text)) {
+        global.beginning = Beginning::default();
+    }
+    global.beginning.note(&class, &text, mode, open);
+    Ok(Next::Pass(command))
+}
+
+async fn start_or_end_xa(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    writes: &mut WriteSet,
+    class: &Class,
+    text: &Bytes,
+    written: bool,
+) -> Result<Result<(), ClientError>, End> {
+    let mode = conn.settings.mode();
+    let (starts, commits) = match class {
+        Class::Rollback(_) if conn.server.xa.is_some() => return global.roll_back(conn).await.map(Ok),
+        Class::Begin | Class::Commit(_) => (false, true),
+        Class::Autocommit(on) => (false, *on && !conn.state.autocommit()),
+        Class::Write => (true, false),
+        Class::Read | Class::Set => (reads_table(text), false),
+        Class::Control(control) => (control.function.carries_data(), false),
+        // The session has left its global transaction, so DDL is not refused.
+        Class::Unsupported(_) if conn.server.xa.is_some() && !global.binding.is_bound() => {
+            let ends = matches!(kind::kind(text, mode), Kind::Commits { .. } | Kind::Ddl(_) | Kind::Lock);
+            (false, ends && may_commit(text, mode) == Some(true))
+        }
+        Class::Unsupported(_) => (is_never_captured(conn.resource.backend.mode(), class, text, mode), false),
+        Class::Empty
+        | Class::Rollback(_)
+        | Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_)
+        | Class::Use => (false, false),
+    };
+    if starts && !conn.state.autocommits() {
+        start_xa(conn, global, written).await
+    } else if commits && global.branch.as_ref().is_none_or(|branch| branch.is_empty()) {
+        commit_xa(conn, global, writes).await
+    } else {
         Ok(Ok(()))
     }
+}
+
+/// Makes the local transaction an XA transaction of its xid. If it cannot become one, it stays as it is.
+pub async fn start_xa(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    has_local_writes: bool,
+) -> Result<Result<(), ClientError>, End> {
+    let Some(xid) = global.binding.joined() else { return Ok(Ok(())) };
+    let (state, autocommit) = (&conn.state, conn.state.autocommits());
+    if conn.server.xa.as_ref().is_some_and(|xa| xa.xid == xid)
+        || state.aborted.is_some()
+        || state.read_only()
+        || state.tables_locked
+    {
+        return Ok(Ok(()));
+    }
+    let written = global.branch.is_some() || has_local_writes;
+    if !autocommit
+        && (written || global.beginning.pinned || reads_are_protected(&mut conn.server, global).await?)
+    {
+        // The name of an open one belongs to another xid.
+        let foreign = conn.server.xa.is_some();
+        return Ok(if foreign {
+            Err(ClientError::misuse(crate::txn::control::ALREADY_WRITTEN))
+        } else {
+            Ok(())
+        });
+    }
+    if conn.server.xa.is_some() {
+        global.roll_back(conn).await?;
+    }
+    let branch = crate::ids::branch();
+    let name = conn.resource.backend.xa_name(xid, branch);
+    let mut statements = Vec::new();
+    if !autocommit {
+        statements.push("ROLLBACK AND NO CHAIN NO RELEASE".to_owned());
+        statements
+            .extend(global.beginning.level.map(|level| format!("SET TRANSACTION ISOLATION LEVEL {level}")));
+    }
+    statements.push(format!("XA START {name}"));
+    let savepoints = global.beginning.savepoints.iter().filter(|_| !autocommit);
+    statements.extend(savepoints.map(|name| format!("SAVEPOINT {}", identifier(name))));
+    conn.server.xa = Some(OpenXa { xid, branch, name });
+    // SKIP LOCKED must not release its row locks with ROLLBACK.
+    conn.transaction_start.forget();
+    let results = conn.server.query_pipelined(&statements).await?;
+    let started = own_results(conn, global, results).await?;
+    if let (Err(failure), false) = (&started, autocommit) {
+        conn.state.aborted = Some(failure.clone());
+    }
+    Ok(started)
+}
+
+/// Whether the server guards the transaction's earlier reads against other writers.
+async fn reads_are_protected(server: &mut ServerConnection, global: &GlobalState) -> Result<bool, End> {
+    if !global.beginning.has_read {
+        return Ok(false);
+    }
+    let QueryResult::Rows(rows) = server.query_one(ISOLATION).await? else { return Ok(true) };
+    let has =
+        |value: &str| rows.iter().any(|row| row.get(1).and_then(Option::as_deref) == Some(value.as_bytes()));
+    let is = |level: &str| {
+        global.beginning.level.map_or_else(|| has(&level.replace(' ', "-")), |own| own == level)
+    };
+    Ok(is("SERIALIZABLE") || is("REPEATABLE READ") && has("ON"))
+}
+
+/// Commits an XA transaction that is no branch.
+async fn commit_xa(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    writes: &mut WriteSet,
+) -> Result<Result<(), ClientError>, End> {
+    if conn.server.xa.is_none() {
+        return Ok(Ok(()));
+    }
+    if let Err(failure) = check_so_far(conn, writes).await? {
+        return Ok(Err(failure));
+    }
+    let end = conn.server.xa.as_ref().map(|xa| xa.end(false, false)).unwrap_or_default();
+    let results = conn.server.query_pipelined(&Vec::from_iter(end.split_terminator("; "))).await?;
+    let committed = own_results(conn, global, results).await?;
+    conn.server.xa = None;
+    Ok(committed)
+}
+
+/// Follows the results of the proxy's statements. After an error the local transaction is rolled back.
+async fn own_results(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    results: Vec<QueryResult>,
+) -> Result<Result<(), ClientError>, End> {
+    for result in results {
+        match result {
+            QueryResult::Ok(ok, _) => conn.state.status = ok.status,
+            QueryResult::Error(error) => {
+                global.roll_back(conn).await?;
+                return Ok(Err(ClientError::database(error.code, &error.message())));
+            }
+            QueryResult::Rows(_) | QueryResult::TooMany => return Err(End::Done),
+        }
+    }
+    Ok(Ok(()))
 }
 
 impl ServerConnection {

@@ -4,13 +4,15 @@
 //! a locking read finds all children.
 
 use super::{
+    compare::add_late_rows,
     images,
     watch::{Effect, Watch},
+    write::{first_queries, refuse_too_large},
     write_error::{StatementError, WriteError, altered, write_error},
 };
 use crate::{
     backend::{Entry, Reference},
-    mysql::Session,
+    mysql::{Connection, ServerConnection},
     txn::{Branch, ClientError},
 };
 use atone_undo_log::{
@@ -39,94 +41,92 @@ fn referenced_values(table: &Table, key: &Reference, rows: &[Captured]) -> Optio
     complete.map(|row| columns.iter().map(|at| literal(row, *at)).collect()).collect()
 }
 
-impl Session {
-    /// Watches these rows and, to any depth, the children that their change would reach.
-    pub async fn watch_with_children(
-        &mut self,
-        branch: &Branch,
-        watch: &mut Watch,
-        written: Vec<Written>,
-    ) -> Result<(), WriteError> {
-        for Written { entry, rows, effect } in &written {
-            let at = watch.table(entry);
-            watch.0[at].add(rows, effect, false);
+/// Watches these rows and, to any depth, the children that their change would reach.
+pub async fn watch_with_children(
+    conn: &mut Connection,
+    branch: &Branch,
+    watch: &mut Watch,
+    written: Vec<Written>,
+) -> Result<(), WriteError> {
+    for Written { entry, rows, effect } in &written {
+        let at = watch.table(entry);
+        watch.0[at].add(rows, effect, false);
+    }
+    // The values whose children are known, by parent table, foreign key and effect.
+    let mut followed: HashMap<_, BTreeSet<Vec<String>>> = HashMap::new();
+    let mut open = VecDeque::from(written);
+    while let Some(Written { entry, rows, effect }) = open.pop_front() {
+        let (count, bytes) = watch.size();
+        refuse_too_large(&conn.resource, branch, count, bytes)?;
+        let table = entry.table.as_ref().map_err(|_| altered())?;
+        for (key, passed_on) in effect.cascades(&entry) {
+            let id = (entry.name.clone(), key.child.clone(), key.columns.clone(), effect.clone());
+            let known = followed.entry(id).or_default();
+            let values = referenced_values(table, key, &rows).ok_or_else(altered)?;
+            let values: Vec<_> = values.into_iter().filter(|value| known.insert(value.clone())).collect();
+            if values.is_empty() {
+                continue;
+            }
+            let child = conn.frontend.mysql.table(&key.child.0, &key.child.1).await?;
+            if let Some(why) = key.unfollowable(table, child.as_deref()) {
+                return Err(StatementError::Refused(ClientError::table(&entry.name, &why)).into());
+            }
+            let child = child.ok_or_else(altered)?;
+            first_queries(conn, &[&child], false, &[]).await?;
+            let rows = lock_children(&mut conn.server, &child, key, &values).await?;
+            let at = watch.table(&child);
+            watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
+            watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
+            open.push_back(Written { entry: child, rows, effect: passed_on });
         }
-        // The values whose children are known, by parent table, foreign key and effect.
-        let mut followed: HashMap<_, BTreeSet<Vec<String>>> = HashMap::new();
-        let mut open = VecDeque::from(written);
-        while let Some(Written { entry, rows, effect }) = open.pop_front() {
-            let (count, bytes) = watch.size();
-            self.refuse_too_large(branch, count, bytes)?;
-            let table = entry.table.as_ref().map_err(|_| altered())?;
-            for (key, passed_on) in effect.cascades(&entry) {
-                let id = (entry.name.clone(), key.child.clone(), key.columns.clone(), effect.clone());
-                let known = followed.entry(id).or_default();
-                let values = referenced_values(table, key, &rows).ok_or_else(altered)?;
-                let values: Vec<_> = values.into_iter().filter(|value| known.insert(value.clone())).collect();
-                if values.is_empty() {
-                    continue;
-                }
-                let child = self.frontend.mysql.table(&key.child.0, &key.child.1).await?;
-                if let Some(why) = key.unfollowable(table, child.as_deref()) {
-                    return Err(StatementError::Refused(ClientError::table(&entry.name, &why)).into());
-                }
-                let child = child.ok_or_else(altered)?;
-                self.first_queries(&[&child], false, &[]).await?;
-                let rows = self.children(&child, key, &values).await?;
-                let at = watch.table(&child);
-                watch.0[at].add(&rows, &passed_on, effect.columns.is_empty());
-                watch.0[at].cascaded.extend(rows.iter().map(|row| row.key.bytes.clone()));
-                open.push_back(Written { entry: child, rows, effect: passed_on });
+    }
+    Ok(())
+}
+
+async fn lock_children(
+    server: &mut ServerConnection,
+    child: &Entry,
+    key: &Reference,
+    values: &[Vec<String>],
+) -> Result<Vec<Captured>, WriteError> {
+    let table = child.table.as_ref().map_err(|_| altered())?;
+    let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
+    let index = probe::index_on(&child.created, &columns);
+    let query = |values| probe::children(table, index, &columns, values);
+    let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
+    images::read(server, table, &queries).await.map_err(write_error)
+}
+
+/// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
+pub async fn find_moved_children(
+    conn: &mut Connection,
+    branch: &Branch,
+    watch: &mut Watch,
+) -> Result<(), WriteError> {
+    let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
+    while let Some(parent) = open.pop_front() {
+        let (entry, effect) = (watch.0[parent].entry.clone(), watch.0[parent].effect.clone());
+        let table = entry.table.as_ref().map_err(|_| altered())?;
+        for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
+            let moves = |child: &Table| {
+                (&child.schema, &child.name) == (&key.child.0, &key.child.1)
+                    && passed_on.assigns(child, &child.key)
+            };
+            let Some(child) = watch.0.iter().position(|w| w.entry.table.as_ref().is_ok_and(moves)) else {
+                continue;
+            };
+            let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
+            let (before, after) = (values(&watch.0[parent].before)?, values(&watch.0[parent].after)?);
+            if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
+                continue;
+            }
+            let (child_entry, known) = (watch.0[child].entry.clone(), watch.0[child].after.len());
+            let rows = lock_children(&mut conn.server, &child_entry, key, &Vec::from_iter(after)).await?;
+            add_late_rows(conn, branch, &mut watch.0[child], rows).await?;
+            if watch.0[child].after.len() > known {
+                open.push_back(child);
             }
         }
-        Ok(())
     }
-
-    async fn children(
-        &mut self,
-        child: &Entry,
-        key: &Reference,
-        values: &[Vec<String>],
-    ) -> Result<Vec<Captured>, WriteError> {
-        let table = child.table.as_ref().map_err(|_| altered())?;
-        let columns: Vec<&str> = key.columns.iter().map(|(column, _)| column.as_str()).collect();
-        let index = probe::index_on(&child.created, &columns);
-        let query = |values| probe::children(table, index, &columns, values);
-        let queries: Vec<String> = values.chunks(PARENTS_PER_QUERY).map(query).collect();
-        images::read(&mut self.server, table, &queries).await.map_err(write_error)
-    }
-
-    /// After the statement: finds the children whose own key a cascade has changed, under their parents' new values.
-    pub async fn find_moved_children(
-        &mut self,
-        branch: &Branch,
-        watch: &mut Watch,
-    ) -> Result<(), WriteError> {
-        let mut open: VecDeque<usize> = (0..watch.0.len()).collect();
-        while let Some(parent) = open.pop_front() {
-            let (entry, effect) = (watch.0[parent].entry.clone(), watch.0[parent].effect.clone());
-            let table = entry.table.as_ref().map_err(|_| altered())?;
-            for (key, passed_on) in effect.cascades(&entry).filter(|_| !effect.columns.is_empty()) {
-                let moves = |child: &Table| {
-                    (&child.schema, &child.name) == (&key.child.0, &key.child.1)
-                        && passed_on.assigns(child, &child.key)
-                };
-                let Some(child) = watch.0.iter().position(|w| w.entry.table.as_ref().is_ok_and(moves)) else {
-                    continue;
-                };
-                let values = |rows| referenced_values(table, key, rows).ok_or_else(altered);
-                let (before, after) = (values(&watch.0[parent].before)?, values(&watch.0[parent].after)?);
-                if before == after && watch.0[child].after.len() == watch.0[child].before.len() {
-                    continue;
-                }
-                let (child_entry, known) = (watch.0[child].entry.clone(), watch.0[child].after.len());
-                let rows = self.children(&child_entry, key, &Vec::from_iter(after)).await?;
-                self.adopt(branch, &mut watch.0[child], rows).await?;
-                if watch.0[child].after.len() > known {
-                    open.push_back(child);
-                }
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -3,19 +3,23 @@
 //! transaction back.
 
 use super::{
-    auto_increment::{self, Key},
+    auto_increment,
+    auto_increment::Key,
     images,
     plan::Plan,
     write::Ran,
     write_error::{StatementError, WriteError, write_error},
 };
 use crate::{
-    mysql::{Diagnostics, QueryResult, Session, diagnostics::NO_ROWS},
+    mysql::{Diagnostics, QueryResult, ServerConnection, diagnostics::NO_ROWS},
     txn::ClientError,
     wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
-    mysql::capture::{self, Computed, KeyChange},
+    mysql::{
+        capture,
+        capture::{Computed, KeyChange},
+    },
     table::{Captured, Table},
 };
 use std::{collections::BTreeSet, io};
@@ -29,132 +33,135 @@ pub struct Moving<'p> {
     occupied: bool,
 }
 
-impl Session {
-    /// Computes the new keys. `None` if every row keeps its key.
-    pub async fn moving<'p>(
-        &mut self,
-        table: &Table,
-        plan: &'p Plan,
-        captured: &[Captured],
-        computed: &[Computed],
-    ) -> Result<Option<Moving<'p>>, WriteError> {
-        let Some(change) = &plan.key_change else { return Ok(None) };
-        let mut rows = captured.iter().zip(computed);
-        if rows.clone().all(|(row, computed)| change.keeps(table, &row.row, computed)) {
-            return Ok(None);
-        }
-        let wanted: Option<Vec<_>> = rows.try_fold(Vec::new(), |mut all, (row, computed)| {
-            all.push(change.wanted(table, &row.row, computed)?);
-            Some(all)
-        });
-        let Some(wanted) = wanted.map(distinct) else {
-            let why = "the statement assigns its key a NULL or a value that is not of the column's type";
-            return Err(StatementError::Refused(ClientError::table(&plan.entry.name, why)).into());
-        };
-        let mut occupied = false;
-        if !change.plain {
-            let there = images::read_keys(&mut self.server, table, &wanted).await;
-            let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
-            occupied = there.map_err(write_error)?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
-        }
-        Ok(Some(Moving { change, wanted, occupied }))
+/// Computes the new keys. `None` if every row keeps its key.
+pub async fn plan_move<'p>(
+    server: &mut ServerConnection,
+    table: &Table,
+    plan: &'p Plan,
+    captured: &[Captured],
+    computed: &[Computed],
+) -> Result<Option<Moving<'p>>, WriteError> {
+    let Some(change) = &plan.key_change else { return Ok(None) };
+    let mut rows = captured.iter().zip(computed);
+    if rows.clone().all(|(row, computed)| change.keeps(table, &row.row, computed)) {
+        return Ok(None);
     }
+    let wanted: Option<Vec<_>> = rows.try_fold(Vec::new(), |mut all, (row, computed)| {
+        all.push(change.wanted(table, &row.row, computed)?);
+        Some(all)
+    });
+    let Some(wanted) = wanted.map(distinct) else {
+        let why = "the statement assigns its key a NULL or a value that is not of the column's type";
+        return Err(StatementError::Refused(ClientError::table(&plan.entry.name, why)).into());
+    };
+    let mut occupied = false;
+    if !change.plain {
+        let there = images::read_keys(server, table, &wanted).await;
+        let ours: BTreeSet<&[u8]> = captured.iter().map(|c| c.key.bytes.as_slice()).collect();
+        occupied = there.map_err(write_error)?.iter().any(|row| !ours.contains(row.key.bytes.as_slice()));
+    }
+    Ok(Some(Moving { change, wanted, occupied }))
+}
 
-    /// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
-    pub async fn occupied(&mut self, table: &Table, plan: &Plan, keys: &[Key]) -> Result<bool, WriteError> {
-        if plan.asked.is_empty() {
-            return Ok(false);
+/// Whether rows already exist at the keys that an INSERT computes. The INSERT should then fail.
+pub async fn keys_are_taken(
+    server: &mut ServerConnection,
+    table: &Table,
+    plan: &Plan,
+    keys: &[Key],
+) -> Result<bool, WriteError> {
+    if plan.asked.is_empty() {
+        return Ok(false);
+    }
+    let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
+    let there = images::read_keys(server, table, &distinct(known)).await;
+    Ok(!there.map_err(write_error)?.is_empty())
+}
+
+/// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
+/// local transaction.
+pub async fn read_moved(
+    server: &mut ServerConnection,
+    table: &Table,
+    moving: Moving<'_>,
+    captured: Vec<Captured>,
+    computed: &[Computed],
+) -> Result<Vec<(Captured, Captured)>, WriteError> {
+    let name = table.full_name();
+    let expected = captured.len();
+    let found = read_at_keys(server, table, &moving.wanted).await?;
+    let unverified_error =
+        ClientError::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
+    if moving.occupied || found.len() != expected {
+        return Err(StatementError::Aborted(unverified_error).into());
+    }
+    let pairs = moving.change.pair(table, captured, computed, found);
+    pairs.ok_or_else(|| StatementError::Aborted(unverified_error).into())
+}
+
+/// Reads the distinct rows at these keys, after the statement that wrote them.
+async fn read_at_keys(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: &[Vec<String>],
+) -> Result<Vec<Captured>, WriteError> {
+    let found =
+        images::read_keys(server, table, keys).await.map_err(write_error).map_err(abort_after_write)?;
+    let mut seen = BTreeSet::new();
+    Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
+}
+
+/// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
+/// computation.
+pub async fn read_inserted(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: &[Vec<String>],
+    occupied: bool,
+) -> Result<Vec<Captured>, WriteError> {
+    let found = read_at_keys(server, table, keys).await?;
+    if occupied || found.len() != keys.len() {
+        let found = if occupied { 0 } else { found.len() };
+        let failure = ClientError::inserted_rows_not_found(&table.full_name(), keys.len(), found);
+        return Err(StatementError::Aborted(failure).into());
+    }
+    Ok(found)
+}
+
+/// Completes the keys with the generated numbers. `step` is `auto_increment_increment`.
+pub async fn with_generated_keys(
+    server: &mut ServerConnection,
+    table: &Table,
+    keys: Vec<Key>,
+    ok: &OkPacket,
+    step: u64,
+) -> Result<Vec<Vec<String>>, WriteError> {
+    let (first, count) = (ok.last_insert_id, auto_increment::generated(&keys));
+    let unverified_error =
+        || StatementError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
+    if !auto_increment::mixes(&keys) {
+        let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
+        return auto_increment::numbered(keys, (0..).map(number)).ok_or_else(|| unverified_error().into());
+    }
+    // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
+    // it.
+    let column = table.auto_increment.ok_or_else(unverified_error)?;
+    let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
+    let query = capture::generated_keys(table, column, first, &given, count);
+    let numbers: Option<Vec<String>> = match server.query_one(&query).await? {
+        QueryResult::Rows(rows) if rows.len() == count && first > 0 => {
+            rows.into_iter().map(|row| table.columns[column].kind.literal(row.first()?.as_deref()?)).collect()
         }
-        let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();
-        let there = images::read_keys(&mut self.server, table, &distinct(known)).await;
-        Ok(!there.map_err(write_error)?.is_empty())
-    }
+        QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::Error(_) | QueryResult::TooMany => None,
+    };
+    let keys = auto_increment::numbered(keys, numbers.ok_or_else(unverified_error)?.into_iter());
+    keys.ok_or_else(|| unverified_error().into())
+}
 
-    /// Reads the rows at their new keys and pairs them with their before images. Any mismatch aborts the
-    /// local transaction.
-    pub async fn moved(
-        &mut self,
-        table: &Table,
-        moving: Moving<'_>,
-        captured: Vec<Captured>,
-        computed: &[Computed],
-    ) -> Result<Vec<(Captured, Captured)>, WriteError> {
-        let name = table.full_name();
-        let expected = captured.len();
-        let found = self.found(table, &moving.wanted).await?;
-        let unverified_error =
-            ClientError::moved_rows_not_found(&name, expected, if moving.occupied { 0 } else { found.len() });
-        if moving.occupied || found.len() != expected {
-            return Err(StatementError::Aborted(unverified_error).into());
-        }
-        let pairs = moving.change.pair(table, captured, computed, found);
-        pairs.ok_or_else(|| StatementError::Aborted(unverified_error).into())
-    }
-
-    /// Reads the distinct rows at these keys, after the statement that wrote them.
-    async fn found(&mut self, table: &Table, keys: &[Vec<String>]) -> Result<Vec<Captured>, WriteError> {
-        let found = images::read_keys(&mut self.server, table, keys)
-            .await
-            .map_err(write_error)
-            .map_err(abort_after_write)?;
-        let mut seen = BTreeSet::new();
-        Ok(found.into_iter().filter(|row| seen.insert(row.key.bytes.clone())).collect())
-    }
-
-    /// Reads the rows of an INSERT with computed keys at once, before a later statement can hide a wrong
-    /// computation.
-    pub async fn inserted_there(
-        &mut self,
-        table: &Table,
-        keys: &[Vec<String>],
-        occupied: bool,
-    ) -> Result<Vec<Captured>, WriteError> {
-        let found = self.found(table, keys).await?;
-        if occupied || found.len() != keys.len() {
-            let found = if occupied { 0 } else { found.len() };
-            let failure = ClientError::inserted_rows_not_found(&table.full_name(), keys.len(), found);
-            return Err(StatementError::Aborted(failure).into());
-        }
-        Ok(found)
-    }
-
-    /// Completes the keys with the generated numbers. `step` is `auto_increment_increment`.
-    pub async fn numbered(
-        &mut self,
-        table: &Table,
-        keys: Vec<Key>,
-        ok: &OkPacket,
-        step: u64,
-    ) -> Result<Vec<Vec<String>>, WriteError> {
-        let (first, count) = (ok.last_insert_id, auto_increment::generated(&keys));
-        let unverified_error =
-            || StatementError::Aborted(ClientError::ambiguous_generated_keys(&table.full_name()));
-        if !auto_increment::mixes(&keys) {
-            let number = |at: u64| first.saturating_add(step.saturating_mul(at)).to_string();
-            return auto_increment::numbered(keys, (0..).map(number))
-                .ok_or_else(|| unverified_error().into());
-        }
-        // Generated numbers ascend from the first. They are identified if exactly that many other keys follow
-        // it.
-        let column = table.auto_increment.ok_or_else(unverified_error)?;
-        let given: Vec<String> = keys.iter().flatten().flatten().cloned().collect();
-        let query = capture::generated_keys(table, column, first, &given, count);
-        let numbers: Option<Vec<String>> = match self.server.query_one(&query).await? {
-            QueryResult::Rows(rows) if rows.len() == count && first > 0 => rows
-                .into_iter()
-                .map(|row| table.columns[column].kind.literal(row.first()?.as_deref()?))
-                .collect(),
-            QueryResult::Rows(_) | QueryResult::Ok(..) | QueryResult::Error(_) | QueryResult::TooMany => None,
-        };
-        let keys = auto_increment::numbered(keys, numbers.ok_or_else(unverified_error)?.into_iter());
-        keys.ok_or_else(|| unverified_error().into())
-    }
-
-    /// Saves a statement's diagnostics before the proxy's next query clears them.
-    pub async fn save_diagnostics(&mut self, ran: &Ran) -> io::Result<Diagnostics> {
-        let rows = if ran.given.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
-        Diagnostics::keep(&mut self.server, rows, ran.ok.warnings > 0).await
-    }
+/// Saves a statement's diagnostics before the proxy's next query clears them.
+pub async fn save_diagnostics(server: &mut ServerConnection, ran: &Ran) -> io::Result<Diagnostics> {
+    let rows = if ran.given.is_some() { NO_ROWS } else { ran.ok.affected.cast_signed() };
+    Diagnostics::keep(server, rows, ran.ok.warnings > 0).await
 }
 
 fn distinct(keys: Vec<Vec<String>>) -> Vec<Vec<String>> {

@@ -3,22 +3,23 @@
 
 use super::{
     auto_increment,
-    computed_keys::resolved_keys,
+    by_key::{capture_by_key, captures_by_key},
+    computed_keys::{
+        keys_are_taken, plan_move, read_inserted, read_moved, resolved_keys, save_diagnostics,
+        with_generated_keys,
+    },
     images,
     plan::Plan,
-    write::{Job, Ran},
+    write::{Job, Ran, first_queries, refuse_inexact, refuse_too_large, run_write},
     write_error::{StatementError, WriteError, altered, rows_of, write_error},
 };
 use crate::{
-    mysql::{QueryResult, Session, TextRow},
+    mysql::{Connection, QueryResult, ServerConnection, TextRow},
     txn::{Branch, ClientError},
     wire::mysql::{capability::FOUND_ROWS, reply::OkPacket},
 };
 use atone_undo_log::{
-    mysql::{
-        analyze::Verb,
-        capture::{self, Computed},
-    },
+    mysql::{analyze::Verb, capture, capture::Computed},
     table::{Captured, Table},
 };
 use std::time::Instant;
@@ -27,87 +28,92 @@ use std::time::Instant;
 /// write with the same condition may succeed or raise another error.
 const WRONG_VALUE: u16 = 1525;
 
-impl Session {
-    /// Runs the write, and adds its rows to `branch`.
-    pub async fn capture_directly(&mut self, branch: &mut Branch, job: Job<'_>) -> Result<Ran, WriteError> {
-        let (plan, write) = (job.plan, &job.plan.write);
-        let (table, description) =
-            (branch.table(&plan.entry), plan.entry.table.as_ref().map_err(|_| altered())?);
-        if plan.image.is_some() {
-            // This write may change rows that were inserted earlier.
-            images::read_inserts(&mut self.server, branch, Some(table)).await.map_err(write_error)?;
-        }
-        if self.captures_by_key(branch, description, job)
-            && let Some(ran) = self.capture_by_key(branch, job).await?
-        {
-            return Ok(ran);
-        }
-        let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
-        let mut results = self.first_queries(&[&plan.entry], job.autocommit, &queries).await?;
-        let (mut captured, mut computed, mut keys, mut unread) = (Vec::new(), Vec::new(), Vec::new(), None);
-        match results.pop_if(|_| plan.image.is_some()) {
-            None => keys = resolved_keys(plan, description, results)?,
-            Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => unread = Some(error.message()),
-            Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
-        }
-        branch.locked = (plan.image.is_some() && unread.is_none()).then(Instant::now);
-        let written = |column: usize| {
-            write.verb == Verb::Delete
-                || write.assigned.iter().any(|name| description.column(name) == Some(column))
-        };
-        self.refuse_inexact(description, &captured, written).await?;
-        let bytes = captured.iter().map(|row| row.row.size()).sum();
-        self.refuse_too_large(branch, captured.len() + plan.inserted.len(), bytes)?;
-        let moving = self.moving(description, plan, &captured, &computed).await?;
-        let occupied = self.occupied(description, plan, &keys).await?;
-        let unstable = !write.stable && plan.image.is_some() && unread.is_none();
-        let rewritten =
-            unstable.then(|| capture::on_captured_rows(description, job.sql, write, &plan.params, &captured));
-        let mut ran = self.run_write(job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
-        if let (Some(why), 1..) = (unread, ran.ok.affected) {
-            return Err(StatementError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)).into());
-        }
-        let (expected, written) =
-            ((captured.len() + plan.inserted.len()) as u64, self.rows_matched(write.verb, &ran.ok));
-        if written != expected {
-            return Err(StatementError::Aborted(ClientError::rows_changed(
-                &plan.entry.name,
-                expected,
-                written,
-            ))
-            .into());
-        }
-        if moving.is_some() || !plan.asked.is_empty() || auto_increment::mixes(&keys) {
-            ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
-        }
-        branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
-        match (write.verb, moving) {
-            (Verb::Insert, _) => {
-                let keys =
-                    self.numbered(description, keys, &ran.ok, job.settings.auto_increment_increment).await?;
-                let there = match plan.asked.is_empty() {
-                    true => None,
-                    false => Some(self.inserted_there(description, &keys, occupied).await?),
-                };
-                branch.inserted(table, keys, there);
-            }
-            (Verb::Update, Some(moving)) => {
-                branch.moved(table, self.moved(description, moving, captured, &computed).await?);
-            }
-            (Verb::Update, None) => branch.captured(table, captured, false),
-            (Verb::Delete, _) => branch.captured(table, captured, true),
-        }
-        Ok(ran)
+/// Runs the write, and adds its rows to `branch`.
+pub async fn capture_directly(
+    conn: &mut Connection,
+    branch: &mut Branch,
+    job: Job<'_>,
+) -> Result<Ran, WriteError> {
+    let (plan, write) = (job.plan, &job.plan.write);
+    let (table, description) = (branch.table(&plan.entry), plan.entry.table.as_ref().map_err(|_| altered())?);
+    if plan.image.is_some() {
+        // This write may change rows that were inserted earlier.
+        images::read_inserts(&mut conn.server, branch, Some(table)).await.map_err(write_error)?;
     }
-
-    /// The number of rows that a statement matched, whether or not it changed them.
-    pub fn rows_matched(&self, verb: Verb, ok: &OkPacket) -> u64 {
-        match verb {
-            Verb::Update if self.server.capabilities & FOUND_ROWS != 0 => ok.affected,
-            // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
-            Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
-            Verb::Insert | Verb::Delete => ok.affected,
+    if captures_by_key(conn, branch, description, job)
+        && let Some(ran) = capture_by_key(conn, branch, job).await?
+    {
+        return Ok(ran);
+    }
+    let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
+    let mut results = first_queries(conn, &[&plan.entry], job.autocommit, &queries).await?;
+    let (mut captured, mut computed, mut keys, mut unread) = (Vec::new(), Vec::new(), Vec::new(), None);
+    match results.pop_if(|_| plan.image.is_some()) {
+        None => keys = resolved_keys(plan, description, results)?,
+        Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => unread = Some(error.message()),
+        Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
+    }
+    branch.locked = (plan.image.is_some() && unread.is_none()).then(Instant::now);
+    let written = |column: usize| {
+        write.verb == Verb::Delete
+            || write.assigned.iter().any(|name| description.column(name) == Some(column))
+    };
+    refuse_inexact(&mut conn.server, description, &captured, written).await?;
+    let bytes = captured.iter().map(|row| row.row.size()).sum();
+    refuse_too_large(&conn.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
+    let moving = plan_move(&mut conn.server, description, plan, &captured, &computed).await?;
+    let occupied = keys_are_taken(&mut conn.server, description, plan, &keys).await?;
+    let unstable = !write.stable && plan.image.is_some() && unread.is_none();
+    let rewritten =
+        unstable.then(|| capture::on_captured_rows(description, job.sql, write, &plan.params, &captured));
+    let mut ran = run_write(conn, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
+    if let (Some(why), 1..) = (unread, ran.ok.affected) {
+        return Err(StatementError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)).into());
+    }
+    let (expected, written) =
+        ((captured.len() + plan.inserted.len()) as u64, rows_matched(&conn.server, write.verb, &ran.ok));
+    if written != expected {
+        return Err(
+            StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into()
+        );
+    }
+    if moving.is_some() || !plan.asked.is_empty() || auto_increment::mixes(&keys) {
+        ran.diagnostics = Some(save_diagnostics(&mut conn.server, &ran).await?);
+    }
+    branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
+    match (write.verb, moving) {
+        (Verb::Insert, _) => {
+            let keys = with_generated_keys(
+                &mut conn.server,
+                description,
+                keys,
+                &ran.ok,
+                job.settings.auto_increment_increment,
+            )
+            .await?;
+            let there = match plan.asked.is_empty() {
+                true => None,
+                false => Some(read_inserted(&mut conn.server, description, &keys, occupied).await?),
+            };
+            branch.inserted(table, keys, there);
         }
+        (Verb::Update, Some(moving)) => {
+            branch
+                .moved(table, read_moved(&mut conn.server, description, moving, captured, &computed).await?);
+        }
+        (Verb::Update, None) => branch.captured(table, captured, false),
+        (Verb::Delete, _) => branch.captured(table, captured, true),
+    }
+    Ok(ran)
+}
+
+/// The number of rows that a statement matched, whether or not it changed them.
+pub fn rows_matched(server: &ServerConnection, verb: Verb, ok: &OkPacket) -> u64 {
+    match verb {
+        Verb::Update if server.capabilities & FOUND_ROWS != 0 => ok.affected,
+        // MariaDB omits the matched count if it knows in advance that no row matches, as with LIMIT 0.
+        Verb::Update => ok.matched().unwrap_or(if ok.affected == 0 { 0 } else { u64::MAX }),
+        Verb::Insert | Verb::Delete => ok.affected,
     }
 }
 

@@ -11,10 +11,7 @@ use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Conflict, Evaluation, Row, Selection, ValueKind, assigned_on_conflict, evaluation},
-        capture::{
-            Scope, key_literal,
-            probe::{self, Place},
-        },
+        capture::{Scope, key_literal, probe, probe::Place},
     },
     table::{Captured, ColumnDefault, Key, Table},
 };

@@ -7,7 +7,8 @@ use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{Value, ValueKind, Write, assigns_itself, check_insert_key, check_update_key},
-        capture::{self, KeyChange, KeyValue, NewPart, key_literal, naming_literal},
+        capture,
+        capture::{KeyChange, KeyValue, NewPart, key_literal, naming_literal},
     },
     table::{ColumnDefault, KeyPart, Storage, Table},
 };

@@ -4,18 +4,19 @@
 //! that there are no others.
 
 use super::{
-    cascades::Written,
-    compare::unverified,
-    direct::before_images,
+    cascades::{Written, find_moved_children, watch_with_children},
+    compare::{add_late_rows, read_after, read_before, record_differences, unverified},
+    computed_keys::save_diagnostics,
+    direct::{before_images, rows_matched},
     images,
     plan::Target,
     reads::Prediction,
     watch::{Difference, Watch},
-    write::{Compared, Job},
+    write::{Compared, Job, first_queries, run_write},
     write_error::{StatementError, WriteError, altered, rows_of, write_error},
 };
 use crate::{
-    mysql::{QueryResult, Session, TextRow},
+    mysql::{Connection, QueryResult, ServerConnection, TextRow},
     txn::{Branch, ClientError},
     wire::mysql::reply::OkPacket,
 };
@@ -37,136 +38,137 @@ struct Matched {
     restricted: bool,
 }
 
-impl Session {
-    /// Runs the write, and adds its rows to `branch`.
-    pub async fn capture_matching(
-        &mut self,
-        branch: &mut Branch,
-        job: Job<'_>,
-        targets: &[Target],
-    ) -> Result<Compared, WriteError> {
-        images::read_inserts(&mut self.server, branch, None).await.map_err(write_error)?;
-        let mut matched = self.lock_matching(job, targets).await?;
-        let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
-            entry: target.entry.clone(),
-            rows: rows.clone(),
-            effect: target.effect.clone(),
+/// Runs the write, and adds its rows to `branch`.
+pub async fn capture_matching(
+    conn: &mut Connection,
+    branch: &mut Branch,
+    job: Job<'_>,
+    targets: &[Target],
+) -> Result<Compared, WriteError> {
+    images::read_inserts(&mut conn.server, branch, None).await.map_err(write_error)?;
+    let mut matched = lock_matching(conn, job, targets).await?;
+    let written = targets.iter().zip(&matched.rows).map(|(target, rows)| Written {
+        entry: target.entry.clone(),
+        rows: rows.clone(),
+        effect: target.effect.clone(),
+    });
+    let mut watch = Watch::default();
+    watch_with_children(conn, branch, &mut watch, written.collect()).await?;
+    read_before(conn, &mut watch).await?;
+    let rewritten = restricted(job, targets, &matched.rows, &mut watch);
+    matched.restricted = rewritten.is_some();
+    if matched.restricted && job.plan.prediction == Prediction::Stale {
+        let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
+        return Err(StatementError::Refused(ClientError::table(&job.plan.entry.name, why)).into());
+    }
+    let mut ran = run_write(conn, job, rewritten, false).await?;
+    ran.diagnostics = Some(save_diagnostics(&mut conn.server, &ran).await?);
+    let compared = compare_matching(conn, branch, job, targets, (watch, matched), &ran.ok).await;
+    Ok((ran, compared))
+}
+
+async fn lock_matching(
+    conn: &mut Connection,
+    job: Job<'_>,
+    targets: &[Target],
+) -> Result<Matched, WriteError> {
+    let plan = job.plan;
+    let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
+    let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
+    queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
+    let mut found = Vec::new();
+    for result in first_queries(conn, &entries, job.autocommit, &queries).await? {
+        if !matches!(result, QueryResult::Ok(..)) {
+            found = rows_of(result)?;
+        }
+    }
+    if plan.write.join.is_some() {
+        return Ok(Matched {
+            rows: rows_of_join(&mut conn.server, targets, found).await?,
+            new_keys: Vec::new(),
+            restricted: false,
         });
-        let mut watch = Watch::default();
-        self.watch_with_children(branch, &mut watch, written.collect()).await?;
-        self.read_before(&mut watch).await?;
-        let rewritten = restricted(job, targets, &matched.rows, &mut watch);
-        matched.restricted = rewritten.is_some();
-        if matched.restricted && job.plan.prediction == Prediction::Stale {
-            let why = "the statement chooses its rows through a view, and cascades to some of them (select their keys first)";
-            return Err(StatementError::Refused(ClientError::table(&job.plan.entry.name, why)).into());
-        }
-        let mut ran = self.run_write(job, rewritten, false).await?;
-        ran.diagnostics = Some(self.save_diagnostics(&ran).await?);
-        let compared = self.compare_matching(branch, job, targets, (watch, matched), &ran.ok).await;
-        Ok((ran, compared))
     }
+    let table = plan.entry.table.as_ref().map_err(|_| altered())?;
+    let (rows, computed) = before_images(plan, table, found)?;
+    // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
+    let wanted =
+        |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
+    let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
+    Ok(Matched { rows: vec![rows], new_keys, restricted: false })
+}
 
-    async fn lock_matching(&mut self, job: Job<'_>, targets: &[Target]) -> Result<Matched, WriteError> {
-        let plan = job.plan;
-        let entries: Vec<_> = targets.iter().map(|target| &*target.entry).collect();
-        let mut queries = Vec::from_iter(plan.keep_variables.iter().flatten().cloned());
-        queries.insert(queries.len() / 2, plan.image.clone().ok_or_else(altered)?);
-        let mut found = Vec::new();
-        for result in self.first_queries(&entries, job.autocommit, &queries).await? {
-            if !matches!(result, QueryResult::Ok(..)) {
-                found = rows_of(result)?;
-            }
-        }
-        if plan.write.join.is_some() {
-            return Ok(Matched {
-                rows: self.rows_of_join(targets, found).await?,
-                new_keys: Vec::new(),
-                restricted: false,
-            });
-        }
-        let table = plan.entry.table.as_ref().map_err(|_| altered())?;
-        let (rows, computed) = before_images(plan, table, found)?;
-        // The server rejects a key that is NULL or of another type, or else the count shows a missing row.
-        let wanted =
-            |(row, computed): (&Captured, _)| plan.key_change.as_ref()?.wanted(table, &row.row, computed);
-        let new_keys = rows.iter().zip(&computed).filter_map(wanted).collect();
-        Ok(Matched { rows: vec![rows], new_keys, restricted: false })
+/// The images of each target's rows, given their identifying columns in each row of the join.
+async fn rows_of_join(
+    server: &mut ServerConnection,
+    targets: &[Target],
+    found: Vec<TextRow>,
+) -> Result<Vec<Vec<Captured>>, WriteError> {
+    let (mut all, mut from) = (Vec::new(), 0);
+    for target in targets {
+        let table = target.entry.table.as_ref().map_err(|_| altered())?;
+        let columns = from..from + capture::identifying(table).len();
+        from = columns.end;
+        let values: BTreeSet<&[Option<Vec<u8>>]> =
+            found.iter().filter_map(|row| row.get(columns.clone())).collect();
+        all.push(if table.is_keyless() {
+            // The watch reads their other keys itself.
+            let identified = |values: &[Option<Vec<u8>>]| {
+                let row = Row(values.to_vec());
+                let key = Canonical::of_whole_row(&row, String::new());
+                Captured { row, key, uniques: Vec::new(), references: References::default() }
+            };
+            values.into_iter().map(identified).collect()
+        } else {
+            // An outer join gives NULLs where it found no row.
+            let keys: Vec<Vec<Vec<u8>>> =
+                values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
+            let queries = capture::image_of_rows(table, &keys).ok_or_else(altered)?;
+            images::read(server, table, &queries).await.map_err(write_error)?
+        });
     }
+    Ok(all)
+}
 
-    /// The images of each target's rows, given their identifying columns in each row of the join.
-    async fn rows_of_join(
-        &mut self,
-        targets: &[Target],
-        found: Vec<TextRow>,
-    ) -> Result<Vec<Vec<Captured>>, WriteError> {
-        let (mut all, mut from) = (Vec::new(), 0);
-        for target in targets {
-            let table = target.entry.table.as_ref().map_err(|_| altered())?;
-            let columns = from..from + capture::identifying(table).len();
-            from = columns.end;
-            let values: BTreeSet<&[Option<Vec<u8>>]> =
-                found.iter().filter_map(|row| row.get(columns.clone())).collect();
-            all.push(if table.is_keyless() {
-                // The watch reads their other keys itself.
-                let identified = |values: &[Option<Vec<u8>>]| {
-                    let row = Row(values.to_vec());
-                    let key = Canonical::of_whole_row(&row, String::new());
-                    Captured { row, key, uniques: Vec::new(), references: References::default() }
-                };
-                values.into_iter().map(identified).collect()
-            } else {
-                // An outer join gives NULLs where it found no row.
-                let keys: Vec<Vec<Vec<u8>>> =
-                    values.into_iter().filter_map(|key| key.iter().cloned().collect()).collect();
-                let queries = capture::image_of_rows(table, &keys).ok_or_else(altered)?;
-                images::read(&mut self.server, table, &queries).await.map_err(write_error)?
-            });
-        }
-        Ok(all)
+async fn compare_matching(
+    conn: &mut Connection,
+    branch: &mut Branch,
+    job: Job<'_>,
+    targets: &[Target],
+    (mut watch, matched): (Watch, Matched),
+    ok: &OkPacket,
+) -> Result<(), WriteError> {
+    let (write, unverified) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
+    read_after(conn, &mut watch).await?;
+    let moved = images::read_keys(&mut conn.server, watch.0[0].table()?, &matched.new_keys).await;
+    add_late_rows(conn, branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
+    find_moved_children(conn, branch, &mut watch).await?;
+    let differences: Option<Vec<Difference>> =
+        watch.0.into_iter().map(|table| table.difference(false)).collect();
+    let differences = differences.ok_or_else(unverified)?;
+    let mut own = HashSet::new();
+    for (target, rows) in targets.iter().zip(&matched.rows) {
+        own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
     }
-
-    async fn compare_matching(
-        &mut self,
-        branch: &mut Branch,
-        job: Job<'_>,
-        targets: &[Target],
-        (mut watch, matched): (Watch, Matched),
-        ok: &OkPacket,
-    ) -> Result<(), WriteError> {
-        let (write, unverified) = (&job.plan.write, || unverified(&job.plan.entry.name, HINT));
-        self.read_after(&mut watch).await?;
-        let moved = images::read_keys(&mut self.server, watch.0[0].table()?, &matched.new_keys).await;
-        self.adopt(branch, &mut watch.0[0], moved.map_err(write_error)?).await?;
-        self.find_moved_children(branch, &mut watch).await?;
-        let differences: Option<Vec<Difference>> =
-            watch.0.into_iter().map(|table| table.difference(false)).collect();
-        let differences = differences.ok_or_else(unverified)?;
-        let mut own = HashSet::new();
-        for (target, rows) in targets.iter().zip(&matched.rows) {
-            own.extend(rows.iter().map(|row| (&target.entry.name, &row.key.bytes)));
+    let count = |found: &Difference| {
+        let written = found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
+        written.filter(|row| own.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
+    };
+    let differing: u64 = differences.iter().map(count).sum();
+    let complete = match write.verb {
+        // The server does not count a row that a cascade has deleted first.
+        Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
+        Verb::Update | Verb::Insert => {
+            // Rows may have taken each other's values. Then it must be certain that no other row was matched.
+            let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
+            let all_matched = (write.stable && job.plan.prediction == Prediction::Locked
+                || matched.restricted)
+                && rows_matched(&conn.server, write.verb, ok) == captured as u64;
+            let changed = ok.info_number(1).unwrap_or(ok.affected);
+            changed == differing || changed > differing && all_matched
         }
-        let count = |found: &Difference| {
-            let written =
-                found.gone.iter().chain(found.changed.iter().filter(|_| write.verb == Verb::Update));
-            written.filter(|row| own.contains(&(&found.entry.name, &row.key.bytes))).count() as u64
-        };
-        let differing: u64 = differences.iter().map(count).sum();
-        let complete = match write.verb {
-            // The server does not count a row that a cascade has deleted first.
-            Verb::Delete => ok.affected == differing || matched.restricted && ok.affected < differing,
-            Verb::Update | Verb::Insert => {
-                // Rows may have taken each other's values. Then it must be certain that no other row was matched.
-                let captured = if write.join.is_some() { own.len() } else { matched.rows[0].len() };
-                let all_matched = (write.stable && job.plan.prediction == Prediction::Locked
-                    || matched.restricted)
-                    && self.rows_matched(write.verb, ok) == captured as u64;
-                let changed = ok.info_number(1).unwrap_or(ok.affected);
-                changed == differing || changed > differing && all_matched
-            }
-        };
-        if complete { self.record(branch, differences, false) } else { Err(unverified()) }
-    }
+    };
+    if complete { record_differences(&conn.resource, branch, differences, false) } else { Err(unverified()) }
 }
 
 /// The statement restricted to the matched rows, where its count could not prove that it wrote no others.

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     backend::{BackendError, Entry, MySql},
     mysql::{Settings, isolation_level::IsolationLevel},
-    wire::mysql::params::{self, Param},
+    wire::mysql::{params, params::Param},
 };
 use atone_undo_log::{
     Unsupported,
@@ -18,7 +18,8 @@ use atone_undo_log::{
             Conflict, Selection, Source, TableName, Verb, Write, assigned_on_conflict, assigns_itself,
             names_in,
         },
-        capture::{self, KeyChange},
+        capture,
+        capture::KeyChange,
     },
     postgres::IndexValues,
     table::Table,
@@ -41,7 +42,7 @@ pub struct Plan {
     /// UPDATE of key columns: how to find the new keys.
     pub key_change: Option<KeyChange>,
     /// UPDATE: the image query also returns each row's predicted after image.
-    pub foreseen: bool,
+    pub predicts_keys: bool,
     /// UPDATE, DELETE: the key literals of the only row that can match, if the WHERE clause gives the key.
     pub named: Option<Vec<String>>,
     /// INSERT: the key parts of each row.
@@ -124,7 +125,7 @@ pub struct Asked {
 }
 
 /// An analysed statement with its parameters.
-pub struct Statement<'a> {
+pub struct BoundWrite<'a> {
     pub sql: &'a str,
     pub write: Arc<Write>,
     /// Empty unless the statement is prepared.
@@ -175,12 +176,12 @@ pub struct OnlyKeys {
     /// The most rows to read.
     pub most: usize,
     /// Also predict the values that an UPDATE assigns to unique and foreign keys.
-    pub foreseen: bool,
+    pub predicts_keys: bool,
 }
 
 impl Planner<'_> {
-    pub async fn plan(&self, statement: Statement<'_>) -> Result<Plan, NoPlan> {
-        let Statement { sql, write, params, level } = statement;
+    pub async fn plan(&self, statement: BoundWrite<'_>) -> Result<Plan, NoPlan> {
+        let BoundWrite { sql, write, params, level } = statement;
         if params.len() != write.params.len() {
             return Err(Unsupported::new("a statement with unbound parameters").into());
         }
@@ -212,7 +213,7 @@ impl Planner<'_> {
             prediction: Prediction::Locked,
             keep_variables: None,
             key_change: None,
-            foreseen: false,
+            predicts_keys: false,
             named: None,
             inserted: Vec::new(),
             asked: Vec::new(),
@@ -241,14 +242,14 @@ impl Planner<'_> {
             Verb::Update | Verb::Delete => {
                 plan.key_change = self.key_change(table, &text)?;
                 plan.named = self.named(table, &text).filter(|_| direct);
-                let foreseen =
-                    (plan.named.is_none() && plan.key_change.is_none()).then(|| self.foreseen(table, &text));
-                let foreseen = foreseen.flatten();
+                let predicted = (plan.named.is_none() && plan.key_change.is_none())
+                    .then(|| self.predicted_keys(table, &text));
+                let predicted = predicted.flatten();
                 let expressions = plan.key_change.as_ref().map(|change| &change.expressions);
-                let more = expressions.or(foreseen.as_ref()).map_or(&[][..], Vec::as_slice);
+                let more = expressions.or(predicted.as_ref()).map_or(&[][..], Vec::as_slice);
                 let most = self.keys_only_mode.map(|only| only.most);
                 plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, most));
-                plan.foreseen = foreseen.is_some();
+                plan.predicts_keys = predicted.is_some();
                 // At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a SELECT do.
                 if write.has_query
                     && !write.stable
@@ -361,12 +362,12 @@ impl Planner<'_> {
     }
 
     /// Expressions for the values that an UPDATE will assign to unique columns and foreign keys.
-    fn foreseen(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
+    fn predicted_keys(&self, table: &Table, text: &Text<'_>) -> Option<Vec<String>> {
         let Text { sql, write, literals, .. } = *text;
         let gives = write.verb == Verb::Update
             && (table.assigns_unique(&write.assigned) || table.assigns_references(&write.assigned));
-        let wanted = gives && self.keys_only_mode.is_some_and(|only| only.foreseen);
-        wanted.then(|| capture::foreseen(table, sql, self.settings.mode, write, literals))?
+        let wanted = gives && self.keys_only_mode.is_some_and(|only| only.predicts_keys);
+        wanted.then(|| capture::predicted_keys(table, sql, self.settings.mode, write, literals))?
     }
 
     /// A table's catalog entry, and its definition reduced to key columns. The inner `Err`: it has no usable

@@ -6,10 +6,10 @@ use super::{
 };
 use crate::{
     backend::Visibility,
-    mysql::{Session, TextRow},
+    mysql::{Connection, TextRow},
 };
 use atone_undo_log::{
-    mysql::capture::{self, probe},
+    mysql::{capture, capture::probe},
     table::{Captured, Table},
 };
 use std::collections::HashSet;
@@ -65,43 +65,37 @@ impl Probes<'_> {
     }
 }
 
-impl Session {
-    /// Finds the rows that have these values, which must be ordered by key.
-    pub async fn probe(
-        &mut self,
-        probes: &Probes<'_>,
-        lookups: &[Lookup],
-        reader: Reader,
-    ) -> Result<Vec<Hit>, WriteError> {
-        let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
-        let batches: Vec<&[Lookup]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
-        let query = |batch: &&[Lookup]| {
-            let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
-            probe::probe(probes.table, &probes.given.keys[batch[0].0], &values)
-        };
-        let queries = batches.iter().map(query);
-        let results: Vec<Vec<TextRow>> = match reader {
-            Reader::Service(visibility) => {
-                self.frontend.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
-            }
-            Reader::Session(lock) => {
-                let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
-                self.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
-            }
-        };
-        let mut hits = Vec::new();
-        for (batch, rows) in batches.into_iter().zip(results) {
-            for mut row in rows {
-                let digits = row.pop().flatten().unwrap_or_default();
-                let lookups = batch
-                    .iter()
-                    .zip(digits)
-                    .filter(|(_, has)| *has == b'1')
-                    .map(|(lookup, _)| *lookup)
-                    .collect();
-                hits.push(Hit { row: capture::decode(probes.table, row).ok_or_else(altered)?, lookups });
-            }
+/// Finds the rows that have these values, which must be ordered by key.
+pub async fn find_by_values(
+    conn: &mut Connection,
+    probes: &Probes<'_>,
+    lookups: &[Lookup],
+    reader: Reader,
+) -> Result<Vec<Hit>, WriteError> {
+    let by_key = lookups.chunk_by(|a, b| a.0 == b.0);
+    let batches: Vec<&[Lookup]> = by_key.flat_map(|lookups| lookups.chunks(VALUES_PER_PROBE)).collect();
+    let query = |batch: &&[Lookup]| {
+        let values: Vec<_> = batch.iter().filter_map(|lookup| probes.value(*lookup)).collect();
+        probe::probe(probes.table, &probes.given.keys[batch[0].0], &values)
+    };
+    let queries = batches.iter().map(query);
+    let results: Vec<Vec<TextRow>> = match reader {
+        Reader::Service(visibility) => {
+            conn.frontend.mysql.read_rows(visibility, &Vec::from_iter(queries)).await?
         }
-        Ok(hits)
+        Reader::Session(lock) => {
+            let queries: Vec<String> = queries.map(|query| format!("{query} {lock}")).collect();
+            conn.server.query(&queries).await?.into_iter().map(rows_of).collect::<Result<_, _>>()?
+        }
+    };
+    let mut hits = Vec::new();
+    for (batch, rows) in batches.into_iter().zip(results) {
+        for mut row in rows {
+            let digits = row.pop().flatten().unwrap_or_default();
+            let lookups =
+                batch.iter().zip(digits).filter(|(_, has)| *has == b'1').map(|(lookup, _)| *lookup).collect();
+            hits.push(Hit { row: capture::decode(probes.table, row).ok_or_else(altered)?, lookups });
+        }
     }
+    Ok(hits)
 }

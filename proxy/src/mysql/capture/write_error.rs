@@ -4,7 +4,8 @@ use super::plan::NoPlan;
 use crate::{
     backend::BackendError,
     mysql::{End, QueryResult, TextRow},
-    txn::{self, ClientError, ServerError},
+    txn,
+    txn::{ClientError, ServerError},
 };
 
 /// Why a write did not complete.

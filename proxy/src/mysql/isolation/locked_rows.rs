@@ -2,13 +2,12 @@
 
 use super::{
     locking_reads::{Read, opens_cursor},
-    row_locks::{LockFailure, Taken},
+    row_locks::{LockFailure, Taken, lock_rows},
 };
 use crate::{
     backend::Entry,
-    mysql::{Command, End, Session, diagnostics::buffer_reply, relay},
+    mysql::{Command, Connection, End, prepared::prepare_once, relay},
     txn::ServerError,
-    wire::mysql::{command, packet, reply::Expect},
 };
 use atone_undo_log::{mysql::capture::LockingRead, table::Captured};
 use std::{collections::BTreeSet, sync::Arc};
@@ -24,82 +23,65 @@ pub enum Run {
     Unverified,
 }
 
-impl Session {
-    /// Whether the read returned other rows than were locked. At READ COMMITTED, rows may have appeared
-    /// during the lock wait, so the keys are read again if the count is no proof. The inner `Err` may have
-    /// ended the transaction.
-    pub async fn found_others(
-        &mut self,
-        read: &Read<'_>,
-        relayed: &relay::Relayed,
-        taken: &Taken,
-        run: Run,
-    ) -> Result<Result<bool, ServerError>, End> {
-        // The replacement of a read opens no cursor, and clients then read its rows at once.
-        let counted = read.locking.plain && (run == Run::OnItsRows || !opens_cursor(read.command));
-        let restricted = run == Run::OnItsRows
-            && read.locking.nested.as_ref().is_none_or(|nested| nested.tables == read.locking.tables.len());
-        if run == Run::Unverified || counted && relayed.rows != taken.count {
-            return Ok(Ok(true));
-        }
-        // With too many rows the whole table was checked.
-        if restricted || counted && !read.locking.outer || taken.count == u64::MAX {
-            return Ok(Ok(false));
-        }
-        let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
-        let now = self.take(read, false, &[]).await?;
-        self.server.found = Some(relayed.rows.cast_signed());
-        Ok(match now {
-            Ok(now) => {
-                let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
-                Ok(now.whole != taken.whole || now.rows.iter().any(new))
-            }
-            Err(LockFailure::Server(error)) => Err(error),
-            Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => Ok(true),
-        })
+/// Whether the read returned other rows than were locked. At READ COMMITTED, rows may have appeared
+/// during the lock wait, so the keys are read again if the count is no proof. The inner `Err` may have
+/// ended the transaction.
+pub async fn found_others(
+    conn: &mut Connection,
+    read: &Read<'_>,
+    relayed: &relay::Relayed,
+    taken: &Taken,
+    run: Run,
+) -> Result<Result<bool, ServerError>, End> {
+    // The replacement of a read opens no cursor, and clients then read its rows at once.
+    let counted = read.locking.plain && (run == Run::OnItsRows || !opens_cursor(read.command));
+    let restricted = run == Run::OnItsRows
+        && read.locking.nested.as_ref().is_none_or(|nested| nested.tables == read.locking.tables.len());
+    if run == Run::Unverified || counted && relayed.rows != taken.count {
+        return Ok(Ok(true));
     }
+    // With too many rows the whole table was checked.
+    if restricted || counted && !read.locking.outer || taken.count == u64::MAX {
+        return Ok(Ok(false));
+    }
+    let known: BTreeSet<_> = taken.rows.iter().map(|(entry, row)| (&entry.name, &row.key)).collect();
+    let now = lock_rows(conn, read, false, &[]).await?;
+    conn.server.found = Some(relayed.rows.cast_signed());
+    Ok(match now {
+        Ok(now) => {
+            let new = |(entry, row): &(Arc<Entry>, Captured)| !known.contains(&(&entry.name, &row.key));
+            Ok(now.whole != taken.whole || now.rows.iter().any(new))
+        }
+        Err(LockFailure::Server(error)) => Err(error),
+        Err(LockFailure::Refused(_) | LockFailure::Unreadable(_)) => Ok(true),
+    })
+}
 
-    /// Runs the read, restricted to the locked rows if it might find others.
-    pub async fn give(
-        &mut self,
-        read: &Read<'_>,
-        taken: &Taken,
-        autocommit: bool,
-    ) -> Result<(relay::Relayed, crate::net::Packet, Run), End> {
-        let mut command = read.command.clone();
-        let mut run = if read.may_find_others(taken) { Run::Unverified } else { Run::AsItCame };
-        let mut executed = None;
-        if let Some(sql) = (run == Run::Unverified).then(|| read.on_rows(taken)).flatten() {
-            if !read.prepared {
-                let head = &command.payload[..command.payload.len() - read.text.len()];
-                let payload = [head, sql.as_bytes()].concat();
-                command = Command { frames: packet::frames(&payload, 0).0.into(), payload: payload.into() };
-                run = Run::OnItsRows;
-            } else if let Some(ours) = self.prepare_once(&sql).await? {
-                (command, run, executed) = (ours, Run::OnItsRows, Some(self.server.executed));
-            }
+/// Runs the read, restricted to the locked rows if it might find others.
+pub async fn send_locked_rows(
+    conn: &mut Connection,
+    read: &Read<'_>,
+    taken: &Taken,
+    autocommit: bool,
+) -> Result<(relay::Relayed, crate::net::Packet, Run), End> {
+    let mut command = read.command.clone();
+    let mut run = if read.may_find_others(taken) { Run::Unverified } else { Run::AsItCame };
+    let mut executed = None;
+    if let Some(sql) = (run == Run::Unverified).then(|| read.on_rows(taken)).flatten() {
+        if !read.prepared {
+            let head = &command.payload[..command.payload.len() - read.text.len()];
+            let payload = [head, sql.as_bytes()].concat();
+            command = Command::new(payload);
+            run = Run::OnItsRows;
+        } else if let Some(ours) = prepare_once(&mut conn.server, &sql).await? {
+            (command, run, executed) = (ours, Run::OnItsRows, Some(conn.server.executed));
         }
-        let given = relay::relay_but_end(&mut self.client, &mut self.server, &command, autocommit).await;
-        if let Some(executed) = executed {
-            self.server.executed = executed;
-        }
-        given.map(|(relayed, end)| (relayed, end, run))
     }
-
-    /// Prepares a replacement for a prepared read, to get binary rows. Returns the command that executes and
-    /// closes it. `None`: the server rejects it, as it will usually reject the original.
-    pub async fn prepare_once(&mut self, sql: &str) -> Result<Option<Command>, End> {
-        let prepare = [&[command::STMT_PREPARE], sql.as_bytes()].concat();
-        self.server.packets.write(&packet::frames(&prepare, 0).0).await?;
-        let result = buffer_reply(&mut self.server, Expect::Prepared).await?;
-        let prepared = result.get(packet::HEADER..).filter(|result| result.first() == Some(&0));
-        Ok(prepared.and_then(|result| result.get(1..5)).map(|number| {
-            let payload = [&[command::STMT_EXECUTE], number, &[0, 1, 0, 0, 0]].concat();
-            let close = [&[command::STMT_CLOSE], number].concat();
-            let frames = [packet::frames(&payload, 0).0, packet::frames(&close, 0).0].concat();
-            Command { frames: frames.into(), payload: payload.into() }
-        }))
+    let given = relay::relay_but_end(&mut conn.client, &mut conn.server, &command, autocommit).await;
+    if let Some(executed) = executed {
+        conn.server.executed = executed;
     }
+    given.map(|(relayed, end)| (relayed, end, run))
 }
 
 impl Read<'_> {

@@ -6,28 +6,31 @@
 //! A key query takes the same row locks first. The rows that the read then returns are counted against it.
 
 use super::{
-    local_writes::{WriteEntry, WriteSet, ended_outside, outside},
-    read_kind::{reads_more, surely_free},
-    row_locks::LockFailure,
+    local_writes::{
+        commit::check_writes,
+        unparsed::finish_relayed,
+        write_set::{WriteEntry, WriteSet},
+    },
+    locked_rows::{found_others, send_locked_rows},
+    reach::reach_of,
+    read_committed::run_opaque_locking_read,
+    row_locks::{LockFailure, lock_and_wait},
 };
 use crate::{
-    backend::{Entry, Reach, Tables},
-    isolation::lock_check::LockRequest,
+    backend::{Entry, Reach},
     mysql::{
-        Command, Diagnostics, End, Session, Settings,
+        Command, Connection, End, Next, Settings,
         capture::{
             plan::{NoPlan, Planner},
             write::Execution,
         },
-        diagnostics::NO_ROWS,
         relay,
+        server_errors::report_failure,
+        statement::read_kind::{reads_more, surely_free},
     },
-    txn::{Branch, Change, ClientError},
-    wire::{
-        mysql::{capability::DEPRECATE_EOF, command, params, reply::OkPacket, scan::first_word},
-        text::places,
-    },
+    wire::mysql::{command, params, reply::OkPacket},
 };
+use atone_protocol::Xid;
 use atone_undo_log::{
     Unsupported,
     mysql::analyze::{Locking, Locks, locks, nested_locks, with_inner_clause},
@@ -39,28 +42,18 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 /// The cursor flags of COM_STMT_EXECUTE.
 const CURSORS: u8 = 7;
 
-/// First words of statements that lock nothing, whatever they quote.
-const NO_LOCKS: [&[u8]; 7] = [b"PREPARE", b"DEALLOCATE", b"SHOW", b"DESC", b"DESCRIBE", b"HELP", b"KILL"];
-
-/// A quick test for a locking clause, with false positives.
-pub fn may_lock(text: &[u8]) -> bool {
-    if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
-        return false;
-    }
-    let follows = |rest: &[u8], read_kind_of: &[&[u8]]| {
-        let rest = rest.trim_ascii_start();
-        // This may be whitespace in another character set.
-        rest.first().is_some_and(|b| !b.is_ascii())
-            || read_kind_of
-                .iter()
-                .any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
-    };
-    places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
-        || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
+/// The transaction that reads.
+#[derive(Clone, Copy)]
+pub struct ReadContext {
+    /// None for a local one.
+    pub xid: Option<Xid>,
+    /// It has writes or savepoints, which a rollback would lose.
+    pub has_written: bool,
 }
 
 /// An analysed locking read.
 pub struct Read<'a> {
+    pub reader: ReadContext,
     pub text: &'a Bytes,
     /// The text that was analyzed, in UTF-8.
     pub sql: Bytes,
@@ -71,300 +64,188 @@ pub struct Read<'a> {
     /// Its tables with their keys, or the tables to check as a whole.
     pub tables: Result<Vec<(Arc<Entry>, Table)>, Reach>,
     /// Tables that cannot be protected, whose rows are never locked globally.
-    keyless: BTreeSet<String>,
+    pub keyless: BTreeSet<String>,
 }
 
-impl Session {
-    /// Runs a locking read outside a global transaction. Returns the command if it reads no known table.
-    pub async fn run_local_locking_read(
-        &mut self,
-        text: &Bytes,
-        command: Command,
-        execution: Option<Execution>,
-    ) -> Result<Option<Command>, End> {
-        if surely_free(text) {
-            return Ok(Some(command));
+/// Runs a locking read outside a global transaction. It passes if it reads no known table.
+pub async fn run_local_locking_read(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    text: &Bytes,
+    command: Command,
+    execution: Option<Execution>,
+) -> Result<Next, End> {
+    if surely_free(text) {
+        return Ok(Next::Pass(command));
+    }
+    if conn.state.tables_locked || conn.state.tracked {
+        return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done);
+    }
+    let settings = conn.settings().await?;
+    if locks(&settings.in_utf8(text), settings.mode) == Locks::None {
+        return Ok(Next::Pass(command));
+    }
+    let reader = ReadContext { xid: None, has_written: !writes.is_clear() };
+    let read = match analyze_read(conn, reader, text, &command, execution.as_ref(), &settings).await? {
+        Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
+        Ok(None) => return Ok(Next::Pass(command)),
+        Ok(Some(_)) | Err(_) => {
+            return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done);
         }
-        if self.state.tables_locked || self.state.tracked {
-            return self.run_opaque_locking_read(text, command).await.map(|()| None);
+    };
+    let autocommit = conn.state.autocommits();
+    let taken = match lock_and_wait(conn, &read, autocommit, usize::MAX).await? {
+        Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
+        Err(LockFailure::Server(error)) => {
+            return report_failure(conn, error, autocommit).await.map(|()| Next::Done);
         }
-        let settings = self.settings().await?;
-        if locks(&settings.in_utf8(text), settings.mode) == Locks::None {
-            return Ok(Some(command));
+        Err(LockFailure::Refused(failure)) => {
+            conn.roll_back().await?;
+            writes.clear();
+            let failure = if autocommit { failure } else { failure.for_whole_transaction() };
+            return conn.fail(&failure).await.map(|()| Next::Done);
         }
-        let read = match self.read_of(text, &command, execution.as_ref(), &settings).await? {
-            Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
-            Ok(None) => return Ok(Some(command)),
-            Ok(Some(_)) | Err(_) => return self.run_opaque_locking_read(text, command).await.map(|()| None),
-        };
-        let autocommit = self.state.autocommits();
-        let taken = match self.lock_and_wait(&read, autocommit, usize::MAX).await? {
-            Ok(taken) if !read.is_left_to_the_server(&taken) => taken,
-            Err(LockFailure::Server(error)) => return self.failed(error, autocommit).await.map(|()| None),
-            Err(LockFailure::Refused(failure)) => {
-                self.roll_back_local().await?;
-                self.local_writes.clear();
-                let failure = if autocommit { failure } else { failure.for_whole_transaction() };
-                return self.fail(&failure).await.map(|()| None);
+        Ok(_) | Err(LockFailure::Unreadable(_)) => {
+            if autocommit {
+                conn.roll_back().await?;
             }
-            Ok(_) | Err(LockFailure::Unreadable(_)) => {
-                if autocommit {
-                    self.roll_back_local().await?;
+            return run_opaque_locking_read(conn, writes, text, command).await.map(|()| Next::Done);
+        }
+    };
+    conn.server.found = None;
+    let (relayed, end, run) = send_locked_rows(conn, &read, &taken, autocommit).await?;
+    let failed = relayed.outcome.error.is_some();
+    let mut more = WriteSet::default();
+    let warned = has_warnings(&end.payload, conn.server.deprecates_eof());
+    let others = match failed {
+        true => Ok(false),
+        // Another key query would clear the read's warnings.
+        false if warned && !read.locking.plain => Ok(true),
+        false => found_others(conn, &read, &relayed, &taken, run).await?,
+    };
+    let others = match others {
+        Ok(others) => others,
+        Err(error) => {
+            // The rows were already sent, so the error ends the result set.
+            conn.client.send(&error.payload, end.sequence).await?;
+            if autocommit {
+                conn.roll_back().await?;
+            } else {
+                conn.note_error(error.code);
+            }
+            return Ok(Next::Done);
+        }
+    };
+    if others {
+        more.add(vec![WriteEntry::Reach(Reach::only(read.names()))]);
+    }
+    if autocommit {
+        conn.server.found = (!failed).then_some(relayed.rows.cast_signed());
+        finish_relayed(conn, &more, Vec::new(), end.sequence, &end.payload, failed).await?;
+        return Ok(Next::Done);
+    }
+    end_read(conn, writes, &relayed, &more, &end).await.map(|()| Next::Done)
+}
+
+/// Finishes a read in a transaction that stays open.
+pub async fn end_read(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    relayed: &relay::Relayed,
+    more: &WriteSet,
+    end: &crate::net::Packet,
+) -> Result<(), End> {
+    if let Some(status) = relayed.outcome.status {
+        conn.state.status = status;
+    }
+    if let Err(failure) = check_writes(conn, more).await? {
+        conn.roll_back().await?;
+        writes.clear();
+        return Ok(conn.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
+    }
+    relayed.outcome.error.into_iter().for_each(|code| conn.note_error(code));
+    conn.server.tracked.read();
+    conn.send_last_packet(&end.payload, end.sequence).await
+}
+
+/// Whether the text reliably shows what the read locks.
+fn can_tell_locks(conn: &Connection, text: &[u8], command: &Command, settings: &Settings) -> bool {
+    let prepared = command.code() != command::QUERY;
+    let stale = prepared && !conn.reads_as_prepared(&command.payload, settings);
+    settings.unreadable.is_none() && settings.readable(text) && !stale
+}
+
+/// Whether a locking read returns only rows that it is known to lock.
+pub fn only_locks(conn: &Connection, text: &[u8], command: &Command, settings: &Settings) -> bool {
+    !conn.state.tables_locked
+        && !conn.state.tracked
+        && settings.select_limit().is_none()
+        && !opens_cursor(command)
+        && can_tell_locks(conn, text, command, settings)
+        && matches!(locks(text, settings.mode), Locks::Of(_))
+        && !reads_more(text, settings.mode)
+}
+
+/// Analyses a locking read. `None`: it reads no known table. `Err`: its locks cannot be determined.
+pub async fn analyze_read<'a>(
+    conn: &mut Connection,
+    reader: ReadContext,
+    text: &'a Bytes,
+    command: &'a Command,
+    execution: Option<&Execution>,
+    settings: &Settings,
+) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
+    let unclear = || {
+        Unsupported::new(
+            "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)",
+        )
+    };
+    let prepared = !matches!(execution, Some(Execution::Text));
+    // Outside a global transaction, cursors and derived tables are checked by table.
+    let global = reader.xid.is_some();
+    let readable = can_tell_locks(conn, text, command, settings) && (global || !opens_cursor(command));
+    let mut sql = settings.in_utf8(text);
+    let locking = match locks(&sql, settings.mode) {
+        Locks::Of(locking) => with_session_limit(&mut sql, locking, settings),
+        Locks::Unclear if global && settings.select_limit().is_none() => {
+            sql = with_inner_clause(&sql, settings.mode).map_or(sql, Bytes::from);
+            nested_locks(&sql, settings.mode)
+        }
+        Locks::Unclear | Locks::None => None,
+    };
+    let Some(locking) = locking.filter(|_| readable) else { return Ok(Err(unclear())) };
+    let given = match execution {
+        Some(Execution::Prepared(params)) => params.as_slice(),
+        Some(Execution::Text) => &[],
+        None => return Ok(Err(unclear())),
+    };
+    if given.len() != locking.params.len() {
+        return Ok(Err(unclear()));
+    }
+    let limit = locking.limit.as_ref().map(|limit| limit.start);
+    let mut literals = params::literals(given, &locking.params, limit, &settings.charset);
+    // Parameters after a derived table are not part of its LIMIT.
+    let inner = locking.params.partition_point(|at| *at < locking.clause.end);
+    literals.splice(inner.., given[inner..].iter().map(|param| param.literal(&settings.charset)));
+    let mysql = conn.frontend.mysql.clone();
+    let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
+    let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
+    for locked in &locking.tables {
+        match planner.keyed(&locked.name).await {
+            Ok((entry, Ok(table))) => {
+                if let Ok(tables) = &mut tables {
+                    tables.push((entry, table));
                 }
-                return self.run_opaque_locking_read(text, command).await.map(|()| None);
             }
-        };
-        self.server.found = None;
-        let (relayed, end, run) = self.give(&read, &taken, autocommit).await?;
-        let failed = relayed.outcome.error.is_some();
-        let mut more = WriteSet::default();
-        let warned = has_warnings(&end.payload, self.server.capabilities & DEPRECATE_EOF != 0);
-        let others = match failed {
-            true => Ok(false),
-            // Another key query would clear the read's warnings.
-            false if warned && !read.locking.plain => Ok(true),
-            false => self.found_others(&read, &relayed, &taken, run).await?,
-        };
-        let others = match others {
-            Ok(others) => others,
-            Err(error) => {
-                // The rows were already sent, so the error ends the result set.
-                self.client.send(&error.payload, end.sequence).await?;
-                return match autocommit {
-                    true => self.roll_back_local().await.map(|()| None),
-                    false => self.check_local_transaction(error.code).await.map(|()| None),
-                };
+            Ok((entry, Err(_))) => {
+                keyless.insert(entry.name.clone());
+                tables = Err(reach_of(conn, text, command).await?);
             }
-        };
-        if others {
-            more.add(vec![WriteEntry::Reach(Reach::only(read.names()))]);
-        }
-        if autocommit {
-            self.server.found = (!failed).then_some(relayed.rows.cast_signed());
-            self.finish_relayed(&more, Vec::new(), end.sequence, &end.payload, failed).await?;
-            return Ok(None);
-        }
-        self.end_read(&relayed, &more, &end).await.map(|()| None)
-    }
-
-    /// Finishes a read in a transaction that stays open.
-    pub async fn end_read(
-        &mut self,
-        relayed: &relay::Relayed,
-        more: &WriteSet,
-        end: &crate::net::Packet,
-    ) -> Result<(), End> {
-        if let Some(status) = relayed.outcome.status {
-            self.state.status = status;
-        }
-        if let Err(failure) = self.check(more).await? {
-            self.roll_back_local().await?;
-            self.local_writes.clear();
-            return Ok(self.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
-        }
-        self.server.tracked.read();
-        self.send_last_packet(&end.payload, end.sequence).await?;
-        match relayed.outcome.error {
-            Some(code) => self.check_local_transaction(code).await,
-            None => Ok(()),
+            Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => return Ok(Ok(None)),
+            Err(_) => return Ok(Err(unclear())),
         }
     }
-
-    /// Runs a locking read in a global transaction.
-    pub async fn run_global_locking_read(
-        &mut self,
-        text: &Bytes,
-        command: Command,
-        execution: Execution,
-        settings: &Settings,
-    ) -> Result<(), End> {
-        let autocommit = self.state.autocommits();
-        let read = match self.read_of(text, &command, Some(&execution), settings).await? {
-            Ok(Some(read)) => read,
-            // It reads a temporary table.
-            Ok(None) => return self.relay(command).await.map(drop),
-            Err(what) => return self.fail(&ClientError::unsupported(&what)).await,
-        };
-        if let Err(reach) = &read.tables {
-            let keyless = match reach {
-                Reach::Tables(tables) => Some(&tables.written).filter(|all| all.is_subset(&read.keyless)),
-                Reach::Everything => None,
-            };
-            let Some(keyless) = keyless else {
-                let what = "a locking read of a view, or of tables that cannot all be protected,";
-                return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
-            };
-            // These tables may hold locks from when they could be protected.
-            let wanted = LockRequest::tables(Tables::only(keyless.clone()));
-            return match self.await_free(wanted, self.lock_wait()).await {
-                Ok(()) => self.relay(command).await.map(drop),
-                Err(failure) => self.stop_read(failure, autocommit).await,
-            };
-        }
-        for (entry, _) in read.tables.iter().flatten() {
-            self.resource.enlist(&entry.name).await;
-        }
-        let most = self.resource.max_rows.saturating_sub(self.branch.as_ref().map_or(0, Branch::rows));
-        let taken = match self.lock_and_wait(&read, autocommit, most).await? {
-            Ok(taken) => taken,
-            Err(LockFailure::Server(error)) => return self.failed(error, autocommit).await,
-            Err(LockFailure::Refused(failure)) => return self.stop_read(failure, autocommit).await,
-            Err(LockFailure::Unreadable(why)) => {
-                if autocommit {
-                    self.roll_back_local().await?;
-                }
-                let what = format!("a locking read whose keys cannot be queried ({why})");
-                return self.fail(&ClientError::unsupported(&Unsupported::new(what))).await;
-            }
-        };
-        // A read-only transaction cannot insert an undo record, so it has no branch.
-        let kept = if !self.state.read_only() { taken.rows.as_slice() } else { &[] };
-        for (entry, row) in kept {
-            let branch = self.branch.get_or_insert_with(|| Branch::new(crate::ids::branch()));
-            let (table, key, shared) = (branch.table(entry), row.key.clone(), !read.locking.exclusive);
-            branch.changes.push(Change::Locked { table, key, shared });
-        }
-        if autocommit {
-            self.client.hold();
-        }
-        self.server.found = None;
-        let given = self.give(&read, &taken, autocommit).await;
-        let held = if autocommit { self.client.release() } else { Vec::new() };
-        let (relayed, end, run) = given?;
-        if relayed.outcome.error.is_none()
-            && self.found_others(&read, &relayed, &taken, run).await?.unwrap_or(true)
-        {
-            let failure = ClientError::rows_changed(&read.first(), taken.count, relayed.rows);
-            if !autocommit {
-                // The rows were already sent, so the error ends the result set.
-                self.roll_back_local().await?;
-                self.state.aborted = Some(failure.clone());
-                return Ok(self.client.send(&failure.payload(), end.sequence).await?);
-            }
-            return self.stop_read(failure, autocommit).await;
-        }
-        if !autocommit {
-            return self.end_read(&relayed, &WriteSet::default(), &end).await;
-        }
-        self.commit_autocommit_read(relayed.outcome.error.is_some(), held, end).await
-    }
-
-    /// Registers an autocommit read's locks, then sends its rows.
-    async fn commit_autocommit_read(
-        &mut self,
-        failed: bool,
-        held: Vec<u8>,
-        end: crate::net::Packet,
-    ) -> Result<(), End> {
-        let deprecate_eof = self.server.capabilities & DEPRECATE_EOF != 0;
-        let warned =
-            failed || !deprecate_eof || OkPacket::read(&end.payload).is_none_or(|ok| ok.warnings > 0);
-        let diagnostics = Diagnostics::keep(&mut self.server, NO_ROWS, warned).await?;
-        let branch = self.branch.take().filter(|branch| !branch.changes.is_empty() && !failed);
-        // The proxy's transaction ends here, even if phase one fails.
-        self.state.status = outside(self.state.status);
-        let mut lost = false;
-        match branch {
-            None => self.roll_back_local().await?,
-            Some(branch) => match self.commit_branch(branch, "COMMIT AND NO CHAIN NO RELEASE").await? {
-                Ok(result) => lost = result.is_none(),
-                Err((failure, lost)) => {
-                    self.fail(&failure).await?;
-                    return if lost { Err(End::Done) } else { Ok(()) };
-                }
-            },
-        }
-        self.diagnostics.saved = Some(diagnostics.outside(deprecate_eof));
-        let reply = ended_outside(&end.payload, failed, deprecate_eof);
-        self.client.write(&held).await?;
-        self.send_last_packet(&reply, end.sequence).await?;
-        if lost { Err(End::Done) } else { Ok(()) }
-    }
-
-    async fn stop_read(&mut self, failure: ClientError, autocommit: bool) -> Result<(), End> {
-        self.roll_back_local().await?;
-        self.state.aborted = (!autocommit).then(|| failure.clone());
-        self.fail(&failure).await
-    }
-
-    /// Whether the text reliably shows what the read locks.
-    fn can_tell_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
-        let prepared = command.code() != command::QUERY;
-        let stale = prepared && !self.reads_as_prepared(&command.payload, settings);
-        settings.unreadable.is_none() && settings.readable(text) && !stale
-    }
-
-    /// Whether a locking read returns only rows that it is known to lock.
-    pub fn only_locks(&self, text: &[u8], command: &Command, settings: &Settings) -> bool {
-        !self.state.tables_locked
-            && !self.state.tracked
-            && settings.select_limit().is_none()
-            && !opens_cursor(command)
-            && self.can_tell_locks(text, command, settings)
-            && matches!(locks(text, settings.mode), Locks::Of(_))
-            && !reads_more(text, settings.mode)
-    }
-
-    /// Analyses a locking read. `None`: it reads no known table. `Err`: its locks cannot be determined.
-    async fn read_of<'a>(
-        &mut self,
-        text: &'a Bytes,
-        command: &'a Command,
-        execution: Option<&Execution>,
-        settings: &Settings,
-    ) -> Result<Result<Option<Read<'a>>, Unsupported>, End> {
-        let unclear = || {
-            Unsupported::new(
-                "a locking read whose rows cannot be determined (lock them first, by SELECT … FROM one table … FOR UPDATE)",
-            )
-        };
-        let prepared = !matches!(execution, Some(Execution::Text));
-        // Outside a global transaction, cursors and derived tables are checked by table.
-        let global = self.binding.is_bound();
-        let readable = self.can_tell_locks(text, command, settings) && (global || !opens_cursor(command));
-        let mut sql = settings.in_utf8(text);
-        let locking = match locks(&sql, settings.mode) {
-            Locks::Of(locking) => with_session_limit(&mut sql, locking, settings),
-            Locks::Unclear if global && settings.select_limit().is_none() => {
-                sql = with_inner_clause(&sql, settings.mode).map_or(sql, Bytes::from);
-                nested_locks(&sql, settings.mode)
-            }
-            Locks::Unclear | Locks::None => None,
-        };
-        let Some(locking) = locking.filter(|_| readable) else { return Ok(Err(unclear())) };
-        let given = match execution {
-            Some(Execution::Prepared(params)) => params.as_slice(),
-            Some(Execution::Text) => &[],
-            None => return Ok(Err(unclear())),
-        };
-        if given.len() != locking.params.len() {
-            return Ok(Err(unclear()));
-        }
-        let limit = locking.limit.as_ref().map(|limit| limit.start);
-        let mut literals = params::literals(given, &locking.params, limit, &settings.charset);
-        // Parameters after a derived table are not part of its LIMIT.
-        let inner = locking.params.partition_point(|at| *at < locking.clause.end);
-        literals.splice(inner.., given[inner..].iter().map(|param| param.literal(&settings.charset)));
-        let mysql = self.frontend.mysql.clone();
-        let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
-        let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
-        for locked in &locking.tables {
-            match planner.keyed(&locked.name).await {
-                Ok((entry, Ok(table))) => {
-                    if let Ok(tables) = &mut tables {
-                        tables.push((entry, table));
-                    }
-                }
-                Ok((entry, Err(_))) => {
-                    keyless.insert(entry.name.clone());
-                    tables = Err(self.reach_of(text, command).await?);
-                }
-                Err(NoPlan::NoTable(_)) if locking.single && locking.nested.is_none() => return Ok(Ok(None)),
-                Err(_) => return Ok(Err(unclear())),
-            }
-        }
-        Ok(Ok(Some(Read { text, sql, command, locking, literals, prepared, tables, keyless })))
-    }
+    Ok(Ok(Some(Read { reader, text, sql, command, locking, literals, prepared, tables, keyless })))
 }
 
 /// Writes the session's `sql_select_limit` into a read, so that only the rows which it returns are locked.
@@ -398,7 +279,7 @@ impl Read<'_> {
         self.tables.iter().flatten().map(|(entry, _)| entry.name.clone()).collect()
     }
 
-    fn first(&self) -> String {
+    pub fn first(&self) -> String {
         self.names().into_iter().next().unwrap_or_default()
     }
 

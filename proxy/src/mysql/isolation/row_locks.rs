@@ -1,10 +1,10 @@
 //! The key query of a locking read: takes its row locks and identifies the rows.
 
-use super::{local_writes::LOCKED, locking_reads::Read};
+use super::{await_free, locking_reads::Read, skip_locked::skip_locked};
 use crate::{
     backend::{Entry, Tables},
     isolation::{lock_check::LockRequest, locks::lock_key},
-    mysql::{End, QueryResult, Session},
+    mysql::{Connection, End, QueryResult, server_errors::LOCKED},
     txn::ClientError,
 };
 use atone_undo_log::{mysql::capture, table::Captured};
@@ -40,103 +40,103 @@ pub fn wanted(read: &Read<'_>, taken: &Taken) -> LockRequest {
     wanted
 }
 
-impl Session {
-    /// Locks the rows, and waits until no other global transaction holds them.
-    pub async fn lock_and_wait(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        most: usize,
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        if read.locking.skips {
-            return Box::pin(self.skip_locked(read, autocommit, most)).await;
-        }
-        Ok(match self.lock_bounded(read, autocommit, most, &[]).await? {
-            Ok(taken) => {
-                let free = self.await_free(wanted(read, &taken), read.wait_limit(self.lock_wait())).await;
-                free.map(|()| taken).map_err(LockFailure::Refused)
-            }
-            not => not,
-        })
+/// Locks the rows, and waits until no other global transaction holds them.
+pub async fn lock_and_wait(
+    conn: &mut Connection,
+    read: &Read<'_>,
+    autocommit: bool,
+    most: usize,
+) -> Result<Result<Taken, LockFailure>, End> {
+    if read.locking.skips {
+        return Box::pin(skip_locked(conn, read, autocommit, most)).await;
     }
+    Ok(match lock_bounded(conn, read, autocommit, most, &[]).await? {
+        Ok(taken) => {
+            let free =
+                await_free(conn, read.reader.xid, wanted(read, &taken), read.wait_limit(conn.lock_wait()))
+                    .await;
+            free.map(|()| taken).map_err(LockFailure::Refused)
+        }
+        not => not,
+    })
+}
 
-    /// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.
-    pub async fn lock_bounded(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        most: usize,
-        passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        let taken = self.take(read, autocommit, passed).await?;
-        let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
-        Ok(match taken {
-            Ok(taken) if !few(&taken) => {
-                let most = self.resource.max_rows;
-                let what = format!("the read would lock over {most} rows (max_rows)");
-                Err(LockFailure::Refused(ClientError::too_large(&what)))
-            }
-            taken => taken,
-        })
-    }
+/// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.
+pub async fn lock_bounded(
+    conn: &mut Connection,
+    read: &Read<'_>,
+    autocommit: bool,
+    most: usize,
+    passed: &[(Arc<Entry>, Captured)],
+) -> Result<Result<Taken, LockFailure>, End> {
+    let taken = lock_rows(conn, read, autocommit, passed).await?;
+    let few = |taken: &Taken| most == usize::MAX || taken.whole.is_empty() && taken.rows.len() <= most;
+    Ok(match taken {
+        Ok(taken) if !few(&taken) => {
+            let most = conn.resource.max_rows;
+            let what = format!("the read would lock over {most} rows (max_rows)");
+            Err(LockFailure::Refused(ClientError::too_large(&what)))
+        }
+        taken => taken,
+    })
+}
 
-    /// Locks the rows except those in `passed`, and reads their keys. In autocommit it begins a transaction
-    /// first.
-    pub async fn take(
-        &mut self,
-        read: &Read<'_>,
-        autocommit: bool,
-        passed: &[(Arc<Entry>, Captured)],
-    ) -> Result<Result<Taken, LockFailure>, End> {
-        let tables = read.tables.as_deref().unwrap_or_default();
-        let Some(query) = read.keys(passed) else {
-            return Ok(Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())));
-        };
-        let mut queries = vec![query];
-        if autocommit {
-            queries.insert(0, "BEGIN".into());
-        }
-        let mut results = self.server.query(&queries).await?;
-        let keys = results.pop();
-        match results.pop() {
-            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Server(error))),
-            Some(QueryResult::Ok(ok, _)) => self.state.status = ok.status,
-            _ => {}
-        }
-        let mut taken = Taken::default();
-        let rows = match keys {
-            Some(QueryResult::Rows(rows)) => rows,
-            Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
-                return Ok(Err(LockFailure::Server(error)));
-            }
-            Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Unreadable(error.message()))),
-            Some(QueryResult::TooMany) => {
-                taken.whole = read.names();
-                taken.count = u64::MAX;
-                return Ok(Ok(taken));
-            }
-            Some(QueryResult::Ok(..)) | None => return Err(End::Done),
-        };
-        taken.count = rows.len() as u64;
-        for mut row in rows {
-            let mut places = vec![None; tables.len()];
-            for ((entry, table), place) in tables.iter().zip(&mut places) {
-                let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
-                let own = std::mem::replace(&mut row, behind);
-                // An outer join found no row in this table.
-                if own.iter().all(Option::is_none) {
-                    continue;
-                }
-                match capture::decode(table, own) {
-                    Some(captured) => {
-                        *place = Some(taken.rows.len());
-                        taken.rows.push((entry.clone(), captured));
-                    }
-                    None => drop(taken.whole.insert(entry.name.clone())),
-                }
-            }
-            taken.matches.push(places);
-        }
-        Ok(Ok(taken))
+/// Locks the rows except those in `passed`, and reads their keys. In autocommit it begins a transaction
+/// first.
+pub async fn lock_rows(
+    conn: &mut Connection,
+    read: &Read<'_>,
+    autocommit: bool,
+    passed: &[(Arc<Entry>, Captured)],
+) -> Result<Result<Taken, LockFailure>, End> {
+    let tables = read.tables.as_deref().unwrap_or_default();
+    let Some(query) = read.keys(passed) else {
+        return Ok(Err(LockFailure::Unreadable("it is not UTF-8, or a key is damaged".into())));
+    };
+    let mut queries = vec![query];
+    if autocommit {
+        queries.insert(0, "BEGIN".into());
     }
+    let mut results = conn.server.query(&queries).await?;
+    let keys = results.pop();
+    match results.pop() {
+        Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Server(error))),
+        Some(QueryResult::Ok(ok, _)) => conn.state.status = ok.status,
+        _ => {}
+    }
+    let mut taken = Taken::default();
+    let rows = match keys {
+        Some(QueryResult::Rows(rows)) => rows,
+        Some(QueryResult::Error(error)) if LOCKED.contains(&error.code) => {
+            return Ok(Err(LockFailure::Server(error)));
+        }
+        Some(QueryResult::Error(error)) => return Ok(Err(LockFailure::Unreadable(error.message()))),
+        Some(QueryResult::TooMany) => {
+            taken.whole = read.names();
+            taken.count = u64::MAX;
+            return Ok(Ok(taken));
+        }
+        Some(QueryResult::Ok(..)) | None => return Err(End::Done),
+    };
+    taken.count = rows.len() as u64;
+    for mut row in rows {
+        let mut places = vec![None; tables.len()];
+        for ((entry, table), place) in tables.iter().zip(&mut places) {
+            let behind = row.split_off(capture::widths_of_keys(table).min(row.len()));
+            let own = std::mem::replace(&mut row, behind);
+            // An outer join found no row in this table.
+            if own.iter().all(Option::is_none) {
+                continue;
+            }
+            match capture::decode(table, own) {
+                Some(captured) => {
+                    *place = Some(taken.rows.len());
+                    taken.rows.push((entry.clone(), captured));
+                }
+                None => drop(taken.whole.insert(entry.name.clone())),
+            }
+        }
+        taken.matches.push(places);
+    }
+    Ok(Ok(taken))
 }

@@ -17,7 +17,7 @@ const ROWS_PER_PROOF: usize = 50;
 
 /// Expressions over the old row that predict its after image, for an UPDATE that keeps the row key. None if
 /// they might fail, have side effects or differ from what is stored.
-pub fn foreseen(
+pub fn predicted_keys(
     table: &Table,
     sql: &str,
     mode: SqlMode,

@@ -4,7 +4,8 @@
 //! plan of a global write, so that they wait only for their own rows.
 
 use super::{
-    write::LOCKED,
+    commit::{abandon_writes, check_and_commit},
+    unparsed::run_unparsed,
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
@@ -14,14 +15,19 @@ use crate::{
         locks::Locks,
     },
     mysql::{
-        Command, End, Session,
+        Command, Connection, End,
         capture::{
             images::after_images,
             plan::{Method, Plan},
-            write::{Execution, Job, Ran},
+            write::{Execution, Job, Ran, plan_write, run_plan},
             write_error::{StatementError, WriteError, write_error},
         },
         diagnostics::PendingDiagnostics,
+        isolation::{
+            lock_check,
+            reach::{reach_by, reach_of},
+        },
+        server_errors::{LOCKED, report_failure},
     },
     txn::{Branch, ClientError},
 };
@@ -39,95 +45,95 @@ fn is_transparent(plan: &Plan, sql: &str) -> bool {
     unchanged && !queries && !plan.write.returning && !plan.write.assigns_variable
 }
 
-impl Session {
-    pub async fn run_compared(
-        &mut self,
-        text: &Bytes,
-        command: Command,
-        execution: Option<Execution>,
-    ) -> Result<(), End> {
-        if self.state.tracked || !self.meets_locks(text, &command).await? {
-            return self.run_unparsed(text, command).await;
+pub async fn run_compared(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    text: &Bytes,
+    command: Command,
+    execution: Option<Execution>,
+) -> Result<(), End> {
+    if conn.state.tracked || !meets_locks(conn, text, &command).await? {
+        return run_unparsed(conn, writes, text, command).await;
+    }
+    let settings = conn.settings().await?;
+    let (utf8, params) = (settings.in_utf8(text), execution.as_ref().map_or(&[][..], Execution::params));
+    let sql = std::str::from_utf8(&utf8).unwrap_or_default();
+    let reach = reach_of(conn, text, &command).await?;
+    let plan = plan_write(conn, &utf8, params, &settings, false).await.ok();
+    let Some(plan) =
+        plan.filter(|plan| reach != Reach::Everything && plan.write.stable && is_transparent(plan, sql))
+    else {
+        return run_unparsed(conn, writes, text, command).await;
+    };
+    let (autocommit, mut branch) = (conn.state.autocommits(), Branch::new(crate::ids::branch()));
+    let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
+    let (ran, compared) = match run_plan(conn, &mut branch, job).await {
+        Ok(ran) => ran,
+        Err(WriteError::End(end)) => return Err(end),
+        Err(WriteError::StatementError(StatementError::Failed(error))) => {
+            return report_failure(conn, error, autocommit).await;
         }
-        let settings = self.settings().await?;
-        let (utf8, params) = (settings.in_utf8(text), execution.as_ref().map_or(&[][..], Execution::params));
-        let sql = std::str::from_utf8(&utf8).unwrap_or_default();
-        let reach = self.reach_of(text, &command).await?;
-        let plan = self.plan(&utf8, params, &settings).await.ok();
-        let Some(plan) =
-            plan.filter(|plan| reach != Reach::Everything && plan.write.stable && is_transparent(plan, sql))
-        else {
-            return self.run_unparsed(text, command).await;
-        };
-        let (autocommit, mut branch) = (self.state.autocommits(), Branch::new(crate::ids::branch()));
-        let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
-        let (ran, compared) = match self.run_plan(&mut branch, job).await {
-            Ok(ran) => ran,
-            Err(WriteError::End(end)) => return Err(end),
-            Err(WriteError::StatementError(StatementError::Failed(error))) => {
-                return self.failed(error, autocommit).await;
-            }
-            Err(WriteError::StatementError(StatementError::Server(error)))
-                if LOCKED.contains(&error.code) =>
-            {
-                return self.failed(error, autocommit).await;
-            }
-            // It has not run. The account may lack the right to read a child table, for example.
-            Err(WriteError::StatementError(_)) => {
-                if autocommit {
-                    self.roll_back_local().await?;
-                }
-                return self.run_unparsed(text, command).await;
-            }
-        };
-        let after = match compared {
-            Ok(()) => after_images(&mut self.server, &branch, Default::default()).await.map_err(write_error),
-            Err(error) => Err(error),
-        };
-        let entry = match after {
-            Ok(after) => WriteEntry::Keys(Locks::of(&branch, Some(&after))),
-            Err(WriteError::End(end)) => return Err(end),
-            Err(WriteError::StatementError(StatementError::Server(error)))
-                if LOCKED.contains(&error.code) =>
-            {
-                // The error may or may not have ended the transaction, and the write must not stay unchecked.
-                let mut written = std::mem::take(&mut self.local_writes);
-                written.add(vec![WriteEntry::Reach(reach)]);
-                self.abandon_writes(written).await?;
-                let failure = ClientError::rolled_back(&error.message());
-                return self.fail(&failure).await;
-            }
-            Err(WriteError::StatementError(_)) => WriteEntry::Reach(reach),
-        };
-        self.finish_compared(ran, entry, autocommit).await
-    }
-
-    /// Whether a table that the statement may reach has a global lock now.
-    async fn meets_locks(&mut self, text: &Bytes, command: &Command) -> Result<bool, End> {
-        let mut wanted = LockRequest::default();
-        wanted.reach(&match self.predicted() {
-            Some(predicted) => self.reach_by(&predicted, text, command).await,
-            None => self.reach_of(text, command).await?,
-        });
-        Ok(self
-            .lock_check()
-            .await_free(wanted, Duration::ZERO)
-            .await
-            .as_ref()
-            .is_err_and(CheckError::is_refusal))
-    }
-
-    async fn finish_compared(&mut self, ran: Ran, entry: WriteEntry, autocommit: bool) -> Result<(), End> {
-        self.state.status = ran.ok.status;
-        if !autocommit {
-            self.local_writes.add(vec![entry]);
-            self.diagnostics.saved = ran.diagnostics;
-            return self.send_reply(&ran.payload).await;
+        Err(WriteError::StatementError(StatementError::Server(error))) if LOCKED.contains(&error.code) => {
+            return report_failure(conn, error, autocommit).await;
         }
-        let mut local_writes = WriteSet::default();
-        local_writes.add(vec![entry]);
-        let left = PendingDiagnostics::Known(ran.diagnostics.unwrap_or_default());
-        let reply = self.check_and_commit(&local_writes, Some((&ran.ok, &ran.payload)), left).await?;
-        self.send_reply(&reply.unwrap_or_else(|failed| failed)).await
+        // It has not run. The account may lack the right to read a child table, for example.
+        Err(WriteError::StatementError(_)) => {
+            if autocommit {
+                conn.roll_back().await?;
+            }
+            return run_unparsed(conn, writes, text, command).await;
+        }
+    };
+    let after = match compared {
+        Ok(()) => after_images(&mut conn.server, &branch, Default::default()).await.map_err(write_error),
+        Err(error) => Err(error),
+    };
+    let entry = match after {
+        Ok(after) => WriteEntry::Keys(Locks::of(&branch, Some(&after))),
+        Err(WriteError::End(end)) => return Err(end),
+        Err(WriteError::StatementError(StatementError::Server(error))) if LOCKED.contains(&error.code) => {
+            // The error may or may not have ended the transaction, and the write must not stay unchecked.
+            let mut written = std::mem::take(writes);
+            written.add(vec![WriteEntry::Reach(reach)]);
+            abandon_writes(conn, writes, written).await?;
+            let failure = ClientError::rolled_back(&error.message());
+            return conn.fail(&failure).await;
+        }
+        Err(WriteError::StatementError(_)) => WriteEntry::Reach(reach),
+    };
+    finish_compared(conn, writes, ran, entry, autocommit).await
+}
+
+/// Whether a table that the statement may reach has a global lock now.
+async fn meets_locks(conn: &mut Connection, text: &Bytes, command: &Command) -> Result<bool, End> {
+    let mut wanted = LockRequest::default();
+    wanted.reach(&match conn.predicted_settings() {
+        Some(predicted) => reach_by(conn, &predicted, text, command).await,
+        None => reach_of(conn, text, command).await?,
+    });
+    Ok(lock_check(conn, None)
+        .await_free(wanted, Duration::ZERO)
+        .await
+        .as_ref()
+        .is_err_and(CheckError::is_refusal))
+}
+
+async fn finish_compared(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    ran: Ran,
+    entry: WriteEntry,
+    autocommit: bool,
+) -> Result<(), End> {
+    conn.state.status = ran.ok.status;
+    if !autocommit {
+        writes.add(vec![entry]);
+        conn.diagnostics.saved = ran.diagnostics;
+        return conn.send_reply(&ran.payload).await;
     }
+    let mut local_writes = WriteSet::default();
+    local_writes.add(vec![entry]);
+    let left = PendingDiagnostics::Known(ran.diagnostics.unwrap_or_default());
+    let reply = check_and_commit(conn, &local_writes, Some((&ran.ok, &ran.payload)), left).await?;
+    conn.send_reply(&reply.unwrap_or_else(|failed| failed)).await
 }

@@ -7,10 +7,11 @@ use super::{
 use crate::{
     isolation::locks::{Locks, lock_key},
     mysql::{
-        QueryResult, Session, Settings,
+        QueryResult, ServerConnection, Settings,
         capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
+        connection::updated_rows,
     },
-    wire::mysql::{capability::FOUND_ROWS as COUNTS_FOUND, reply::OkPacket},
+    wire::mysql::reply::OkPacket,
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
@@ -31,40 +32,34 @@ pub struct Seen {
     pub behind: Option<Trailing>,
 }
 
-impl Session {
-    /// On MySQL an UPDATE sets FOUND_ROWS().
-    pub fn note_matched(&mut self, verb: Verb, ok: &OkPacket) {
-        if verb == Verb::Update && !self.frontend.mysql.is_mariadb() {
-            self.server.found = Some(self.matched(ok).cast_signed());
-        }
-    }
+/// The entries for one write.
+pub fn write_entries(
+    server: &ServerConnection,
+    plan: &Plan,
+    settings: &Settings,
+    ok: &OkPacket,
+    seen: Seen,
+) -> Vec<WriteEntry> {
+    let entries = match plan.write.verb {
+        Verb::Insert => inserted(plan, settings, ok, seen),
+        Verb::Delete => met(plan, ok.affected, seen),
+        Verb::Update => met(plan, updated_rows(server, ok), seen),
+    };
+    entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
+}
 
-    /// The number of rows that an UPDATE matched.
-    fn matched(&self, ok: &OkPacket) -> u64 {
-        match self.server.capabilities & COUNTS_FOUND {
-            0 => ok.matched().unwrap_or(ok.affected),
-            _ => ok.affected,
-        }
-    }
-
-    /// The entries for one write.
-    pub fn entries(&self, plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Vec<WriteEntry> {
-        let entries = match plan.write.verb {
-            Verb::Insert => inserted(plan, settings, ok, seen),
-            Verb::Delete => met(plan, ok.affected, seen),
-            Verb::Update => met(plan, self.matched(ok), seen),
-        };
-        entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
-    }
-
-    /// The entries for a write that can match only the row of `write_entry`.
-    pub fn entry_of_one_row(&self, plan: &Plan, ok: &OkPacket, write_entry: WriteEntry) -> Vec<WriteEntry> {
-        let written = if plan.write.verb == Verb::Update { self.matched(ok) } else { ok.affected };
-        match written {
-            0 => Vec::new(),
-            1 => vec![write_entry],
-            _ => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
-        }
+/// The entries for a write that can match only the row of `write_entry`.
+pub fn entry_of_one_row(
+    server: &ServerConnection,
+    plan: &Plan,
+    ok: &OkPacket,
+    write_entry: WriteEntry,
+) -> Vec<WriteEntry> {
+    let written = if plan.write.verb == Verb::Update { updated_rows(server, ok) } else { ok.affected };
+    match written {
+        0 => Vec::new(),
+        1 => vec![write_entry],
+        _ => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
     }
 }
 
@@ -78,7 +73,7 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
             rows,
             linked: true,
             again: false,
-            foreseen: Vec::new(),
+            predicted: Vec::new(),
         }]);
     }
     let keys = resolved_keys(plan, table, seen.key_queries).ok()?;
@@ -108,7 +103,7 @@ fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
         return None;
     }
     let width = capture::widths_of_keys(table);
-    let (mut rows, mut foreseen) = (Vec::with_capacity(images.len()), Vec::new());
+    let (mut rows, mut predicted) = (Vec::with_capacity(images.len()), Vec::new());
     for mut row in images {
         let computed = row.split_off(width.min(row.len()));
         let row = capture::decode(table, row)?;
@@ -116,8 +111,8 @@ fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
             return None;
         }
         rows.push(row);
-        if plan.foreseen {
-            foreseen.push(computed);
+        if plan.predicts_keys {
+            predicted.push(computed);
         }
     }
     let (deletes, assigned) = (plan.write.verb == Verb::Delete, &plan.write.assigned);
@@ -126,7 +121,7 @@ fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
     let now = seen.behind.filter(|_| again).and_then(|behind| read_behind(table, behind));
     Some(vec![match now.and_then(|now| as_left(&rows, now)) {
         Some(now) => WriteEntry::Keys(changed(&entry.name, &rows, &now)),
-        None => WriteEntry::Rows { entry, rows, linked, again, foreseen },
+        None => WriteEntry::Rows { entry, rows, linked, again, predicted },
     }])
 }
 

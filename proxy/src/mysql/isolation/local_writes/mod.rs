@@ -6,347 +6,345 @@
 //! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: every
 //! table that it may reach is checked instead.
 
-pub mod begin;
-pub mod by_key;
+mod by_key;
 pub mod commit;
-pub mod compared;
+mod compared;
 mod ddl;
-pub mod entries;
-pub mod fenced;
-pub mod kind;
+mod entries;
+mod fenced;
 pub mod large;
-pub mod predicted;
-pub mod prepared;
-pub mod returning;
-pub mod sql_prepare;
-pub mod trailing;
+mod predicted;
+mod prepared;
+mod returning;
+mod trailing;
 mod unenlisted;
 pub mod unparsed;
-pub mod upsert;
-pub mod write;
+mod upsert;
+mod write;
 pub mod write_set;
 
-use super::{locking_reads, read_kind::surely_free};
-pub use crate::mysql::isolation::local_writes::commit::{combined, outside};
-pub use crate::mysql::isolation::local_writes::large::Large;
-pub use crate::mysql::isolation::local_writes::unparsed::ended_outside;
-pub use crate::mysql::isolation::local_writes::write::{LOCKED, TOO_LARGE};
-pub use crate::mysql::isolation::local_writes::write_set::{WriteEntry, WriteSet};
+use super::{
+    locking_reads::run_local_locking_read,
+    reach::{SideEffect, side_effect},
+    read_committed::run_opaque_locking_read,
+};
 use crate::{
     backend::Reach,
     mysql::{
-        Command, End, Session,
+        Command, Connection, End, Next, Statement,
         capture::write::Execution,
-        multi_statement::{self, may_be_multi_statement},
+        settings_cache::send_after,
+        sql_prepare::{executed_text, note_prepared},
+        statement::{
+            kind,
+            kind::{Inspection, Kind},
+            parts::{may_be_multi_statement, parts},
+            read_kind::{may_lock, surely_free},
+        },
     },
     wire::{
-        mysql::{capability::QUERY_ATTRIBUTES, command, scan},
+        mysql::{command, scan},
         text::mentions,
     },
 };
 use atone_undo_log::mysql::{
-    analyze::{names_in, split},
-    sql::{SqlMode, is_unconditional, stream},
+    analyze::split,
+    sql::{SqlMode, is_unconditional},
 };
 use bytes::Bytes;
-use kind::{Inspection, Kind};
+use commit::{forget_if_ended, resolve_keys, run_committing};
+use ddl::run_ddl;
+use fenced::run_fenced;
 use std::ops::Range;
+use unenlisted::admit_unchecked;
+use unparsed::{is_locking_read, run_reaching, run_unparsed};
+use write::run_local_write;
+use write_set::WriteSet;
 
 /// The variable that makes the server report each change of transaction state.
 const TRACKING: &[u8] = b"session_track_transaction_info";
 
-/// What a read may do through the functions and views that it names.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SideEffect {
-    Nothing,
-    Locks,
-    Writes,
+/// Handles a statement outside a global transaction.
+async fn check_statement(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    statement: &Statement,
+    command: Command,
+    execution: Option<Execution>,
+) -> Result<Next, End> {
+    let text = &statement.text;
+    conn.state.tracked |= mentions(text, TRACKING);
+    let open = !writes.is_clear() || conn.state.tables_locked;
+    let look = kind::look(text, open);
+    let concerns = look != Inspection::None || may_lock(text);
+    if let Some(code) = conn.state.unverified_error.take_if(|_| concerns) {
+        forget_if_ended(conn, writes, code).await?;
+    }
+    if conn.state.autocommits() {
+        writes.clear();
+    }
+    note_prepared(conn, text).await?;
+    let look = match look {
+        Inspection::None if kind::is_read(text) && conn.frontend.mysql.catalog.had_writing_views() => {
+            Inspection::Calls
+        }
+        look => look,
+    };
+    match look {
+        Inspection::None if !may_lock(text) => return Ok(Next::Pass(command)),
+        Inspection::None => return run_local_locking_read(conn, writes, text, command, execution).await,
+        Inspection::Calls => return run_by_kind(conn, writes, Kind::Read, text, command, execution).await,
+        Inspection::Full => {}
+    }
+    let mode = conn.mode_of(text).await?;
+    if matches!(execution, Some(Execution::Text)) && may_be_multi_statement(text) {
+        let settings = conn.settings.current.clone().or_else(|| conn.predicted_settings());
+        if settings.is_some_and(|settings| !settings.readable(text)) {
+            return run_by_kind(conn, writes, Kind::Unparsed, text, command, None).await;
+        }
+        let ranges = split(text, mode).unwrap_or_default();
+        if only_read(conn, writes, text, &ranges, mode).await? {
+            return Ok(Next::Pass(command));
+        }
+        if let Some(parts) = parts(text, mode) {
+            return Ok(Next::Split(parts, command));
+        }
+        if kind::defines_routine(text, mode) {
+            if conn.server.multi_statements && !conn.state.tables_locked && kind::goes_on(text, mode) {
+                return Box::pin(run_fenced(conn, writes, text, command)).await.map(|()| Next::Done);
+            }
+            let kind = match kind::kind(text, mode) {
+                // A trigger definition.
+                defines @ Kind::Ddl(_) => defines,
+                _ => Kind::Commits { chain: false },
+            };
+            return run_by_kind(conn, writes, kind, text, command, None).await;
+        }
+        if !kind::ends_plainly(text, mode) {
+            return run_by_kind(conn, writes, Kind::Unparsed, text, command, None).await;
+        }
+    }
+    run_by_kind(conn, writes, kind::of_class(&statement.class(mode), text, mode), text, command, execution)
+        .await
 }
 
-impl Session {
-    /// Whether the session is outside a global transaction and its writes are checked.
-    pub fn checks_local_writes(&self) -> bool {
-        self.resource.checks_writes && !self.binding.is_bound()
+async fn run_by_kind(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    kind: Kind,
+    text: &Bytes,
+    command: Command,
+    execution: Option<Execution>,
+) -> Result<Next, End> {
+    let mode = conn.settings.mode();
+    if matches!(kind, Kind::Commits { .. } | Kind::Ddl(_))
+        && kind::computes(text, mode)
+        && (may_lock(text) && !surely_free(text) || side_effect(conn, text).await? != SideEffect::Nothing)
+    {
+        match conn.state.tables_locked {
+            true => run_unparsed(conn, writes, text, command).await?,
+            false => Box::pin(run_fenced(conn, writes, text, command)).await?,
+        }
+        return Ok(Next::Done);
     }
+    match kind {
+        Kind::Pass => return Ok(Next::Pass(command)),
+        Kind::Read => match side_effect(conn, text).await? {
+            SideEffect::Writes => run_unparsed(conn, writes, text, command).await?,
+            SideEffect::Locks => run_opaque_locking_read(conn, writes, text, command).await?,
+            SideEffect::Nothing if may_lock(text) => {
+                return run_local_locking_read(conn, writes, text, command, execution).await;
+            }
+            SideEffect::Nothing => return Ok(Next::Pass(command)),
+        },
+        Kind::Write if !conn.state.tables_locked => match admit_unchecked(conn, text, &command).await {
+            Some(_running) => conn.state.last_relayed = conn.relay(command).await?.outcome.error.is_none(),
+            None => run_local_write(conn, writes, text, command, execution).await?,
+        },
+        Kind::Unparsed if is_locking_read(conn, text).await? => {
+            run_opaque_locking_read(conn, writes, text, command).await?
+        }
+        Kind::Write | Kind::Unparsed => run_unparsed(conn, writes, text, command).await?,
+        Kind::Ddl(taken) => run_ddl(conn, writes, taken, command).await?,
+        Kind::Commits { chain } => run_committing(conn, writes, command, chain, None).await?,
+        Kind::XaCommits(name) => run_committing(conn, writes, command, false, Some(name)).await?,
+        Kind::Lock => {
+            run_committing(conn, writes, command, false, None).await?;
+            conn.state.tables_locked = conn.state.last_relayed;
+        }
+        Kind::Unlock => {
+            run_committing(conn, writes, command, true, None).await?;
+            conn.state.tables_locked &= !conn.state.last_relayed;
+        }
+        Kind::Rollback | Kind::XaRollback => {
+            if relay_local(conn, command).await? {
+                writes.clear();
+            }
+        }
+        Kind::XaEnd => {
+            if let Err(failure) = resolve_keys(conn, writes).await? {
+                return conn.fail(&failure).await.map(|()| Next::Done);
+            }
+            relay_local(conn, command).await?;
+        }
+        Kind::Savepoint(name) => {
+            if relay_local(conn, command).await? {
+                writes.savepoint(name);
+            }
+        }
+        Kind::UnnamedSavepoint => {
+            writes.forget_savepoints();
+            return Ok(Next::Pass(command));
+        }
+        Kind::RollbackTo(name) => {
+            if relay_local(conn, command).await? {
+                writes.rollback_to(&name);
+            }
+        }
+        Kind::Release(name) => {
+            if relay_local(conn, command).await? {
+                writes.release(&name);
+            }
+        }
+    }
+    Ok(Next::Done)
+}
 
-    /// Handles a statement outside a global transaction. Returns the command if it only needs relaying.
-    pub async fn run_local(
-        &mut self,
-        text: &Bytes,
-        command: Command,
-        execution: Option<Execution>,
-    ) -> Result<Option<Command>, End> {
-        self.state.tracked |= mentions(text, TRACKING);
-        let open = !self.local_writes.is_clear() || self.state.tables_locked;
-        let look = kind::look(text, open);
-        let concerns = look != Inspection::None || locking_reads::may_lock(text);
-        if let Some(code) = self.state.unverified_error.take_if(|_| concerns) {
-            self.refresh_status(code).await?;
+/// Like [`check_statement`], for a prepared statement.
+async fn check_execution(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    statement: &Statement,
+    command: Command,
+) -> Result<Next, End> {
+    let attributes = conn.server.has_attributes();
+    let Some(text) = conn.statements.text(&command.payload) else {
+        // It may be one that was too large to remember. Any other unknown id is unknown to the server
+        // too.
+        if !conn.statements.has_oversized {
+            return Ok(Next::Pass(command));
         }
-        if self.state.autocommits() {
-            self.local_writes.clear();
-        }
-        self.note_prepared(text).await?;
-        let look = match look {
-            Inspection::None if kind::is_read(text) && self.frontend.mysql.catalog.had_writing_views() => {
-                Inspection::Calls
-            }
-            look => look,
-        };
-        match look {
-            Inspection::None if !locking_reads::may_lock(text) => return Ok(Some(command)),
-            Inspection::None => return self.run_local_locking_read(text, command, execution).await,
-            Inspection::Calls => return self.run_local_statement(Kind::Read, text, command, execution).await,
-            Inspection::Full => {}
-        }
-        let mode = self.mode_of(text).await?;
-        if matches!(execution, Some(Execution::Text)) && may_be_multi_statement(text) {
-            let settings = self.settings.current.clone().or_else(|| self.predicted());
-            if settings.is_some_and(|settings| !settings.readable(text)) {
-                return self.run_local_statement(Kind::Unparsed, text, command, None).await;
-            }
-            let parts = split(text, mode).unwrap_or_default();
-            if self.only_read(text, &parts, mode).await? {
-                return Ok(Some(command));
-            }
-            if let Some(parts) = multi_statement::parts(text, mode) {
-                return self.run_multi_statement(text, parts, command).await.map(|()| None);
-            }
-            if kind::defines_routine(text, mode) {
-                if self.server.multi_statements && !self.state.tables_locked && kind::goes_on(text, mode) {
-                    return Box::pin(self.run_fenced(text, command)).await.map(|()| None);
-                }
-                let kind = match kind::kind(text, mode) {
-                    // A trigger definition.
-                    defines @ Kind::Ddl(_) => defines,
-                    _ => Kind::Commits { chain: false },
-                };
-                return self.run_local_statement(kind, text, command, None).await;
-            }
-            if !kind::ends_plainly(text, mode) {
-                return self.run_local_statement(Kind::Unparsed, text, command, None).await;
-            }
-        }
-        self.run_local_statement(kind::kind(text, mode), text, command, execution).await
+        return run_reaching(conn, writes, Reach::Everything, None, &Bytes::new(), command)
+            .await
+            .map(|()| Next::Done);
+    };
+    let open = !writes.is_clear() || conn.state.tables_locked;
+    let by_view = kind::is_read(&text) && conn.frontend.mysql.catalog.had_writing_views();
+    if kind::look(&text, open) == Inspection::None && !may_lock(&text) && !by_view {
+        conn.statements.note_types(&command.payload, attributes);
+        return Ok(Next::Pass(command));
     }
+    let payload = command.payload.clone();
+    let execution = match command.code() {
+        command::STMT_EXECUTE => conn.statements.params(&payload, attributes).map(Execution::Prepared),
+        _ => None,
+    };
+    let left = check_statement(conn, writes, statement, command, execution).await?;
+    if matches!(left, Next::Done) {
+        conn.statements.forget_long_data(&payload);
+    }
+    Ok(left)
+}
 
-    async fn run_local_statement(
-        &mut self,
-        kind: Kind,
-        text: &Bytes,
-        command: Command,
-        execution: Option<Execution>,
-    ) -> Result<Option<Command>, End> {
-        let mode = self.settings.mode();
-        if matches!(kind, Kind::Commits { .. } | Kind::Ddl(_))
-            && kind::computes(text, mode)
-            && (locking_reads::may_lock(text) && !surely_free(text)
-                || self.side_effect(text).await? != SideEffect::Nothing)
-        {
-            match self.state.tables_locked {
-                true => self.run_unparsed(text, command).await?,
-                false => Box::pin(self.run_fenced(text, command)).await?,
-            }
-            return Ok(None);
-        }
-        match kind {
-            Kind::Pass => return Ok(Some(command)),
-            Kind::Read => match self.side_effect(text).await? {
-                SideEffect::Writes => self.run_unparsed(text, command).await?,
-                SideEffect::Locks => self.run_opaque_locking_read(text, command).await?,
-                SideEffect::Nothing if locking_reads::may_lock(text) => {
-                    return self.run_local_locking_read(text, command, execution).await;
-                }
-                SideEffect::Nothing => return Ok(Some(command)),
-            },
-            Kind::Write if !self.state.tables_locked => match self.admit_unchecked(text, &command).await {
-                Some(_running) => {
-                    self.state.last_relayed = self.relay(command).await?.outcome.error.is_none()
-                }
-                None => self.run_local_write(text, command, execution).await?,
-            },
-            Kind::Unparsed if self.is_locking_read(text).await? => {
-                self.run_opaque_locking_read(text, command).await?
-            }
-            Kind::Write | Kind::Unparsed => self.run_unparsed(text, command).await?,
-            Kind::Ddl(taken) => self.run_ddl(taken, command).await?,
-            Kind::Commits { chain } => self.commits(command, chain, None).await?,
-            Kind::XaCommits(name) => self.commits(command, false, Some(name)).await?,
-            Kind::Lock => {
-                self.commits(command, false, None).await?;
-                self.state.tables_locked = self.state.last_relayed;
-            }
-            Kind::Unlock => {
-                self.commits(command, true, None).await?;
-                self.state.tables_locked &= !self.state.last_relayed;
-            }
-            Kind::Rollback | Kind::XaRollback => {
-                if self.relay_local(command).await? {
-                    self.local_writes.clear();
-                }
-            }
-            Kind::XaEnd => {
-                if let Err(failure) = self.resolve_keys().await? {
-                    return self.fail(&failure).await.map(|()| None);
-                }
-                self.relay_local(command).await?;
-            }
-            Kind::Savepoint(name) => {
-                if self.relay_local(command).await? {
-                    self.local_writes.savepoint(name);
-                }
-            }
-            Kind::UnnamedSavepoint => {
-                self.local_writes.forget_savepoints();
-                return Ok(Some(command));
-            }
-            Kind::RollbackTo(name) => {
-                if self.relay_local(command).await? {
-                    self.local_writes.rollback_to(&name);
-                }
-            }
-            Kind::Release(name) => {
-                if self.relay_local(command).await? {
-                    self.local_writes.release(&name);
-                }
-            }
-        }
-        Ok(None)
+/// Whether this is a multi-statement in which nothing writes or ends a transaction.
+async fn only_read(
+    conn: &mut Connection,
+    writes: &WriteSet,
+    text: &[u8],
+    parts: &[Range<usize>],
+    mode: SqlMode,
+) -> Result<bool, End> {
+    let quiet = |part: &Range<usize>| {
+        let part = &text[part.clone()];
+        !may_lock(part)
+            && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
+                || !conn.state.tables_locked && kind::look(part, !writes.is_clear()) == Inspection::None)
+    };
+    // A SET may change how the rest is lexed.
+    let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
+    if ends.iter().any(|part| scan::effect(&text[part.clone()]) != scan::Effect::None) {
+        return Ok(false);
     }
+    // A piece of a version comment means something else on its own.
+    Ok(is_unconditional(text, mode)
+        && !parts.is_empty()
+        && parts.iter().all(quiet)
+        && side_effect(conn, text).await? == SideEffect::Nothing)
+}
 
-    /// Like [`Self::run_local`], for a prepared statement.
-    pub async fn run_local_prepared(
-        &mut self,
-        text: Option<Bytes>,
-        command: Command,
-    ) -> Result<Option<Command>, End> {
-        let attributes = self.server.capabilities & QUERY_ATTRIBUTES != 0;
-        let Some(text) = text else {
-            // It may be one that was too large to remember. Any other unknown id is unknown to the server
-            // too.
-            if !self.statements.has_oversized {
-                return Ok(Some(command));
+/// Relays a statement. Returns true if it succeeded.
+pub async fn relay_local(conn: &mut Connection, command: Command) -> Result<bool, End> {
+    relay_local_with_settings(conn, command, false).await
+}
+
+/// Like [`relay_local`]. With `asks`, the settings are queried in the same round trip.
+pub async fn relay_local_with_settings(
+    conn: &mut Connection,
+    command: Command,
+    asks: bool,
+) -> Result<bool, End> {
+    let text = conn.text_of(&command).unwrap_or_default();
+    let effect = scan::effect(&text);
+    let relayed = match asks {
+        true => {
+            send_after(conn, &[], true, &command).await?;
+            conn.relay_reply(command).await?
+        }
+        false => conn.relay(command).await?,
+    };
+    let done = relayed.outcome.error.is_none();
+    if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
+        conn.frontend.mysql.catalog.forget();
+    }
+    conn.state.last_relayed = done;
+    Ok(done)
+}
+
+/// Runs a statement outside a global transaction, and checks it if it writes or locks.
+pub async fn run_local(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    statement: &Statement,
+    command: Command,
+) -> Result<Next, End> {
+    let (effect, prepared) = (note_effect(conn, &command), command.code() != command::QUERY);
+    let next = match (conn.resource.checks_writes, prepared) {
+        (true, false) => check_statement(conn, writes, statement, command, Some(Execution::Text)).await?,
+        (true, true) => check_execution(conn, writes, statement, command).await?,
+        (false, _) => {
+            if prepared {
+                conn.statements.note_types(&command.payload, conn.server.has_attributes());
             }
-            return self.run_reaching(Reach::Everything, None, &Bytes::new(), command).await.map(|()| None);
-        };
-        let open = !self.local_writes.is_clear() || self.state.tables_locked;
-        let by_view = kind::is_read(&text) && self.frontend.mysql.catalog.had_writing_views();
-        if kind::look(&text, open) == Inspection::None && !locking_reads::may_lock(&text) && !by_view {
-            self.statements.note_types(&command.payload, attributes);
-            return Ok(Some(command));
+            conn.state.note_lock(&statement.text);
+            Next::Pass(command)
         }
-        let payload = command.payload.clone();
-        let execution = match command.code() {
-            command::STMT_EXECUTE => self.statements.params(&payload, attributes).map(Execution::Prepared),
-            _ => None,
-        };
-        let left = self.run_local(&text, command, execution).await?;
-        if left.is_none() {
-            self.statements.forget_long_data(&payload);
-        }
-        Ok(left)
+    };
+    let Next::Pass(command) = next else { return Ok(next) };
+    let executed = (command.code() == command::STMT_EXECUTE).then(|| command.payload.clone());
+    conn.relay(command).await?;
+    if let Some(payload) = executed {
+        conn.statements.forget_long_data(&payload);
     }
+    if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
+        // It may have been DDL. Other sessions must not wait for the catalog cache to expire.
+        conn.frontend.mysql.catalog.forget();
+    }
+    Ok(Next::Done)
+}
 
-    /// Whether this is a multi-statement in which nothing writes or ends a transaction.
-    async fn only_read(&mut self, text: &[u8], parts: &[Range<usize>], mode: SqlMode) -> Result<bool, End> {
-        let quiet = |part: &Range<usize>| {
-            let part = &text[part.clone()];
-            !locking_reads::may_lock(part)
-                && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
-                    || !self.state.tables_locked
-                        && kind::look(part, !self.local_writes.is_clear()) == Inspection::None)
-        };
-        // A SET may change how the rest is lexed.
-        let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
-        if ends.iter().any(|part| scan::effect(&text[part.clone()]) != scan::Effect::None) {
-            return Ok(false);
-        }
-        // A piece of a version comment means something else on its own.
-        Ok(is_unconditional(text, mode)
-            && !parts.is_empty()
-            && parts.iter().all(quiet)
-            && self.side_effect(text).await? == SideEffect::Nothing)
+/// Records what a statement may do to the session's settings.
+fn note_effect(conn: &mut Connection, command: &Command) -> scan::Effect {
+    let (text, prepared) = (conn.text_of(command), command.code() != command::QUERY);
+    let quiet = |text: &Bytes| {
+        !prepared && executed_text(conn, text).is_some_and(|text| scan::effect(text) == scan::Effect::None)
+    };
+    let effect =
+        text.as_ref().filter(|text| !quiet(text)).map_or(scan::Effect::None, |text| scan::effect(text));
+    if let Some(text) = text.as_ref().filter(|_| effect != scan::Effect::None) {
+        // The parameters follow the statement id.
+        let values = command.payload.get(5..).filter(|_| prepared).unwrap_or_default();
+        conn.settings.note_effect(effect, Some(&[text, values].concat()));
     }
-
-    /// The lexer mode for this text. The settings are queried only if they matter.
-    async fn mode_of(&mut self, text: &[u8]) -> Result<SqlMode, End> {
-        let plain = text.is_ascii() && !text.iter().any(|b| matches!(b, b'"' | b'\\'));
-        // A statement that starts like a write is checked in any mode, and that confirms the predicted
-        // settings.
-        let writes = kind::writes(text) && !may_be_multi_statement(text);
-        let predicted = if writes { self.predicted() } else { None };
-        let predicted = predicted.filter(|predicted| stream(text, predicted.mode).all(|token| token.is_ok()));
-        Ok(match (&self.settings.current, predicted) {
-            (Some(known), _) => known.mode,
-            _ if plain => SqlMode::default(),
-            (None, Some(predicted)) => predicted.mode,
-            (None, None) => self.settings().await?.mode,
-        })
-    }
-
-    /// Whether a read calls something that may write.
-    pub async fn calls_writers(&mut self, text: &[u8]) -> Result<bool, End> {
-        Ok(self.side_effect(text).await? == SideEffect::Writes)
-    }
-
-    async fn side_effect(&mut self, text: &[u8]) -> Result<SideEffect, End> {
-        let mode = self.mode_of(text).await?;
-        let Some(names) = names_in(text, mode) else { return Ok(SideEffect::Writes) };
-        let by_view = names.called.is_empty();
-        if by_view && (names.all.is_empty() || !self.frontend.mysql.catalog.had_writing_views()) {
-            return Ok(SideEffect::Nothing);
-        }
-        // Reads continue while the service account is disconnected. Without a call, only a view could hide a
-        // write.
-        let unknown = if by_view { SideEffect::Nothing } else { SideEffect::Writes };
-        let Ok(mut writers) = self.frontend.mysql.writers(&names, None, false).await else {
-            return Ok(unknown);
-        };
-        // Functions are compared by name first, and by schema only on a match.
-        let mut schema = None;
-        if writers.named(&names) {
-            schema = self.settings().await?.schema.as_ref().map(|s| s.to_lowercase());
-            match self.frontend.mysql.writers(&names, schema.as_deref(), false).await {
-                Ok(now) => writers = now,
-                Err(_) => return Ok(unknown),
-            }
-        }
-        Ok(match writers.mentioned(&names, schema.as_deref()) {
-            Some(_) => SideEffect::Writes,
-            None if writers.locking(&names, schema.as_deref()).is_some() => SideEffect::Locks,
-            None => SideEffect::Nothing,
-        })
-    }
-
-    /// Relays a statement. Returns true if it succeeded.
-    async fn relay_local(&mut self, command: Command) -> Result<bool, End> {
-        self.relay_local_with_settings(command, false).await
-    }
-
-    /// Like [`Self::relay_local`]. With `asks`, the settings are queried in the same round trip.
-    async fn relay_local_with_settings(&mut self, command: Command, asks: bool) -> Result<bool, End> {
-        let text = self.text_of(&command).unwrap_or_default();
-        let effect = scan::effect(&text);
-        let relayed = match asks {
-            true => {
-                self.send_after(&[], true, &command).await?;
-                self.relay_reply(command).await?
-            }
-            false => self.relay(command).await?,
-        };
-        let done = relayed.outcome.error.is_none();
-        if matches!(effect, scan::Effect::TemporaryTables | scan::Effect::Everything) {
-            self.frontend.mysql.catalog.forget();
-        }
-        self.state.last_relayed = done;
-        Ok(done)
-    }
-
-    /// The SQL text that a command runs.
-    pub fn text_of(&self, command: &Command) -> Option<Bytes> {
-        match command.code() {
-            crate::wire::mysql::command::QUERY => self.text_at(command).map(|at| command.payload.slice(at..)),
-            _ => self.statements.text(&command.payload),
-        }
-    }
+    conn.settings.note_unchecked(text.as_deref(), || conn.frontend.mysql.catalog.had_writing_views());
+    effect
 }

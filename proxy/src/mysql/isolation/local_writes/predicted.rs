@@ -4,13 +4,13 @@
 //! stop the COMMIT if it was wrong.
 
 use super::{
-    commit::COMMIT,
+    commit::{check_and_commit, check_writes, reply_to_commit},
     entries::changed,
     write_set::{WriteEntry, WriteSet, described},
 };
 use crate::{
     isolation::locks::Locks,
-    mysql::{End, QueryResult, Session, diagnostics::PendingDiagnostics},
+    mysql::{Connection, End, QueryResult, autocommit::COMMIT, diagnostics::PendingDiagnostics},
     txn::ClientError,
     wire::mysql::reply::OkPacket,
 };
@@ -31,49 +31,47 @@ pub struct Prediction {
 /// The prediction for a transaction's only write. `None` if there is none, or its assertions exceed `most`
 /// bytes.
 pub fn prediction(entries: &[WriteEntry], most: usize) -> Option<Prediction> {
-    let [WriteEntry::Rows { entry, rows, foreseen, again: true, .. }] = entries else { return None };
-    let table = described(entry).filter(|_| !rows.is_empty() && foreseen.len() == rows.len())?;
+    let [WriteEntry::Rows { entry, rows, predicted, again: true, .. }] = entries else { return None };
+    let table = described(entry).filter(|_| !rows.is_empty() && predicted.len() == rows.len())?;
     let now: Vec<_> =
-        foreseen.iter().map(|row| capture::decode(table, row.clone())).collect::<Option<_>>()?;
-    let proof = capture::proof(table, foreseen)?;
+        predicted.iter().map(|row| capture::decode(table, row.clone())).collect::<Option<_>>()?;
+    let proof = capture::proof(table, predicted)?;
     let length: usize = proof.iter().map(|statement| statement.len() + 2).sum();
     (length + 1024 <= most).then(|| Prediction { locks: changed(&entry.name, rows, &now), proof })
 }
 
-impl Session {
-    /// Checks and commits an autocommit UPDATE. Returns the client's OK payload or ERR payload.
-    pub async fn commit_as_predicted(
-        &mut self,
-        prediction: Prediction,
-        local_writes: &WriteSet,
-        reply: (&OkPacket, &Bytes),
-        mut left: PendingDiagnostics,
-    ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
-        let Prediction { locks, proof } = prediction;
-        let mut expected = WriteSet::default();
-        expected.add(vec![WriteEntry::Keys(locks)]);
-        if let Err(failure) = self.check(&expected).await? {
-            self.roll_back_local().await?;
-            return Ok(Err(failure.payload()));
+/// Checks and commits an autocommit UPDATE. Returns the client's OK payload or ERR payload.
+pub async fn commit_as_predicted(
+    conn: &mut Connection,
+    prediction: Prediction,
+    local_writes: &WriteSet,
+    reply: (&OkPacket, &Bytes),
+    mut left: PendingDiagnostics,
+) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
+    let Prediction { locks, proof } = prediction;
+    let mut expected = WriteSet::default();
+    expected.add(vec![WriteEntry::Keys(locks)]);
+    if let Err(failure) = check_writes(conn, &expected).await? {
+        conn.roll_back().await?;
+        return Ok(Err(failure.payload()));
+    }
+    let text = format!("{}; {COMMIT}", proof.join("; "));
+    let mut results = left.run_together(&mut conn.server, &text).await?;
+    let last = results.pop();
+    if results.len() == proof.len() {
+        return reply_to_commit(conn, last, Some(reply), left).await;
+    }
+    match last {
+        Some(QueryResult::Error(error)) if error.code == PREDICTION_FAILED => {
+            check_and_commit(conn, local_writes, Some(reply), left).await
         }
-        let text = format!("{}; {COMMIT}", proof.join("; "));
-        let mut results = left.run_together(&mut self.server, &text).await?;
-        let last = results.pop();
-        if results.len() == proof.len() {
-            return self.committed(last, Some(reply), left).await;
-        }
-        match last {
-            Some(QueryResult::Error(error)) if error.code == PREDICTION_FAILED => {
-                self.check_and_commit(local_writes, Some(reply), left).await
-            }
-            // After a deadlock, for example, the transaction is already gone and another COMMIT would report
-            // success.
-            Some(QueryResult::Error(error)) => {
-                self.roll_back_local().await?;
+        // After a deadlock, for example, the transaction is already gone and another COMMIT would report
+        // success.
+        Some(QueryResult::Error(error)) => {
+            conn.roll_back().await?;
 
-                Ok(Err(ClientError::database(error.code, &error.message()).payload()))
-            }
-            _ => Err(End::Done),
+            Ok(Err(ClientError::database(error.code, &error.message()).payload()))
         }
+        _ => Err(End::Done),
     }
 }

@@ -2,79 +2,86 @@
 //! final packet waits for the lock check.
 
 use super::{
-    begin::BEGINS,
-    entries::Seen,
-    write::TOO_LARGE,
+    entries::{Seen, write_entries},
+    unparsed::{finish_relayed, run_unparsed},
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
     mysql::{
-        Command, End, Session, Settings,
-        capture::{auto_increment, computed_keys::resolved_keys, plan::Plan, returning::LAST_ID},
+        Command, Connection, End, Settings,
+        autocommit::{BEGINS, relay_in_transaction},
+        capture::{
+            auto_increment,
+            computed_keys::resolved_keys,
+            plan::Plan,
+            returning::{LAST_ID, end_of_rows, read_last_id},
+        },
+        isolation::reach::reach_unless,
         relay,
+        server_errors::TOO_LARGE,
+        settings_cache::send_between,
     },
     wire::mysql::reply::{Expect, OkPacket},
 };
 use bytes::Bytes;
 
-impl Session {
-    pub async fn run_local_returning(
-        &mut self,
-        plan: &Plan,
-        settings: &Settings,
-        text: &Bytes,
-        command: Command,
-    ) -> Result<(), End> {
-        let keys =
-            plan.entry.table.as_ref().ok().and_then(|table| resolved_keys(plan, table, Vec::new()).ok());
-        let known = |keys: &Vec<auto_increment::Key>| plan.asked.is_empty() && !auto_increment::mixes(keys);
-        let Some(keys) = keys.filter(|keys| self.frontend.mysql.is_mariadb() && known(keys)) else {
-            return self.run_unparsed(text, command).await;
-        };
-        let (autocommit, asks) = (self.state.autocommits(), self.settings.current.is_none());
-        let (begins, behind) = (&BEGINS[..if autocommit { BEGINS.len() } else { 0 }], [LAST_ID]);
-        let behind = &behind[..usize::from(auto_increment::generated(&keys) > 0)];
-        let before = self.send_between(begins, asks, &command, behind).await?;
-        let (relayed, end, passed) = match autocommit {
-            true => self.relay_in_transaction(&before).await?,
-            false => {
-                let (client, server) = (&mut self.client, &mut self.server);
-                let (relayed, end) = relay::reply_but_end(client, server, Expect::Results, false).await?;
-                (relayed, end, false)
-            }
-        };
-        if relayed.outcome.error == Some(TOO_LARGE) {
-            // The server has closed the connection.
-            self.client.send(&end.payload, end.sequence).await?;
-            return Err(End::Done);
+pub async fn run_local_returning(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    plan: &Plan,
+    settings: &Settings,
+    text: &Bytes,
+    command: Command,
+) -> Result<(), End> {
+    let keys = plan.entry.table.as_ref().ok().and_then(|table| resolved_keys(plan, table, Vec::new()).ok());
+    let known = |keys: &Vec<auto_increment::Key>| plan.asked.is_empty() && !auto_increment::mixes(keys);
+    let Some(keys) = keys.filter(|keys| conn.frontend.mysql.is_mariadb() && known(keys)) else {
+        return run_unparsed(conn, writes, text, command).await;
+    };
+    let (autocommit, asks) = (conn.state.autocommits(), conn.settings.current.is_none());
+    let (begins, behind) = (&BEGINS[..if autocommit { BEGINS.len() } else { 0 }], [LAST_ID]);
+    let behind = &behind[..usize::from(auto_increment::generated(&keys) > 0)];
+    let before = send_between(conn, begins, asks, &command, behind).await?;
+    let (relayed, end, passed) = match autocommit {
+        true => relay_in_transaction(conn, &before).await?,
+        false => {
+            let (client, server) = (&mut conn.client, &mut conn.server);
+            let (relayed, end) = relay::reply_but_end(client, server, Expect::Results, false).await?;
+            (relayed, end, false)
         }
-        let last_insert_id = match behind {
-            [] => Some(0),
-            _ => self.read_last_id().await?,
-        };
-        let failed = relayed.outcome.error.is_some();
-        let mut local_writes = WriteSet::default();
-        if !failed && !passed {
-            let ok = OkPacket {
-                affected: relayed.rows,
-                last_insert_id: last_insert_id.unwrap_or_default(),
-                ..self.end_of_rows(&end.payload)
-            };
-            let seen = Seen { key_queries: Vec::new(), image: None, behind: None };
-            local_writes.add(match (self.reach_unless(settings, text, &command).await, last_insert_id) {
-                (Some(reach), _) => vec![WriteEntry::Reach(reach)],
-                (None, Some(_)) => self.entries(plan, settings, &ok, seen),
-                (None, None) => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
-            });
-        }
-        if behind.is_empty() {
-            self.note_counts(&command, failed);
-        }
-        if autocommit {
-            return self.finish_relayed(&local_writes, Vec::new(), end.sequence, &end.payload, failed).await;
-        }
-        self.local_writes.add(local_writes.entries().to_vec());
-        self.send_last_packet(&end.payload, end.sequence).await?;
-        self.observe_reply(&relayed).await
+    };
+    if relayed.outcome.error == Some(TOO_LARGE) {
+        // The server has closed the connection.
+        conn.client.send(&end.payload, end.sequence).await?;
+        return Err(End::Done);
     }
+    let last_insert_id = match behind {
+        [] => Some(0),
+        _ => read_last_id(&mut conn.server).await?,
+    };
+    let failed = relayed.outcome.error.is_some();
+    let mut local_writes = WriteSet::default();
+    if !failed && !passed {
+        let ok = OkPacket {
+            affected: relayed.rows,
+            last_insert_id: last_insert_id.unwrap_or_default(),
+            ..end_of_rows(&conn.server, &end.payload)
+        };
+        let seen = Seen { key_queries: Vec::new(), image: None, behind: None };
+        local_writes.add(match (reach_unless(conn, settings, text, &command).await, last_insert_id) {
+            (Some(reach), _) => vec![WriteEntry::Reach(reach)],
+            (None, Some(_)) => write_entries(&conn.server, plan, settings, &ok, seen),
+            (None, None) => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
+        });
+    }
+    if behind.is_empty() {
+        conn.note_counts(&command, failed);
+    }
+    if autocommit {
+        return finish_relayed(conn, &local_writes, Vec::new(), end.sequence, &end.payload, failed).await;
+    }
+    writes.add(local_writes.entries().to_vec());
+    conn.send_last_packet(&end.payload, end.sequence).await?;
+    conn.observe_reply(&relayed);
+    Ok(())
 }

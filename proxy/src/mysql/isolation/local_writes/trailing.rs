@@ -2,9 +2,9 @@
 
 use super::{by_key::keeps_links, write_set::described};
 use crate::mysql::{
-    QueryResult, Session,
+    Diagnostics, QueryResult, ServerConnection,
     capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
-    diagnostics::{Diagnostics, DiagnosticsReplies},
+    diagnostics::DiagnosticsReplies,
 };
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
@@ -20,23 +20,21 @@ pub struct Trailing {
     pub results: Vec<QueryResult>,
 }
 
-impl Session {
-    /// The frames to send after the write.
-    pub fn trailing_queries(&self, more: &[String]) -> Vec<u8> {
-        let mut all = Diagnostics::queries(&self.server);
-        all.extend(self.server.frames_of(more));
-        all
-    }
+/// The frames to send after the write.
+pub fn trailing_queries(server: &ServerConnection, more: &[String]) -> Vec<u8> {
+    let mut all = Diagnostics::queries(server);
+    all.extend(server.frames_of(more));
+    all
+}
 
-    /// Reads their results.
-    pub async fn trailing_results(&mut self, more: usize) -> io::Result<Trailing> {
-        let reply = Some(Diagnostics::results(&mut self.server).await?);
-        let mut results = Vec::with_capacity(more);
-        for _ in 0..more {
-            results.push(self.server.single_result().await?);
-        }
-        Ok(Trailing { reply, results })
+/// Reads their results.
+pub async fn trailing_results(server: &mut ServerConnection, more: usize) -> io::Result<Trailing> {
+    let reply = Some(Diagnostics::results(server).await?);
+    let mut results = Vec::with_capacity(more);
+    for _ in 0..more {
+        results.push(server.single_result().await?);
     }
+    Ok(Trailing { reply, results })
 }
 
 /// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no

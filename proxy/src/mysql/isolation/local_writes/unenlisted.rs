@@ -3,38 +3,36 @@
 use crate::{
     isolation::enlistment::Unchecked,
     mysql::{
-        Command, Session,
+        Command, Connection,
         capture::plan::{OnlyKeys, Planner},
-        isolation::locking_reads::may_lock,
+        statement::read_kind::may_lock,
     },
     wire::mysql::command,
 };
 use atone_undo_log::mysql::analyze::sole_target;
 
-impl Session {
-    /// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
-    pub async fn admit_unchecked(&self, text: &[u8], command: &Command) -> Option<Unchecked> {
-        let target = sole_target(text, self.settings.mode())?;
-        if !self.resource.enlistment.may_admit(&target.name) {
-            return None;
-        }
-        let settings = self
-            .settings
-            .current
-            .as_ref()
-            .filter(|settings| settings.unreadable.is_none() && settings.readable(text))?;
-        let as_read = command.code() == command::QUERY || self.reads_as_prepared(&command.payload, settings);
-        if !as_read || !target.name.is_ascii() || may_lock(text) {
-            return None;
-        }
-        let (schema, mysql) = (target.schema.as_ref().or(settings.schema.as_ref())?, &self.frontend.mysql);
-        let entry = mysql.table(schema, &target.name).await.ok()??;
-        if entry.protectable().is_err() || !entry.cascades.is_empty() {
-            return None;
-        }
-        let planner =
-            Planner { mysql, settings, keys_only_mode: Some(OnlyKeys { most: 0, foreseen: false }) };
-        planner.refuse_writers(text).await.ok()?;
-        self.resource.enlistment.admit(entry.neighborhood().collect())
+/// Admits a write to one table that has no triggers or cascades, and that calls no stored function.
+pub async fn admit_unchecked(conn: &Connection, text: &[u8], command: &Command) -> Option<Unchecked> {
+    let target = sole_target(text, conn.settings.mode())?;
+    if !conn.resource.enlistment.may_admit(&target.name) {
+        return None;
     }
+    let settings = conn
+        .settings
+        .current
+        .as_ref()
+        .filter(|settings| settings.unreadable.is_none() && settings.readable(text))?;
+    let as_read = command.code() == command::QUERY || conn.reads_as_prepared(&command.payload, settings);
+    if !as_read || !target.name.is_ascii() || may_lock(text) {
+        return None;
+    }
+    let (schema, mysql) = (target.schema.as_ref().or(settings.schema.as_ref())?, &conn.frontend.mysql);
+    let entry = mysql.table(schema, &target.name).await.ok()??;
+    if entry.protectable().is_err() || !entry.cascades.is_empty() {
+        return None;
+    }
+    let planner =
+        Planner { mysql, settings, keys_only_mode: Some(OnlyKeys { most: 0, predicts_keys: false }) };
+    planner.refuse_writers(text).await.ok()?;
+    conn.resource.enlistment.admit(entry.neighborhood().collect())
 }

@@ -22,8 +22,8 @@ pub struct WriteSet {
 #[derive(Debug, Clone)]
 pub enum WriteEntry {
     /// Rows by their old keys. `again`: their unique values must be read again. `linked`: their references
-    /// may have changed. `foreseen`: their predicted images.
-    Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, foreseen: Vec<TextRow> },
+    /// may have changed. `predicted`: their predicted images.
+    Rows { entry: Arc<Entry>, rows: Vec<Captured>, linked: bool, again: bool, predicted: Vec<TextRow> },
     /// Inserted rows, as key literals.
     Inserted { entry: Arc<Entry>, keys: Vec<Vec<String>> },
     /// An upsert. If the queries return `expected` rows it wrote those, otherwise any row of the table.

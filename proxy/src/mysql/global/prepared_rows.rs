@@ -3,19 +3,23 @@
 //! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
 //! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
 
-use super::{
-    plan::Planner,
-    write_error::{StatementError, WriteError, rows_of},
-};
 use crate::{
     backend::BackendError,
-    mysql::{Command, Session, Settings, isolation_level::IsolationLevel},
+    mysql::{
+        Command, Connection, Settings,
+        capture::{
+            plan::Planner,
+            write_error::{StatementError, WriteError, rows_of},
+        },
+        isolation_level::IsolationLevel,
+    },
     txn::ClientError,
     wire::{
         mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params},
         text::mentions,
     },
 };
+use atone_protocol::Xid;
 use atone_undo_log::mysql::{
     analyze::{Selection, Verb, Write, analyze_write},
     capture::lock_matching,
@@ -25,31 +29,32 @@ use std::sync::Arc;
 
 /// Locks the rows that the statement will change, if it could otherwise miss such a row.
 pub async fn lock_ahead(
-    session: &mut Session,
+    conn: &mut Connection,
+    xid: Option<Xid>,
     text: &Bytes,
     command: &Command,
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
-    let mysql = session.frontend.mysql.clone();
+    let mysql = conn.frontend.mysql.clone();
     if !mentions(text, b"UPDATE")
-        || session.settings.isolation.level(&mut session.server, settings, mysql.is_mariadb()).await?
+        || conn.settings.isolation.level(&mut conn.server, settings, mysql.is_mariadb()).await?
             == IsolationLevel::RepeatableRead
     {
         return Ok(());
     }
     let text = settings.in_utf8(text);
-    let write = session
+    let write = conn
         .frontend
         .analyses
         .get(&text, settings.mode, || analyze_write(&text, settings.mode).map(Arc::new));
     let (Ok(write), Ok(sql)) = (write, std::str::from_utf8(&text)) else { return Ok(()) };
-    let needed = may_skip_own_rows(session, &write, settings).await;
+    let needed = may_skip_own_rows(conn, xid, &write, settings).await;
     if !needed.map_err(|error| StatementError::Refused(ClientError::backend(&error)))? {
         return Ok(());
     }
-    let attributes = session.server.capabilities & QUERY_ATTRIBUTES != 0;
+    let attributes = conn.server.capabilities & QUERY_ATTRIBUTES != 0;
     let values =
-        (command.code() == STMT_EXECUTE).then(|| session.statements.params(&command.payload, attributes));
+        (command.code() == STMT_EXECUTE).then(|| conn.statements.params(&command.payload, attributes));
     let values = values.flatten().unwrap_or_default();
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
     let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
@@ -59,13 +64,14 @@ pub async fn lock_ahead(
         && planner.refuse_writers(tail.as_bytes()).await.is_ok();
     let literals =
         repeatable.then(|| params::literals(&values, &write.params, write.limit, &settings.charset));
-    rows_of(session.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
+    rows_of(conn.server.query_one(&lock_matching(sql, &write, literals.as_deref())).await?)?;
     Ok(())
 }
 
 /// A join and a lookup by primary key always wait.
 async fn may_skip_own_rows(
-    session: &Session,
+    conn: &Connection,
+    xid: Option<Xid>,
     write: &Write,
     settings: &Settings,
 ) -> Result<bool, BackendError> {
@@ -73,7 +79,7 @@ async fn may_skip_own_rows(
         return Ok(false);
     }
     if let Some(schema) = write.table.schema.as_ref().or(settings.schema.as_ref())
-        && let Some(entry) = session.frontend.mysql.table(schema, &write.table.name).await?
+        && let Some(entry) = conn.frontend.mysql.table(schema, &write.table.name).await?
         && let Ok(table) = &entry.table
         && !table.is_keyless()
         && table
@@ -84,6 +90,6 @@ async fn may_skip_own_rows(
     {
         return Ok(false);
     }
-    let (prepared, _) = session.resource.backend.prepared().await?;
-    Ok(prepared.iter().any(|(xid, _)| Some(*xid) == session.binding.xid()))
+    let (prepared, _) = conn.resource.backend.prepared().await?;
+    Ok(prepared.iter().any(|(owner, _)| Some(*owner) == xid))
 }

@@ -1,9 +1,12 @@
 //! Classifies statements for `read_committed`, and validates the `atone` settings.
 
-use super::{local_writes::kind, locking_reads::may_lock, read_committed::SETTING};
+use super::kind;
 use crate::{
     isolation::{lock_wait, read_committed},
-    wire::{mysql::scan::first_word, text::mentions},
+    wire::{
+        mysql::scan::first_word,
+        text::{mentions, places},
+    },
 };
 use atone_undo_log::{
     mysql::{
@@ -15,6 +18,11 @@ use atone_undo_log::{
 
 /// The variable for the session's lock wait.
 pub const WAIT: &str = "@atone_lock_wait_ms";
+
+/// First words of statements that lock nothing, whatever they quote.
+const NO_LOCKS: [&[u8]; 7] = [b"PREPARE", b"DEALLOCATE", b"SHOW", b"DESC", b"DESCRIBE", b"HELP", b"KILL"];
+
+pub const SETTING: &str = "@atone_isolation";
 
 /// Whether and how a statement returns table rows.
 pub enum ReadKind {
@@ -31,8 +39,7 @@ pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
     let Ok(all) = tokens(text, mode) else {
         return ReadKind::Uncheckable("a statement that the proxy cannot parse");
     };
-    let says =
-        |read_kind_of: &[&str]| all.iter().any(|t| read_kind_of.iter().any(|word| t.is_word(text, word)));
+    let says = |words: &[&str]| all.iter().any(|t| words.iter().any(|word| t.is_word(text, word)));
     let Some(first) = all.iter().find(|t| !t.is_punct(text, b'(')) else { return ReadKind::Other };
     let gives = ["SELECT", "TABLE", "VALUES"];
     if first.kind != TokenKind::Word {
@@ -125,6 +132,21 @@ pub fn invalid_value(text: &[u8]) -> Option<String> {
     }
     let waits = variable.eq_ignore_ascii_case(WAIT.as_bytes());
     waits.then(|| lock_wait::read(WAIT, value).err()).flatten()
+}
+
+/// A quick test for a locking clause, with false positives.
+pub fn may_lock(text: &[u8]) -> bool {
+    if NO_LOCKS.iter().any(|word| first_word(text).eq_ignore_ascii_case(word)) {
+        return false;
+    }
+    let follows = |rest: &[u8], words: &[&[u8]]| {
+        let rest = rest.trim_ascii_start();
+        // This may be whitespace in another character set.
+        rest.first().is_some_and(|b| !b.is_ascii())
+            || words.iter().any(|word| rest.get(..word.len()).is_some_and(|r| r.eq_ignore_ascii_case(word)))
+    };
+    places(text, b"FOR").any(|at| follows(&text[at + 3..], &[b"UPDATE", b"SHARE", b"/*", b"--", b"#"]))
+        || places(text, b"LOCK").any(|at| follows(&text[at + 4..], &[b"IN", b"/*", b"--", b"#"]))
 }
 
 #[cfg(test)]

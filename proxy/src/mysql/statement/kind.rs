@@ -1,11 +1,9 @@
 //! Classifies statements outside global transactions by their first words.
 
-use crate::{
-    mysql::multi_statement::{ROUTINES, may_be_multi_statement},
-    wire::{
-        mysql::scan::{first_word, skip_comments},
-        text::mentions,
-    },
+use super::parts::{ROUTINES, may_be_multi_statement};
+use crate::wire::{
+    mysql::scan::{first_word, skip_comments},
+    text::mentions,
 };
 use atone_undo_log::{
     mysql::{
@@ -15,40 +13,6 @@ use atone_undo_log::{
     token::{Kind as TokenKind, Token},
 };
 use std::ops::Range;
-
-/// How a statement affects the lock check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
-    /// It is relayed.
-    Pass,
-    /// A read, which may call a function that writes.
-    Read,
-    /// An INSERT, UPDATE or DELETE whose keys may be captured.
-    Write,
-    /// It may write in ways that the proxy does not analyse.
-    Unparsed,
-    /// It truncates, drops or alters tables, and commits implicitly.
-    Ddl(Taken),
-    /// It may commit the open transaction, which is checked first.
-    Commits {
-        chain: bool,
-    },
-    Rollback,
-    Savepoint(String),
-    /// A SAVEPOINT whose name cannot be compared reliably.
-    UnnamedSavepoint,
-    RollbackTo(String),
-    Release(String),
-    /// LOCK TABLES.
-    Lock,
-    /// It releases table locks and commits the open transaction.
-    Unlock,
-    /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
-    XaCommits(String),
-    XaRollback,
-    /// XA END. No query can run after it, so keys must be read before.
-    XaEnd,
-}
 
 /// First words of statements that write only through what they call.
 const READS: [&[u8]; 11] = [
@@ -90,6 +54,43 @@ const UNREAD: [&str; 19] = [
     "DESCRIBE", "BEGIN", "IF", "CASE", "LOOP", "WHILE", "FOR", "DECLARE",
 ];
 
+/// The most words between CREATE and TRIGGER, with a DEFINER clause.
+const DEFINER: usize = 9;
+
+/// How a statement affects the lock check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Kind {
+    /// It is relayed.
+    Pass,
+    /// A read, which may call a function that writes.
+    Read,
+    /// An INSERT, UPDATE or DELETE whose keys may be captured.
+    Write,
+    /// It may write in ways that the proxy does not analyse.
+    Unparsed,
+    /// It truncates, drops or alters tables, and commits implicitly.
+    Ddl(Taken),
+    /// It may commit the open transaction, which is checked first.
+    Commits {
+        chain: bool,
+    },
+    Rollback,
+    Savepoint(String),
+    /// A SAVEPOINT whose name cannot be compared reliably.
+    UnnamedSavepoint,
+    RollbackTo(String),
+    Release(String),
+    /// LOCK TABLES.
+    Lock,
+    /// It releases table locks and commits the open transaction.
+    Unlock,
+    /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
+    XaCommits(String),
+    XaRollback,
+    /// XA END. No query can run after it, so keys must be read before.
+    XaEnd,
+}
+
 /// How closely a statement must be inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inspection {
@@ -100,9 +101,6 @@ pub enum Inspection {
     /// Completely.
     Full,
 }
-
-/// The most words between CREATE and TRIGGER, with a DEFINER clause.
-const DEFINER: usize = 9;
 
 /// Whether it starts like a read.
 pub fn is_read(text: &[u8]) -> bool {
@@ -141,7 +139,7 @@ pub fn computes(text: &[u8], mode: SqlMode) -> bool {
 /// A quick first pass. `open`: the session has writes, savepoints or table locks.
 pub fn look(text: &[u8], open: bool) -> Inspection {
     let word = first_word(text);
-    let is = |read_kind_of: &[&[u8]]| read_kind_of.iter().any(|w| word.eq_ignore_ascii_case(w));
+    let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
     if may_be_multi_statement(text) || creates_by_read(text) {
         return Inspection::Full;
     }
@@ -193,19 +191,24 @@ pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
 
 /// Classifies one statement.
 pub fn kind(text: &[u8], mode: SqlMode) -> Kind {
-    match classify(text, mode) {
+    of_class(&classify(text, mode), text, mode)
+}
+
+/// The kind of a statement whose class is known.
+pub fn of_class(class: &Class, text: &[u8], mode: SqlMode) -> Kind {
+    match class {
         Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Pass,
         Class::Read | Class::Set => Kind::Read,
         Class::Write => Kind::Write,
         Class::Begin => Kind::Unlock,
         Class::Commit(completion) => {
-            Kind::Commits { chain: completion == atone_undo_log::mysql::analyze::Completion::Chain }
+            Kind::Commits { chain: *completion == atone_undo_log::mysql::analyze::Completion::Chain }
         }
         Class::Autocommit(true) => Kind::Commits { chain: false },
         Class::Rollback(_) => Kind::Rollback,
-        Class::Savepoint(name) => Kind::Savepoint(name),
-        Class::RollbackTo(name) => Kind::RollbackTo(name),
-        Class::Release(name) => Kind::Release(name),
+        Class::Savepoint(name) => Kind::Savepoint(name.clone()),
+        Class::RollbackTo(name) => Kind::RollbackTo(name.clone()),
+        Class::Release(name) => Kind::Release(name.clone()),
         Class::Unsupported(_) => unsupported(text, mode),
     }
 }

@@ -1,13 +1,18 @@
-//! The MySQL steps of phase one.
+//! Commits a branch: the MySQL steps of phase one.
 
-use super::images::read_after_images;
+use super::GlobalState;
 use crate::{
     backend::{MySql, UNDO_LOG},
-    mysql::{QueryResult, ServerConnection},
+    mysql::{Command, Connection, End, QueryResult, ServerConnection, capture::images::read_after_images},
     net::Packets,
-    txn::{AfterImages, Branch, Change, CommitAttempt, CommitError, Local, UndoRows},
+    txn::{
+        AfterImages, Binding, Branch, Change, ClientError, CommitAttempt, CommitError, CommitOutcome, Local,
+        PhaseOne, UndoRows,
+    },
+    wire::mysql::{capability, packet},
 };
-use atone_undo_log::mysql::sql::hex;
+use atone_undo_log::{Unsupported, mysql::sql::hex};
+use bytes::Bytes;
 use std::{collections::BTreeSet, io};
 
 /// An upper bound for the size of a reverse statement without its values.
@@ -144,4 +149,87 @@ async fn adopters(
     let rows: Vec<_> = new.iter().map(|((table, _), row)| (&*branch.tables[*table], &row.row)).collect();
     let found = mysql.adopters(&rows).await.map_err(CommitError::Backend)?;
     Ok(found.into_iter().map(|at| new[at].0.clone()).collect())
+}
+
+/// Runs a statement that commits the open transaction, through phase one.
+pub async fn commit_local(
+    conn: &mut Connection,
+    global: &mut GlobalState,
+    text: &[u8],
+    command: Command,
+) -> Result<(), End> {
+    let Some(branch) = global.branch.take().filter(|b| !b.is_empty()) else {
+        if global.relay(conn, command).await?.outcome.error.is_none() {
+            global.binding.open_branch.complete();
+        }
+        return Ok(());
+    };
+    let Ok(commit) = std::str::from_utf8(text) else {
+        return conn.fail(&ClientError::unsupported(&Unsupported::new("a COMMIT that is not UTF-8"))).await;
+    };
+    match commit_branch(conn, &mut global.binding, branch, commit).await? {
+        Ok(Some(payload)) => {
+            if let Some(ok) = crate::wire::mysql::reply::OkPacket::read(&payload) {
+                conn.state.status = ok.status;
+            }
+            conn.send_reply(&payload).await
+        }
+        // Committed, but the connection is lost. Report the success before closing.
+        Ok(None) => {
+            conn.send_reply(&packet::ok(0, 0, capability::AUTOCOMMIT)).await?;
+            Err(End::Done)
+        }
+        Err((failure, lost)) => {
+            conn.state.status &= !(capability::IN_TRANS | capability::IN_TRANS_READONLY);
+            conn.fail(&failure).await?;
+            if lost { Err(End::Done) } else { Ok(()) }
+        }
+    }
+}
+
+/// Runs phase one. `Ok`: the reply to COMMIT, or `None` if it was lost. `Err`: the client's error, and
+/// whether the connection is lost.
+pub async fn commit_branch(
+    conn: &mut Connection,
+    binding: &mut Binding,
+    mut branch: Branch,
+    commit: &str,
+) -> Result<Result<Option<Bytes>, (ClientError, bool)>, End> {
+    let Some(xid) = binding.xid() else { return Err(End::Done) };
+    // The name of the XA transaction holds the branch's id.
+    branch.id = conn.server.xa.as_ref().map_or(branch.id, |xa| xa.branch);
+    binding.start_phase_one();
+    conn.server.close_gate().await?;
+    let settings = conn.settings().await?;
+    let max_allowed_packet = settings.max_allowed_packet;
+    let primary = conn.server.identity.clone().unwrap_or_default();
+    let (resource, lock_wait, session) = (conn.resource.clone(), conn.lock_wait(), conn.server.id);
+    let mut local = LocalTransaction {
+        server: &mut conn.server,
+        mysql: &conn.frontend.mysql,
+        client: &mut conn.client,
+        commit,
+        max_allowed_packet,
+        skipped_foreign_keys: conn.settings.skipped_foreign_keys,
+    };
+    let mut phase_one = PhaseOne {
+        activity: binding.activity(),
+        local: &mut local,
+        backend: &resource.backend,
+        coordinator: &resource.coordinator,
+        rules: &resource.rules,
+        primary: &primary,
+        xid,
+        lock_wait,
+        session,
+    };
+    let settled = Box::pin(phase_one.commit_branch(branch)).await;
+    binding.open_branch.after_phase_one(&settled, &mut conn.client);
+    binding.set_paused(false);
+    settled.as_ref().err().into_iter().for_each(|error| binding.retry.note(error));
+    Ok(match settled {
+        Ok(CommitOutcome::Committed(payload)) => Ok(Some(payload)),
+        Ok(CommitOutcome::CommittedWithoutReply) => Ok(None),
+        Err(error) => Err((ClientError::commit_failed(Some(xid), &error), error.ends_session())),
+    })
 }

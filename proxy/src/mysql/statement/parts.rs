@@ -1,0 +1,102 @@
+//! Splits a query into its statements.
+
+use atone_undo_log::{
+    mysql::{
+        analyze,
+        analyze::split,
+        sql::{SqlMode, is_unconditional, tokens},
+    },
+    token::Kind as TokenKind,
+};
+use bytes::Bytes;
+use std::ops::Range;
+
+/// Objects whose definition may contain several statements.
+pub const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "PACKAGE"];
+
+/// First words of statements that contain semicolons or request a file.
+const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR", "DECLARE", "LOAD"];
+
+/// The statements of one query.
+#[derive(Debug)]
+pub struct Parts {
+    /// Their byte ranges.
+    pub ranges: Vec<Range<usize>>,
+    /// A semicolon and a comment follow the last one. The server treats that as an empty statement.
+    pub empty: bool,
+}
+
+/// Whether there is a semicolon before the end.
+pub fn may_be_multi_statement(text: &[u8]) -> bool {
+    text.strip_suffix(b";").unwrap_or(text).contains(&b';')
+}
+
+/// Splits a query, if the server definitely splits it at the same places.
+pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
+    // The meaning of a version comment depends on the server.
+    if !is_unconditional(text, mode) {
+        return None;
+    }
+    let ranges = split(text, mode).ok()?;
+    let end = text.get(ranges.last()?.end..)?;
+    let signs = |gap: &[u8]| gap.iter().filter(|b| **b == b';').count();
+    let apart = ranges.windows(2).all(|pair| signs(&text[pair[0].end..pair[1].start]) == 1);
+    let ends = tokens(end, mode).ok()?;
+    let behind = ends.first().map_or(&[][..], |sign| end[sign.end..].trim_ascii());
+    let empty = !behind.is_empty();
+
+    let whole = |part: &Range<usize>| {
+        let part = &text[part.clone()];
+        let all = tokens(part, mode).unwrap_or_default();
+        let begins = |word: &&str| all.first().is_some_and(|t| t.is_word(part, word));
+        let has = |word: &&str| all.iter().any(|t| t.is_word(part, word));
+        let compound = COMPOUND.iter().any(begins) && !(begins(&"BEGIN") && all.len() < 3);
+        let defines = ["CREATE", "ALTER"].iter().any(begins) && ROUTINES.iter().any(has);
+        all.first().is_some_and(|t| t.kind == TokenKind::Word) && !compound && !defines
+    };
+    let has_several = ranges.len() > 1 || empty;
+    (has_several && apart && ends.len() <= 1 && ranges.iter().all(whole)).then_some(Parts { ranges, empty })
+}
+
+/// The text without the semicolon and comments around it, if it is one statement.
+pub fn sole_statement(text: &Bytes, mode: SqlMode) -> Bytes {
+    match analyze::split(text, mode).as_deref() {
+        Ok([one]) => text.slice(one.clone()),
+        _ => text.clone(),
+    }
+}
+
+/// One statement without the comments before and after it.
+pub fn without_outer_comments(text: Bytes, mode: SqlMode) -> Bytes {
+    match split(&text, mode).as_deref() {
+        Ok([one]) if is_unconditional(&text, mode) => text.slice(one.clone()),
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parts;
+    use atone_undo_log::mysql::sql::SqlMode;
+
+    #[test]
+    fn only_unambiguous_queries_are_split() {
+        let cut = |sql: &str| parts(sql.as_bytes(), SqlMode::default()).map(|p| (p.ranges.len(), p.empty));
+        assert_eq!(cut("UPDATE t SET v = ';'; SELECT 1;"), Some((2, false)));
+        assert_eq!(cut("BEGIN; UPDATE t SET v = 1; COMMIT"), Some((3, false)));
+        assert_eq!(cut("UPDATE t SET v = 1; SELECT 1; -- end"), Some((2, true)));
+        assert_eq!(cut("UPDATE t SET v = 1; # end"), Some((1, true)));
+        for sql in [
+            "UPDATE t SET v = 1;",
+            "UPDATE t SET v = 1;; SELECT 1",
+            "CREATE PROCEDURE p() BEGIN UPDATE t SET v = 1; END",
+            "BEGIN NOT ATOMIC UPDATE t SET v = 1; END",
+            "SELECT 1; LOAD DATA LOCAL INFILE 'x' INTO TABLE t",
+            "IF 1 THEN UPDATE t SET v = 1; END IF",
+            "/*!99999 DELETE FROM t */; SELECT 1",
+            "CREATE TABLE c (a INT) /*!50100 PARTITION BY HASH (a) */; SELECT 1",
+        ] {
+            assert_eq!(cut(sql), None, "{sql}");
+        }
+    }
+}
