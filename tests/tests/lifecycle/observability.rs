@@ -6,7 +6,7 @@ use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::process::Process;
 use atone_tests::servers::temp_dir::TempDir;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
-use atone_tests::{install, postgres, sql, wait};
+use atone_tests::{postgres, sql, wait};
 use mysql_async::prelude::Queryable;
 use serde_json::Value;
 use std::process::Command;
@@ -120,25 +120,20 @@ async fn the_configured_lock_wait_applies() {
 async fn a_request_is_retried_and_counted_after_a_coordinator_crash() {
     let database = database().await;
     let mut coordinator = Coordinator::start(Profile::Debug).unwrap();
+    coordinator.restart_with("tc.before_decide=abort").unwrap();
     let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
     let port = proxy.port(Kind::Maria);
-    let retries = || number(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost");
-    assert_eq!(retries(), 0.0);
-    // On a busy machine, the commit may be answered before the pause takes effect, or be sent after the crash.
-    wait::until("a crash interrupts a commit", async || {
-        let mut app = sql::connect_app(port, "shop").await.unwrap();
-        wait::until("a transaction is begun", async || sql::begin(&mut app).await).await;
-        let before = retries();
-        let pid = coordinator.pid().unwrap().to_string();
-        install::run(Command::new("kill").args(["-s", "STOP", &pid])).unwrap();
-        let commit = tokio::spawn(async move { sql::commit(&mut app).await });
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        coordinator.kill9();
-        coordinator.restart().unwrap();
-        assert_eq!(commit.await.unwrap().unwrap(), "committed");
-        (retries() > before).then_some(()).ok_or("no retry")
+    let mut app = sql::connect_app(port, "shop").await.unwrap();
+    wait::until("a transaction is begun", async || sql::begin(&mut app).await).await;
+    assert_eq!(number(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost"), 0.0);
+    let commit = tokio::spawn(async move { sql::commit(&mut app).await });
+    wait::until("the commit crashes the coordinator", async || {
+        coordinator.has_ended().then_some(()).ok_or("running")
     })
     .await;
+    coordinator.restart().unwrap();
+    assert_eq!(commit.await.unwrap().unwrap(), "committed");
+    moves(&proxy.http(), "atone_proxy_coordinator_retries_total", "connection lost").await;
 }
 
 #[tokio::test]

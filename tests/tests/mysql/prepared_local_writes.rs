@@ -3,7 +3,9 @@
 
 use crate::case::schema;
 use crate::local_writes::{TABLES, holding, value};
-use atone_tests::servers::Kind;
+use atone_tests::fixture::Fixture;
+use atone_tests::servers::binaries::Profile;
+use atone_tests::servers::{Durability, Kind};
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 use std::collections::BTreeMap;
@@ -69,8 +71,10 @@ INSERT INTO child VALUES (1, 1);
 #[tokio::test]
 async fn a_kill_lets_no_prepared_write_pass() {
     let rounds = atone_tests::tier::pick(100, 300);
+    // After a killed settings query a write is checked against every table, so it would meet other tests' locks.
+    let fixture = Fixture::start(Profile::Debug, Durability::Lazy).unwrap();
     for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_killed", TABLES).await;
+        let schema = fixture.schema("local_killed", TABLES).await;
         let mut holder = schema.app(kind).await;
         // The rounds can exceed the default timeout on a busy machine.
         holder.query_drop("SELECT atone_begin('holder', 600000)").await.unwrap();
@@ -95,17 +99,7 @@ async fn a_kill_lets_no_prepared_write_pass() {
         for _ in 0..rounds {
             for statement in [&by_condition, &insert, &call] {
                 let refused = writer.exec_drop(statement, (1,)).await;
-                // If the settings query is killed, the write is checked against every table. It may then
-                // meet another test's rollback.
-                let met_another_test = refused.as_ref().is_err_and(|error| {
-                    let message = error.to_string();
-                    sql::errno(&refused) == 1213
-                        && message.contains("is locked by global transaction")
-                        && !message.contains(&schema.name)
-                });
-                if !met_another_test {
-                    *reported.entry(sql::errno(&refused)).or_insert(0) += 1;
-                }
+                *reported.entry(sql::errno(&refused)).or_insert(0) += 1;
             }
             let _ = writer.query_drop("BEGIN").await;
             let _ = writer.exec_drop(&by_condition, (1,)).await;

@@ -153,6 +153,7 @@ async fn workers_of_global_transactions_take_different_jobs() {
 
 #[tokio::test]
 async fn after_other_statements_it_fails_with_a_reason() {
+    let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "skip_behind", TABLES).await;
         let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
@@ -175,10 +176,8 @@ async fn after_other_statements_it_fails_with_a_reason() {
                 // It holds the row itself and gets the error when it ends.
                 let own = format!("BEGIN; UPDATE jobs SET done = 7 WHERE id = 1; {NEXT}");
                 let (state, why) = error_of(&mut raw, &own).await;
-                // On a busy machine, the time limit comes before the limit on runs.
-                let reasons = ["this transaction or a shared lock", "SKIP LOCKED timed out"];
                 assert!(
-                    state == "55P03" && reasons.iter().any(|reason| why.contains(reason)),
+                    state == "55P03" && why.contains("this transaction or a shared lock"),
                     "{kind:?}: {state} {why}"
                 );
                 raw.query("ROLLBACK").await.unwrap();
