@@ -3,6 +3,7 @@
 use super::Setup;
 use crate::deployment::run;
 use atone_tests::form::tagged;
+use atone_tests::postgres::sql::state;
 use atone_tests::session::Session;
 
 const MISSES: [&str; 5] = [
@@ -56,6 +57,11 @@ async fn after_update(setup: &mut Setup, first: &mut Session, later: &mut Sessio
                 let sql = tagged(&format!("{verb} WHERE {condition}"), &xid);
                 assert_eq!(later.query(&sql).await.expect_err(&sql).0, "55000", "{before} {sql}");
             }
+        }
+        let Session::Postgres(client) = &*later else { unreachable!() };
+        let by_key = tagged("UPDATE t SET v = $1 WHERE v = $2 AND id = $3", &xid);
+        for (id, expected) in [(1, "55000"), (2, ""), (77, "")] {
+            assert_eq!(state(&client.execute(&by_key, &[&0, &5, &id]).await).0, expected, "{before} {id}");
         }
         for condition in ["id = 77", "x.id = 2 AND v = 5", "id >= 3", "id = ANY ('{7,8}')", "id IN (2, 77)"] {
             later
