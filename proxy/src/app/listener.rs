@@ -213,9 +213,7 @@ impl Listener {
         let (listener, frontend) = sibling.unwrap_or_else(|| (self.clone(), entry.clone()));
         drop(arrival);
         let (session, _ticket) = Box::pin(frontend.accept(applicant, origin)).await?;
-        listener
-            .run(session.binding.activity().clone(), peer, Box::pin(session.run(listener.stop.clone())))
-            .await;
+        listener.run(session.activity().clone(), peer, Box::pin(session.run(listener.stop.clone()))).await;
         Some(())
     }
 

@@ -29,7 +29,7 @@ pub struct Entry {
     pub fires: bool,
     /// PostgreSQL: a write to it has no side effects. It has no triggers, no cascading foreign keys, and no
     /// user functions in its defaults, constraints, indexes or types.
-    pub alone: bool,
+    pub self_contained: bool,
     /// Its foreign keys, if an undo can turn off the server's checks of them. On PostgreSQL that is when its
     /// triggers can be suppressed.
     pub quiet: Option<ForeignKeys>,

@@ -1,11 +1,16 @@
 //! Control statements on PostgreSQL. The result is one `text` column, which is the same in text and binary
 //! format.
 
-use super::{End, IDLE, Session, prepared::Prepared};
+use super::{
+    Connection, End, IDLE, Transaction,
+    capture::{counting::check_counters, write_set::WriteSet},
+    joining::Joining,
+    prepared::Prepared,
+};
 use crate::{
     txn::{
-        Binding, ClientError, ErrorKind,
-        control::{self, ALREADY_WRITTEN, ControlError, ControlSession, WRITTEN},
+        Binding, ClientError, ErrorKind, control,
+        control::{ALREADY_WRITTEN, ControlError, ControlSession, WRITTEN},
         messaging::NOT_UTF8,
     },
     wire::{
@@ -53,173 +58,189 @@ fn is_integer(types: &[u32], at: usize) -> bool {
     types.get(at).is_some_and(|kind| INTEGERS.contains(kind))
 }
 
-impl Session {
-    /// Whether this is a control statement that the server need not hear of, because no transaction is open there.
-    fn needs_no_server(&self, prepared: &Prepared) -> bool {
-        let own =
-            |control: &Control| control.function != Function::SetXid && !control.function.carries_data();
-        matches!(prepared.class(), Class::Control(control) if own(control))
-            && self.state.status == IDLE
-            && !self.state.block
-            && !self.state.begun
-            && !self.writes.counters.known()
-            && self.pipeline.is_empty()
-    }
+/// Whether this is a control statement that the server need not hear of, because no transaction is open there.
+fn needs_no_server(conn: &Connection, writes: &WriteSet, prepared: &Prepared) -> bool {
+    let own = |control: &Control| control.function != Function::SetXid && !control.function.carries_data();
+    matches!(prepared.class(), Class::Control(control) if own(control))
+        && conn.state.status == IDLE
+        && !conn.state.block
+        && !conn.state.begun
+        && !writes.counters.known()
+        && conn.pipeline.is_empty()
+}
 
-    /// Completes the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
-    pub fn bind_locally(&mut self, bind: &Bind) -> bool {
-        let Some(prepared) = self.statements.statement(&bind.statement) else { return false };
-        let Class::Control(control) = prepared.class() else { return false };
-        self.state.local = self.needs_no_server(&prepared)
-            && bind.portal.is_empty()
-            && self.client.arrived().starts_with(EXECUTE_AND_SYNC)
-            && bind.values.len() == parameter_count(control);
-        if self.state.local {
-            self.reply.bytes.extend(BIND_COMPLETE);
-        }
-        self.state.local
+/// Completes the Bind of a control statement in the proxy, if only its Execute and a Sync follow.
+pub fn bind_locally(conn: &mut Connection, writes: &WriteSet, bind: &Bind) -> bool {
+    let Some(prepared) = conn.statements.statement(&bind.statement) else { return false };
+    let Class::Control(control) = prepared.class() else { return false };
+    conn.state.local = needs_no_server(conn, writes, &prepared)
+        && bind.portal.is_empty()
+        && conn.client.arrived().starts_with(EXECUTE_AND_SYNC)
+        && bind.values.len() == parameter_count(control);
+    if conn.state.local {
+        conn.reply.bytes.extend(BIND_COMPLETE);
     }
+    conn.state.local
+}
 
-    /// Executes a control statement.
-    pub async fn execute_control(&mut self, prepared: &Arc<Prepared>, bind: &Bind) -> Result<(), End> {
-        let Class::Control(control) = prepared.class() else { return Ok(()) };
-        let local = std::mem::take(&mut self.state.local);
-        let arguments: Vec<Option<String>> = control
-            .arguments
-            .iter()
-            .map(|argument| match argument {
-                Argument::Text(text) => Some(text.clone()),
-                Argument::Null => None,
-                Argument::Param(at) if is_integer(&prepared.types, *at) => bind.integer(*at),
-                Argument::Param(at) => bind.text(*at),
-            })
-            .collect();
-        if control.function == Function::Xid {
-            self.send().await?;
-        } else {
-            // A function called by a read may have written. That must be known before leaving or deciding.
-            self.check_counters().await?;
-        }
-        if self.state.skipping {
-            return Ok(());
-        }
-        if control.function == Function::SetXid && !self.state.block && self.has_written() {
-            // The SET runs on the server with its own Sync, which would commit the writes.
-            return self.refuse(&ClientError::misuse(WRITTEN)).await;
-        }
-        if control.function.carries_data()
-            && bind.values.iter().flatten().any(|value| str::from_utf8(value).is_err())
-        {
-            return self.refuse(&ClientError::misuse(NOT_UTF8)).await;
-        }
-        match control::execute(self, control.function, &arguments).await {
-            Err(ControlError::End(end)) => Err(end),
-            Err(ControlError::Refused(failure)) => self.refuse(&failure).await,
-            // Set it on the server too, so that the client can read it back.
-            Ok(_) if control.function == Function::SetXid => {
-                let ran = self.query_alone(&prepared.text).await?;
-                match ran.error {
-                    Some((error, _)) => {
-                        self.reply.bytes.extend(&error.frame);
-                        self.state.skipping = true;
-                    }
-                    None => {
-                        let word = prepared.text.trim_start().get(..5).unwrap_or_default();
-                        let tag = if word.eq_ignore_ascii_case("reset") { "RESET" } else { "SET" };
-                        build::complete(&mut self.reply.bytes, tag);
-                    }
+/// Executes a control statement.
+pub async fn execute_control(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    prepared: &Arc<Prepared>,
+    bind: &Bind,
+) -> Result<(), End> {
+    let Class::Control(control) = prepared.class() else { return Ok(()) };
+    let local = std::mem::take(&mut conn.state.local);
+    let arguments: Vec<Option<String>> = control
+        .arguments
+        .iter()
+        .map(|argument| match argument {
+            Argument::Text(text) => Some(text.clone()),
+            Argument::Null => None,
+            Argument::Param(at) if is_integer(&prepared.types, *at) => bind.integer(*at),
+            Argument::Param(at) => bind.text(*at),
+        })
+        .collect();
+    if control.function == Function::Xid {
+        txn.send(conn).await?;
+    } else {
+        // A function called by a read may have written. That must be known before leaving or deciding.
+        check_counters(conn, txn).await?;
+    }
+    if conn.state.skipping {
+        return Ok(());
+    }
+    if control.function == Function::SetXid && !conn.state.block && txn.writes.has_changes() {
+        // The SET runs on the server with its own Sync, which would commit the writes.
+        return txn.refuse(conn, &ClientError::misuse(WRITTEN)).await;
+    }
+    if control.function.carries_data()
+        && bind.values.iter().flatten().any(|value| str::from_utf8(value).is_err())
+    {
+        return txn.refuse(conn, &ClientError::misuse(NOT_UTF8)).await;
+    }
+    match control::execute(&mut ControlCall { conn, txn, joining }, control.function, &arguments).await {
+        Err(ControlError::End(end)) => Err(end),
+        Err(ControlError::Refused(failure)) => txn.refuse(conn, &failure).await,
+        // Set it on the server too, so that the client can read it back.
+        Ok(_) if control.function == Function::SetXid => {
+            let ran = conn.query_with_sync(&prepared.text).await?;
+            match ran.error {
+                Some((error, _)) => {
+                    conn.reply.bytes.extend(&error.frame);
+                    conn.state.skipping = true;
                 }
-                Ok(())
-            }
-            Ok(answer) => {
-                build::data_row(&mut self.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
-                build::complete(&mut self.reply.bytes, "SELECT 1");
-                if local && self.pipeline.is_empty() {
-                    self.state.synced = Some(IDLE);
+                None => {
+                    let word = prepared.text.trim_start().get(..5).unwrap_or_default();
+                    let tag = if word.eq_ignore_ascii_case("reset") { "RESET" } else { "SET" };
+                    build::complete(&mut conn.reply.bytes, tag);
                 }
-                Ok(())
             }
+            Ok(())
         }
-    }
-
-    /// Executes a control statement from a simple Query.
-    pub async fn simple_control(&mut self, prepared: &Arc<Prepared>) -> Result<(), End> {
-        let Class::Control(control) = prepared.class() else { return Ok(()) };
-        let none = Bind {
-            portal: Vec::new(),
-            statement: Vec::new(),
-            formats: Vec::new(),
-            values: Vec::new(),
-            results: Vec::new(),
-        };
-        if control.function == Function::SetXid {
-            return self.execute_control(prepared, &none).await;
+        Ok(answer) => {
+            build::data_row(&mut conn.reply.bytes, &[answer.as_deref().map(str::as_bytes)]);
+            build::complete(&mut conn.reply.bytes, "SELECT 1");
+            if local && conn.pipeline.is_empty() {
+                conn.state.synced = Some(IDLE);
+            }
+            Ok(())
         }
-        self.state.local = self.needs_no_server(prepared);
-        self.send().await?;
-        let at = self.reply.bytes.len();
-        build::one_column(&mut self.reply.bytes, control.column_name());
-        let described = self.reply.bytes.len();
-        self.execute_control(prepared, &none).await?;
-        if self.state.skipping {
-            self.reply.bytes.drain(at..described);
-        }
-        Ok(())
     }
 }
 
-impl ControlSession for Session {
+/// Executes a control statement from a simple Query.
+pub async fn simple_control(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    prepared: &Arc<Prepared>,
+) -> Result<(), End> {
+    let Class::Control(control) = prepared.class() else { return Ok(()) };
+    let none = Bind {
+        portal: Vec::new(),
+        statement: Vec::new(),
+        formats: Vec::new(),
+        values: Vec::new(),
+        results: Vec::new(),
+    };
+    if control.function == Function::SetXid {
+        return execute_control(conn, txn, joining, prepared, &none).await;
+    }
+    conn.state.local = needs_no_server(conn, &txn.writes, prepared);
+    txn.send(conn).await?;
+    let at = conn.reply.bytes.len();
+    build::one_column(&mut conn.reply.bytes, control.column_name());
+    let described = conn.reply.bytes.len();
+    execute_control(conn, txn, joining, prepared, &none).await?;
+    if conn.state.skipping {
+        conn.reply.bytes.drain(at..described);
+    }
+    Ok(())
+}
+
+/// What a control operation or a tag may change.
+pub struct ControlCall<'a> {
+    pub conn: &'a mut Connection,
+    pub txn: &'a mut Transaction,
+    pub joining: &'a mut Joining,
+}
+
+impl ControlSession for ControlCall<'_> {
     type End = End;
 
     fn binding(&mut self) -> &mut Binding {
-        &mut self.binding
+        &mut self.txn.binding
     }
 
     async fn account(&mut self) -> Result<String, End> {
-        Ok(self.settings.account.clone())
+        Ok(self.conn.settings.account.clone())
     }
 
     fn has_written(&self) -> bool {
-        self.writes.has_changes()
+        self.txn.writes.has_changes()
     }
 
     fn in_local_transaction(&self) -> bool {
-        self.state.block
+        self.conn.state.block
     }
 
     async fn check_unwritten(&mut self) -> Result<(), ControlError<End>> {
-        if self.writes.may_have_written() {
-            self.check_counters().await.map_err(ControlError::End)?;
+        if self.txn.writes.may_have_written() {
+            check_counters(self.conn, self.txn).await.map_err(ControlError::End)?;
         }
-        let open = self.state.block || self.state.awaits_sync();
-        if self.has_written() || open && (self.targets.defines || self.joining.has_unchecked_write()) {
+        let open = self.conn.state.block || self.conn.state.awaits_sync();
+        if self.has_written() || open && (self.txn.targets.defines || self.joining.has_unchecked_write()) {
             return Err(ClientError::misuse(ALREADY_WRITTEN).into());
         }
         Ok(())
     }
 
     async fn prepare_to_enter(&mut self) -> Result<(), ControlError<End>> {
-        if let Err(why) = &self.settings.fit {
+        if let Err(why) = &self.conn.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot enter a global transaction")).into());
         }
-        if self.state.failed() {
+        if self.conn.state.failed() {
             let message = "cannot begin or join: this local transaction has failed; ROLLBACK first";
             return Err(ClientError::misuse(message).into());
         }
         self.check_unwritten().await?;
-        if self.server.identity.is_empty() {
-            self.server.identity =
-                Box::pin(self.resource.backend.name_of_server(&self.server.reported_identity)).await;
+        if self.conn.server.identity.is_empty() {
+            self.conn.server.identity =
+                Box::pin(self.conn.resource.backend.name_of_server(&self.conn.server.reported_identity))
+                    .await;
         }
-        Ok(control::confirm_primary(&self.resource, &self.server.identity).await?)
+        Ok(control::confirm_primary(&self.conn.resource, &self.conn.server.identity).await?)
     }
 
     async fn insert(&mut self, table: &'static str, sql: &str) -> Result<bool, ControlError<End>> {
-        if let Err(why) = &self.settings.fit {
+        if let Err(why) = &self.conn.settings.fit {
             return Err(ClientError::misuse(format!("{why} cannot use {table}")).into());
         }
         // The insert has its own Sync, which would commit the earlier statements of an implicit transaction.
-        if !self.state.block
+        if !self.conn.state.block
             && let Err(error) = self.check_unwritten().await
         {
             let why = "cannot publish after a write in an implicit transaction; send BEGIN first";
@@ -229,16 +250,16 @@ impl ControlSession for Session {
                 ClientError::misuse(why).into()
             });
         }
-        self.send().await.map_err(ControlError::End)?;
-        if self.state.skipping {
+        self.txn.send(self.conn).await.map_err(ControlError::End)?;
+        if self.conn.state.skipping {
             return Err(ClientError::misuse("an earlier statement has failed").into());
         }
-        if self.state.block {
-            self.open_branch(true);
+        if self.conn.state.block {
+            self.txn.announce_branch(&mut self.conn.client, true);
         }
-        let ran = self.query_alone(sql).await.map_err(ControlError::End)?;
+        let ran = self.conn.query_with_sync(sql).await.map_err(ControlError::End)?;
         let Some((error, _)) = ran.error else {
-            if self.state.block && self.binding.joined().is_none() {
+            if self.conn.state.block && self.txn.binding.joined().is_none() {
                 self.joining.wrote(0);
             }
             return Ok(ran.kept.first().is_some_and(|rows| !rows.is_empty()));
@@ -259,8 +280,8 @@ impl ControlSession for Session {
     }
 
     async fn discard_writes(&mut self) -> Result<(), End> {
-        self.abandon().await?;
-        self.state.block = false;
+        self.txn.abandon(self.conn).await?;
+        self.conn.state.block = false;
         Ok(())
     }
 }

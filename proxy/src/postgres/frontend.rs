@@ -1,12 +1,8 @@
 //! The PostgreSQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    Session, access,
-    cancel::Cancels,
-    error::too_many_connections,
-    handshake,
-    isolation::name_cache::NameCache,
-    startup::{self, Applicant, Request},
+    Request, access, cancel::Cancels, error::too_many_connections, handshake,
+    isolation::name_cache::NameCache, session::Session, startup, startup::Applicant,
 };
 use crate::{
     net::{

@@ -2,13 +2,8 @@
 //! credentials.
 
 use super::{
-    Frontend,
-    access::{self, Entry},
-    connector,
-    error::too_many_connections,
-    initial_settings::{self, InitialSettings},
-    scram,
-    startup::Applicant,
+    Frontend, access, access::Entry, connector, error::too_many_connections, initial_settings,
+    initial_settings::InitialSettings, scram, startup::Applicant,
 };
 use crate::{
     config::SslMode,
@@ -100,7 +95,7 @@ async fn finish(
                 let given = match super::settings::fit(frontend.resource.backend.database(), &startup).is_ok()
                 {
                     true => {
-                        initial_settings::ask(
+                        initial_settings::request(
                             &mut database,
                             &mut client,
                             frontend.resource.backend.identity(),
@@ -206,7 +201,7 @@ impl Handshake<'_> {
             let offered = without_channel_binding(request.body())
                 .ok_or_else(|| invalid("a malformed list of SASL mechanisms"))?;
             if client.is_tls() && offered != request.body() {
-                let answer = self.ask(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
+                let answer = self.request(&framed(b'R', &CLEARTEXT_PASSWORD.to_be_bytes())).await?;
                 let password = Reader(answer.body()).text().filter(|_| answer.tag == b'p');
                 let error =
                     scram::log_in(database, password.ok_or_else(|| invalid("not a password message"))?)
@@ -215,11 +210,11 @@ impl Handshake<'_> {
             }
             frame = framed(b'R', &offered);
         }
-        let answer = self.ask(&frame).await?;
+        let answer = self.request(&frame).await?;
         Ok(database.write(&answer.frame).await?)
     }
 
-    async fn ask(&mut self, request: &[u8]) -> Result<Message, Stop> {
+    async fn request(&mut self, request: &[u8]) -> Result<Message, Stop> {
         self.applicant.client.write(request).await?;
         tokio::select! {
             biased;

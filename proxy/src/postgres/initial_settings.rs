@@ -27,7 +27,7 @@ pub struct InitialSettings {
 }
 
 /// Queries them after the first ReadyForQuery.
-pub async fn ask(
+pub async fn request(
     database: &mut Packets,
     client: &mut Packets,
     identity: &str,

@@ -4,14 +4,19 @@
 //! intercepted, and enters the global transaction before its Query or Bind.
 
 use super::{
-    End, IDLE, Session,
+    Connection, End, IDLE, Transaction,
+    connection::Admission,
+    control::ControlCall,
+    isolation::read_committed::Reads,
     prepared::{Prepared, carried_by},
+    relay::Relay,
     scan::{may_write, moves_block},
-    statements::STRINGS,
+    state::ProtocolState,
 };
 use crate::{
+    resource::Resource,
     txn::{
-        ClientError,
+        Binding, ClientError,
         control::{ControlError, NOT_OPEN},
         tag,
     },
@@ -95,206 +100,228 @@ fn subject(tag: u8, body: &[u8]) -> &[u8] {
     fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default()
 }
 
-impl Session {
-    /// What the text of a Query or Parse carries.
-    pub fn carried(&self, tag: u8, body: &[u8]) -> Carried {
-        let text = subject(tag, body);
-        let masked = self.settings.wide().map(|wide| wide.masked(text));
-        carried_by(masked.as_deref().unwrap_or(text), self.standard_strings())
-    }
+/// What the text of a Query or Parse carries.
+pub fn carried_by_message(conn: &Connection, tag: u8, body: &[u8]) -> Carried {
+    let text = subject(tag, body);
+    let masked = conn.settings.wide().map(|wide| wide.masked(text));
+    carried_by(masked.as_deref().unwrap_or(text), conn.standard_strings())
+}
 
-    pub fn standard_strings(&self) -> bool {
-        self.settings.parameters.get(STRINGS).is_none_or(|value| value != "off")
-    }
-
-    /// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
-    pub fn relaying(&self, tag: u8, body: &[u8]) -> Relaying {
-        let subject = subject(tag, body);
-        let xid = if tag == b'B' {
-            let bound = self.statements.statement(subject);
-            let assigns = |carried: &Carried| carried.names_atone && !carried.settings.is_empty();
-            if self.statements.binds_control(body)
-                || bound.as_ref().is_some_and(|bound| assigns(bound.carried()))
-            {
-                return Relaying::Intercept;
-            }
-            bound.map_or(Ok(None), |bound| tag::resolve(&bound.carried().tags))
-        } else {
-            let carried = self.carried(tag, body);
-            if carried.names_atone || !carried.tags.is_empty() && std::str::from_utf8(subject).is_err() {
-                return Relaying::Intercept;
-            }
-            if tag == b'P' {
-                return Relaying::Pass(None);
-            }
-            tag::resolve(&carried.tags)
-        };
-        let (Ok(xid), joined) = (xid, self.binding.joined()) else { return Relaying::Intercept };
-        if xid.is_none() && joined.is_none() {
+/// Decides whether a Query, Parse or Bind can be relayed, as far as tags and control statements go.
+pub fn relaying(
+    conn: &Connection,
+    txn: &Transaction,
+    joining: &Joining,
+    relay: &Relay,
+    tag: u8,
+    body: &[u8],
+) -> Relaying {
+    let subject = subject(tag, body);
+    let xid = if tag == b'B' {
+        let bound = conn.statements.statement(subject);
+        let assigns = |carried: &Carried| carried.names_atone && !carried.settings.is_empty();
+        if conn.statements.binds_control(body) || bound.as_ref().is_some_and(|bound| assigns(bound.carried()))
+        {
+            return Relaying::Intercept;
+        }
+        bound.map_or(Ok(None), |bound| tag::resolve(&bound.carried().tags))
+    } else {
+        let carried = carried_by_message(conn, tag, body);
+        if carried.names_atone || !carried.tags.is_empty() && std::str::from_utf8(subject).is_err() {
+            return Relaying::Intercept;
+        }
+        if tag == b'P' {
             return Relaying::Pass(None);
         }
-        let text = if tag == b'B' { self.statements.text(subject).unwrap_or_default() } else { subject };
-        let reads =
-            !self.statements.may_write(tag, body) && !moves_block(text) && !self.has_side_effects(text);
-        let may_join = joined.is_none() && !self.joining.has_unchecked_write() && !self.targets.defines;
-        // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
-        let fits = xid.is_none() || (xid == joined || may_join) && self.relay.pending.readies() == 0;
-        if reads && fits { Relaying::Pass(xid) } else { Relaying::Intercept }
+        tag::resolve(&carried.tags)
+    };
+    let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
+    if xid.is_none() && joined.is_none() {
+        return Relaying::Pass(None);
     }
+    let text = if tag == b'B' { conn.statements.text(subject).unwrap_or_default() } else { subject };
+    let reads = !conn.statements.may_write(tag, body)
+        && !moves_block(text)
+        && !has_side_effects(&conn.resource, text);
+    let may_join = joined.is_none() && !joining.has_unchecked_write() && !txn.targets.defines;
+    // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
+    let fits = xid.is_none() || (xid == joined || may_join) && relay.pending.readies() == 0;
+    if reads && fits { Relaying::Pass(xid) } else { Relaying::Intercept }
+}
 
-    /// Whether a message may write unseen, in a transaction that could try to join later.
-    pub fn writes_unchecked(&self, tag: u8, body: &[u8]) -> bool {
-        let subject = subject(tag, body);
-        match tag {
-            _ if self.captures() => false,
-            b'B' => self
-                .statements
-                .statement(subject)
-                .is_none_or(|bound| enters(bound.class()) && !matches!(bound.class(), Class::Locking(_))),
-            b'Q' => {
-                let open =
-                    self.state.status != IDLE || !self.relay.pending.is_empty() || moves_block(subject);
-                open && may_write(subject)
-            }
-            _ => false,
+/// Whether a message may write unseen, in a transaction that could try to join later.
+pub fn writes_unchecked(conn: &Connection, txn: &Transaction, relay: &Relay, tag: u8, body: &[u8]) -> bool {
+    let subject = subject(tag, body);
+    match tag {
+        _ if txn.captures(&conn.settings) => false,
+        b'B' => conn
+            .statements
+            .statement(subject)
+            .is_none_or(|bound| enters(bound.class()) && !matches!(bound.class(), Class::Locking(_))),
+        b'Q' => {
+            let open = conn.state.status != IDLE || !relay.pending.is_empty() || moves_block(subject);
+            open && may_write(subject)
         }
+        _ => false,
     }
+}
 
-    /// What the views and functions in `text` may do.
-    pub fn side_effects(&self, text: &[u8]) -> Hidden {
-        let backend = self.resource.backend.postgres();
-        backend.map(|backend| backend.side_effects().within(text, false)).unwrap_or_default()
+/// What the views and functions in `text` may do.
+pub fn side_effects_of(resource: &Resource, text: &[u8]) -> Hidden {
+    let backend = resource.backend.postgres();
+    backend.map(|backend| backend.side_effects().within(text, false)).unwrap_or_default()
+}
+
+fn has_side_effects(resource: &Resource, text: &[u8]) -> bool {
+    side_effects_of(resource, text) != Hidden::default()
+}
+
+/// Joins the message's local transaction if a tag calls for it.
+pub async fn join_by_tag(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    relay: &Relay,
+    reads: &Reads,
+    message: &Message,
+) -> Result<Admission, End> {
+    let (tag, body) = (message.tag, message.body());
+    joining.ends = false;
+
+    if conn.state.skipping || conn.state.due.is_some() {
+        return Ok(Admission::Run);
     }
-
-    fn has_side_effects(&self, text: &[u8]) -> bool {
-        self.side_effects(text) != Hidden::default()
-    }
-
-    /// Joins the message's local transaction if a tag calls for it. Returns true if the message was refused.
-    pub async fn before_message(&mut self, message: &Message) -> Result<bool, End> {
-        let (tag, body) = (message.tag, message.body());
-        self.joining.ends = false;
-        if self.targets.speculative.is_some() && tag != b'S' {
-            self.flush_speculation().await?;
-        }
-        if self.state.skipping || self.state.due.is_some() {
-            return Ok(false);
-        }
-        let joined = match tag {
-            b'Q' => self.join_query(body).await,
-            b'B' => self.join_bind(body).await,
-            b'F' => tag::follow(self, None, true).await,
-            b'P' if std::str::from_utf8(subject(tag, body)).is_err()
-                && !self.carried(tag, body).tags.is_empty() =>
-            {
-                Err(ClientError::unsupported(&Unsupported::new("a statement that is not UTF-8")).into())
-            }
-            b'E' => {
-                let portal = Reader(body).text().and_then(|name| self.statements.portal(name));
-                self.joining.ends = portal.is_some_and(|portal| ends(portal.prepared.class()));
-                Ok(())
-            }
-            _ => Ok(()),
-        };
-        match joined {
-            Ok(()) => {
-                if self.writes_unchecked(tag, body) {
-                    self.joining.wrote(0);
-                }
-                Ok(false)
-            }
-            Err(ControlError::End(end)) => Err(end),
-            Err(ControlError::Refused(failure)) => {
-                self.joining.ends = false;
-                self.refuse(&failure).await?;
-                if tag != b'B' && tag != b'P' {
-                    self.on_sync().await?;
-                }
-                Ok(true)
-            }
-        }
-    }
-
-    /// Ends the binding of a local transaction that this message has ended.
-    pub fn after_message(&mut self, tag: u8) {
-        let failed = self.state.block && (self.state.skipping || self.state.failed());
-        let idle = matches!(tag, b'S' | b'Q' | b'F') && !self.state.block && !self.state.awaits_sync();
-        if idle || self.joining.ends && !failed {
-            self.joining.unchecked_write = None;
-            self.binding.end_local_transaction();
-        }
-    }
-
-    async fn join_bind(&mut self, body: &[u8]) -> Result<(), ControlError<End>> {
-        let name = subject(b'B', body);
-        let prepared: Option<Arc<Prepared>> = self.statements.statement(name);
-        // It was prepared in SQL, or does not exist.
-        let Some(prepared) = prepared else { return tag::follow(self, None, true).await };
-        let carried = prepared.carried();
-        let untagged = carried.tags.is_empty() && carried.settings.is_empty();
-        // Nothing may keep a client from rolling back.
-        if untagged && !self.binding.is_local()
-            || self.state.failed()
-            || matches!(prepared.class(), Class::Rollback { .. })
+    let joined = match tag {
+        b'Q' => join_query(conn, txn, joining, reads, body).await,
+        b'B' => join_bind(conn, txn, joining, reads, body).await,
+        b'F' => follow_tag(conn, txn, joining, None, true).await,
+        b'P' if std::str::from_utf8(subject(tag, body)).is_err()
+            && !carried_by_message(conn, tag, body).tags.is_empty() =>
         {
-            return Ok(());
+            Err(ClientError::unsupported(&Unsupported::new("a statement that is not UTF-8")).into())
         }
-        let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
-        let assigned = assigned(carried, |at| bind.as_ref()?.text(at))?;
-        if !assigned.is_empty() && !self.state.block {
+        b'E' => {
+            let portal = Reader(body).text().and_then(|name| conn.statements.portal(name));
+            joining.ends = portal.is_some_and(|portal| ends(portal.prepared.class()));
+            Ok(())
+        }
+        _ => Ok(()),
+    };
+    match joined {
+        Ok(()) => {
+            if writes_unchecked(conn, txn, relay, tag, body) {
+                joining.wrote(0);
+            }
+            Ok(Admission::Run)
+        }
+        Err(ControlError::End(end)) => Err(end),
+        Err(ControlError::Refused(failure)) => {
+            joining.ends = false;
+            Ok(Admission::Refuse(failure))
+        }
+    }
+}
+
+/// Ends the binding of a local transaction that this message has ended.
+pub fn release_binding(state: &ProtocolState, binding: &mut Binding, joining: &mut Joining, tag: u8) {
+    let failed = state.block && (state.skipping || state.failed());
+    let idle = matches!(tag, b'S' | b'Q' | b'F') && !state.block && !state.awaits_sync();
+    if idle || joining.ends && !failed {
+        joining.unchecked_write = None;
+        binding.end_local_transaction();
+    }
+}
+
+async fn follow_tag(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    xid: Option<Xid>,
+    enters: bool,
+) -> Result<(), ControlError<End>> {
+    tag::follow(&mut ControlCall { conn, txn, joining }, xid, enters).await
+}
+
+async fn join_bind(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    reads: &Reads,
+    body: &[u8],
+) -> Result<(), ControlError<End>> {
+    let name = subject(b'B', body);
+    let prepared: Option<Arc<Prepared>> = conn.statements.statement(name);
+    // It was prepared in SQL, or does not exist.
+    let Some(prepared) = prepared else { return follow_tag(conn, txn, joining, None, true).await };
+    let carried = prepared.carried();
+    let untagged = carried.tags.is_empty() && carried.settings.is_empty();
+    // Nothing may keep a client from rolling back.
+    if untagged && !txn.binding.is_local()
+        || conn.state.failed()
+        || matches!(prepared.class(), Class::Rollback { .. })
+    {
+        return Ok(());
+    }
+    let bind = (!carried.settings.is_empty()).then(|| Bind::read(body)).flatten();
+    let assigned = assigned(carried, |at| bind.as_ref()?.text(at))?;
+    if !assigned.is_empty() && !conn.state.block {
+        return Err(ClientError::misuse(NOT_OPEN).into());
+    }
+    let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
+    let enters = statement_enters(&conn.resource, reads, prepared.class(), prepared.text.as_bytes());
+    follow_tag(conn, txn, joining, xid, enters).await
+}
+
+async fn join_query(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    joining: &mut Joining,
+    reads: &Reads,
+    body: &[u8],
+) -> Result<(), ControlError<End>> {
+    let (carried, text, standard) =
+        (carried_by_message(conn, b'Q', body), subject(b'Q', body), conn.standard_strings());
+    if carried.tags.is_empty() && carried.settings.is_empty() && !txn.binding.is_local() {
+        return Ok(());
+    }
+    let parts = split(text, standard).unwrap_or_else(|_| std::iter::once(0..text.len()).collect());
+    let classes: Vec<Class> = parts.iter().map(|part| classify(&text[part.clone()], standard)).collect();
+    let end = classes.iter().position(ends);
+    // A comment tags the whole text, and so any transaction that it begins.
+    joining.ends = end.is_some() && carried.tags.is_empty();
+    if let [only] = classes.as_slice()
+        && (conn.state.failed() || matches!(only, Class::Rollback { .. }))
+    {
+        joining.ends = end.is_some();
+        return Ok(());
+    }
+    let assigned = assigned(&carried, |_| None)?;
+    let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
+    let entering: Vec<bool> = parts
+        .iter()
+        .zip(&classes)
+        .map(|(part, class)| statement_enters(&conn.resource, reads, class, &text[part.clone()]))
+        .collect();
+    if carried.tags.is_empty() && (xid.is_some() || txn.binding.is_local()) {
+        // The session cannot change its mode in the middle of a Query.
+        let first = carried.settings.first().filter(|_| txn.binding.joined().is_none());
+        let first = first.map_or(0, |setting| parts.iter().take_while(|part| part.end <= setting.at).count());
+        let outside = |at: usize| at < first || end.is_some_and(|end| at > end);
+        if end.is_some_and(|end| end < first) || (0..parts.len()).any(|at| entering[at] && outside(at)) {
+            let message = "this query has statements both inside and outside the local transaction that joins a \
+                 global one; send them separately";
+            return Err(ClientError::misuse(message).into());
+        }
+        if !assigned.is_empty() && parts.len() == 1 && !conn.state.block {
             return Err(ClientError::misuse(NOT_OPEN).into());
         }
-        let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
-        let enters = self.statement_enters(prepared.class(), prepared.text.as_bytes());
-        tag::follow(self, xid, enters).await
     }
+    follow_tag(conn, txn, joining, xid, entering.contains(&true)).await
+}
 
-    async fn join_query(&mut self, body: &[u8]) -> Result<(), ControlError<End>> {
-        let (carried, text, standard) =
-            (self.carried(b'Q', body), subject(b'Q', body), self.standard_strings());
-        if carried.tags.is_empty() && carried.settings.is_empty() && !self.binding.is_local() {
-            return Ok(());
-        }
-        let parts = split(text, standard).unwrap_or_else(|_| std::iter::once(0..text.len()).collect());
-        let classes: Vec<Class> = parts.iter().map(|part| classify(&text[part.clone()], standard)).collect();
-        let end = classes.iter().position(ends);
-        // A comment tags the whole text, and so any transaction that it begins.
-        self.joining.ends = end.is_some() && carried.tags.is_empty();
-        if let [only] = classes.as_slice()
-            && (self.state.failed() || matches!(only, Class::Rollback { .. }))
-        {
-            self.joining.ends = end.is_some();
-            return Ok(());
-        }
-        let assigned = assigned(&carried, |_| None)?;
-        let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
-        let entering: Vec<bool> = parts
-            .iter()
-            .zip(&classes)
-            .map(|(part, class)| self.statement_enters(class, &text[part.clone()]))
-            .collect();
-        if carried.tags.is_empty() && (xid.is_some() || self.binding.is_local()) {
-            // The session cannot change its mode in the middle of a Query.
-            let first = carried.settings.first().filter(|_| self.binding.joined().is_none());
-            let first =
-                first.map_or(0, |setting| parts.iter().take_while(|part| part.end <= setting.at).count());
-            let outside = |at: usize| at < first || end.is_some_and(|end| at > end);
-            if end.is_some_and(|end| end < first) || (0..parts.len()).any(|at| entering[at] && outside(at)) {
-                let message = "this query has statements both inside and outside the local transaction that joins a \
-                     global one; send them separately";
-                return Err(ClientError::misuse(message).into());
-            }
-            if !assigned.is_empty() && parts.len() == 1 && !self.state.block {
-                return Err(ClientError::misuse(NOT_OPEN).into());
-            }
-        }
-        tag::follow(self, xid, entering.contains(&true)).await
-    }
-
-    /// A read under `read_committed` must know which uncommitted rows are its own transaction's.
-    fn statement_enters(&self, class: &Class, text: &[u8]) -> bool {
-        enters(class) || *class == Class::Read && (self.reads.enabled || self.has_side_effects(text))
-    }
+/// A read under `read_committed` must know which uncommitted rows are its own transaction's.
+fn statement_enters(resource: &Resource, reads: &Reads, class: &Class, text: &[u8]) -> bool {
+    enters(class) || *class == Class::Read && (reads.enabled || has_side_effects(resource, text))
 }
 
 /// The xids that a statement assigns to `atone.xid`.

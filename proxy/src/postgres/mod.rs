@@ -1,12 +1,15 @@
 //! Client sessions in the PostgreSQL protocol.
 //!
 //! Messages are relayed as bytes in both directions ([`relay`]) until one needs the proxy: a control statement, a write, or anything
-//! in a global transaction. Those are handled one by one ([`intercept`]). In a global transaction every statement is a read, as the
+//! in a global transaction. Those are handled one by one ([`session`]). In a global transaction every statement is a read, as the
 //! server's row counters prove, is protected ([`capture`]) or is refused.
+//!
+//! The stages borrow the session's [`Connection`] and [`Transaction`], or the parts of them that they need.
 
 mod access;
 mod cancel;
 mod capture;
+mod connection;
 mod connector;
 mod control;
 mod copy;
@@ -14,10 +17,7 @@ mod error;
 mod execute;
 mod frontend;
 mod handshake;
-mod held_reply;
 mod initial_settings;
-mod intercept;
-mod interrupt;
 mod isolation;
 mod joining;
 mod missed_rows;
@@ -30,6 +30,7 @@ mod relay;
 mod replay;
 mod reply;
 mod reply_action;
+mod route;
 mod rules;
 mod run_result;
 mod scan;
@@ -40,13 +41,13 @@ mod settings;
 mod startup;
 mod state;
 mod statements;
-mod sync;
 mod syntax;
+mod transaction;
 mod unavailable;
 
+use connection::{Connection, End, invalid};
 pub use frontend::Frontend;
 pub use startup::Request;
-pub use unavailable::refuse;
-
-use session::{End, Session, invalid};
 use state::{FAILED, IDLE, OPEN};
+use transaction::Transaction;
+pub use unavailable::refuse;

@@ -5,14 +5,16 @@
 //! where the difference could show.
 
 use super::{
-    End, Session,
-    pipeline::{Pipeline, ReplyAction},
+    Connection, End, Transaction,
+    capture::commit::run_commit,
+    pipeline::bind_of,
     prepared::Prepared,
+    reply_action::ReplyAction,
     scan::{first_word, prepares_transaction},
 };
 use crate::wire::postgres::{
-    Bind, build,
-    message::{HEADER, LIMIT, Message, parameter},
+    build,
+    message::{LIMIT, Message},
 };
 use atone_undo_log::postgres::{Class, Counted};
 use std::{io, sync::Arc};
@@ -20,223 +22,204 @@ use std::{io, sync::Arc};
 /// A statement with no effect.
 const NOTHING: &str = "SELECT WHERE false";
 
-impl Session {
-    /// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
-    /// Returns false if it has been handled.
-    pub async fn next_of_text(&mut self, rest: &[Arc<Prepared>]) -> Result<bool, End> {
-        let Some(next) = rest.first().filter(|_| !self.state.block) else { return Ok(true) };
-        match next.class() {
-            Class::Begin => {
-                if self.state.text_block {
-                    // The proxy's block becomes the client's, unless it has failed.
-                    self.send().await?;
-                }
-                Ok(!self.state.skipping)
+/// What the session does with the next statement.
+pub enum Step {
+    Run,
+    /// It is a PREPARE TRANSACTION that ends the proxy's block. Run it, then call [`finish_prepare`].
+    Prepare,
+    /// It has been handled, or is skipped after an error.
+    Done,
+}
+
+impl Step {
+    fn unless(skipping: bool) -> Self {
+        if skipping { Self::Done } else { Self::Run }
+    }
+}
+
+/// Prepares for the first statement in `rest`, at the start and around each transaction control statement.
+pub async fn next_step(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    rest: &[Arc<Prepared>],
+) -> Result<Step, End> {
+    let Some(next) = rest.first().filter(|_| !conn.state.block) else { return Ok(Step::Run) };
+    match next.class() {
+        Class::Begin => {
+            if conn.state.text_block {
+                // The proxy's block becomes the client's, unless it has failed.
+                txn.send(conn).await?;
             }
-            Class::Rollback { chain: false } => {
-                self.send().await?;
-                if self.state.text_block && !self.state.skipping {
-                    self.writes.branch = None;
-                    self.writes.counters.forget();
-                    self.end_block("ROLLBACK", ReplyAction::Drop);
-                    self.send().await?;
-                    self.state.text_block = false;
-                }
-                Ok(!self.state.skipping)
+            Ok(Step::unless(conn.state.skipping))
+        }
+        Class::Rollback { chain: false } => {
+            txn.send(conn).await?;
+            if conn.state.text_block && !conn.state.skipping {
+                txn.writes.branch = None;
+                txn.writes.counters.forget();
+                conn.queue_block_control("ROLLBACK", ReplyAction::Drop);
+                txn.send(conn).await?;
+                conn.state.text_block = false;
             }
-            Class::Savepoint(_)
-            | Class::RollbackTo(_)
-            | Class::Release(_)
-            | Class::Rollback { chain: true }
-            | Class::Commit { chain: true } => {
-                self.out_of_block(&next.text).await?;
-                Ok(false)
+            Ok(Step::unless(conn.state.skipping))
+        }
+        Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_)
+        | Class::Rollback { chain: true }
+        | Class::Commit { chain: true } => {
+            out_of_block(conn, txn, &next.text).await?;
+            Ok(Step::Done)
+        }
+        Class::Commit { chain: false } => {
+            commit_without_block(conn, txn).await?;
+            Ok(Step::Done)
+        }
+        Class::Unsupported(_) if ends_block(next) && txn.checks_local_writes(&conn.settings) => {
+            open_prepared(conn, txn).await?;
+            txn.send(conn).await?;
+            if !conn.state.skipping {
+                conn.reply.bytes.append(&mut conn.state.no_block);
+                // Treat the proxy's block as the client's.
+                (conn.state.text_block, conn.state.block) = (false, true);
+                return Ok(Step::Prepare);
             }
-            Class::Commit { chain: false } => {
-                self.commit_without_block().await?;
-                Ok(false)
+            Ok(Step::Done)
+        }
+        // In a global transaction it is refused, and the earlier statements are rolled back.
+        Class::Unsupported(_) if ends_block(next) => Ok(Step::Run),
+        _ if ends_block(next) => {
+            if conn.state.text_block {
+                commit_block(conn, txn).await?;
             }
-            Class::Unsupported(_) if ends_block(next) && self.checks_local_writes() => {
-                self.open_prepared().await?;
-                self.send().await?;
-                if !self.state.skipping {
-                    self.reply.bytes.append(&mut self.state.no_block);
-                    // Treat the proxy's block as the client's.
-                    (self.state.text_block, self.state.block) = (false, true);
-                    self.simple(next).await?;
-                    self.send().await?;
-                    if self.state.skipping {
-                        (self.state.text_block, self.state.block) = (true, false);
-                    }
-                }
-                Ok(false)
+            Ok(Step::unless(conn.state.skipping))
+        }
+        _ => {
+            let (stretch, end) = rest.split_at(rest.iter().position(ends_block).unwrap_or(rest.len()));
+            let prepared = matches!(end.first().map(|end| end.class()), Some(Class::Unsupported(_)));
+            if prepared && txn.checks_local_writes(&conn.settings) {
+                open_prepared(conn, txn).await?;
+            } else if !conn.state.text_block && stretch.iter().any(needs_block) {
+                conn.queue_block_control("BEGIN", ReplyAction::Drop);
+                conn.state.text_block = true;
             }
-            // In a global transaction it is refused, and the earlier statements are rolled back.
-            Class::Unsupported(_) if ends_block(next) => Ok(true),
-            _ if ends_block(next) => {
-                if self.state.text_block {
-                    self.commit_block().await?;
-                }
-                Ok(!self.state.skipping)
+            Ok(Step::unless(conn.state.skipping))
+        }
+    }
+}
+
+/// After a failed [`Step::Prepare`] the block is the proxy's again.
+pub async fn finish_prepare(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+    txn.send(conn).await?;
+    if conn.state.skipping {
+        (conn.state.text_block, conn.state.block) = (true, false);
+    }
+    Ok(())
+}
+
+/// Opens a block for statements that end in PREPARE TRANSACTION without a BEGIN. The server prepares
+/// those, with a notice that there is no block.
+async fn open_prepared(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+    if conn.state.text_block {
+        return Ok(());
+    }
+    txn.send(conn).await?;
+    // After other statements of a pipeline, provoking the notice would commit them.
+    let first = !conn.state.executed && txn.writes.branch.is_none();
+    if !conn.state.skipping && first {
+        let at = conn.reply.bytes.len();
+        emit_no_block_notice(conn, false).await?;
+        conn.state.no_block = conn.reply.bytes.split_off(at);
+    }
+    conn.queue_block_control("BEGIN", ReplyAction::Drop);
+    conn.state.text_block = true;
+    Ok(())
+}
+
+/// Queues the COMMIT of the proxy's block before the Sync. Its error counts as the query's.
+pub fn queue_block_commit(conn: &mut Connection) {
+    if conn.state.text_block && !conn.state.skipping {
+        conn.queue_block_control("COMMIT", ReplyAction::Commits);
+    }
+}
+
+/// Commits the proxy's block before the client's own transaction control statement.
+async fn commit_block(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+    let name = conn.server.own_name();
+    conn.pipeline.parse(&name, "COMMIT", &[], ReplyAction::Drop);
+    conn.pipeline.bind(&bind_of(&name), ReplyAction::Drop);
+    let mut frame = Vec::new();
+    build::execute(&mut frame, &name, 0);
+    run_commit(conn, txn, &frame, false).await?;
+    if !conn.state.skipping {
+        conn.state.text_block = false;
+        conn.pipeline.close(b'S', &name);
+    }
+    Ok(())
+}
+
+/// A COMMIT without a block: commits the earlier statements, then provokes the server's notice. The
+/// notice must come from a multi-statement query, because it names its source location.
+async fn commit_without_block(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+    // This hides the result of the real COMMIT from the client.
+    conn.state.text_block = true;
+    commit_block(conn, txn).await?;
+    txn.send(conn).await?;
+    if conn.state.skipping {
+        return Ok(());
+    }
+    emit_no_block_notice(conn, true).await
+}
+
+/// Sends COMMIT as the second of two statements.
+async fn emit_no_block_notice(conn: &mut Connection, tagged: bool) -> Result<(), End> {
+    conn.send_query(&format!("{NOTHING};COMMIT\0")).await?;
+    let mut first = true;
+    loop {
+        let Message { tag, frame } = conn.server.packets.message(LIMIT).await?;
+        match tag {
+            b'Z' => return Ok(()),
+            b'T' if first => {}
+            b'C' if std::mem::take(&mut first) || !tagged => {}
+            b'S' => conn.forward_parameter(&frame),
+            b'N' | b'A' | b'C' => conn.reply.bytes.extend(&frame),
+            b'E' => {
+                conn.reply.bytes.extend(&frame);
+                conn.state.skipping = true;
             }
             _ => {
-                let (stretch, end) = rest.split_at(rest.iter().position(ends_block).unwrap_or(rest.len()));
-                let prepared = matches!(end.first().map(|end| end.class()), Some(Class::Unsupported(_)));
-                if prepared && self.checks_local_writes() {
-                    self.open_prepared().await?;
-                } else if !self.state.text_block && stretch.iter().any(needs_block) {
-                    self.end_block("BEGIN", ReplyAction::Drop);
-                    self.state.text_block = true;
-                }
-                Ok(!self.state.skipping)
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to COMMIT").into());
             }
         }
-    }
-
-    /// Opens a block for statements that end in PREPARE TRANSACTION without a BEGIN. The server prepares
-    /// those, with a notice that there is no block.
-    async fn open_prepared(&mut self) -> Result<(), End> {
-        if self.state.text_block {
-            return Ok(());
-        }
-        self.send().await?;
-        // After other statements of a pipeline, provoking the notice would commit them.
-        let first = !self.state.executed && self.writes.branch.is_none();
-        if !self.state.skipping && first {
-            let at = self.reply.bytes.len();
-            self.emit_no_block_notice(false).await?;
-            self.state.no_block = self.reply.bytes.split_off(at);
-        }
-        self.end_block("BEGIN", ReplyAction::Drop);
-        self.state.text_block = true;
-        Ok(())
-    }
-
-    /// Queues a statement that begins or ends the proxy's block.
-    pub fn end_block(&mut self, sql: &str, action: ReplyAction) {
-        let name = self.server.own_name();
-        queue_internal(&mut self.pipeline, &name, sql, action);
-    }
-
-    /// Queues the COMMIT of the proxy's block before the Sync. Its error counts as the query's.
-    pub fn queue_block_commit(&mut self) {
-        if self.state.text_block && !self.state.skipping {
-            self.end_block("COMMIT", ReplyAction::Commits);
-        }
-    }
-
-    /// Commits the proxy's block before the client's own transaction control statement.
-    async fn commit_block(&mut self) -> Result<(), End> {
-        let name = self.server.own_name();
-        self.pipeline.parse(&name, "COMMIT", &[], ReplyAction::Drop);
-        self.pipeline.bind(&bind_of(&name), ReplyAction::Drop);
-        let mut frame = Vec::new();
-        build::execute(&mut frame, &name, 0);
-        self.commit(&frame, false).await?;
-        if !self.state.skipping {
-            self.state.text_block = false;
-            self.pipeline.close(b'S', &name);
-        }
-        Ok(())
-    }
-
-    /// A COMMIT without a block: commits the earlier statements, then provokes the server's notice. The
-    /// notice must come from a multi-statement query, because it names its source location.
-    async fn commit_without_block(&mut self) -> Result<(), End> {
-        // This hides the result of the real COMMIT from the client.
-        self.state.text_block = true;
-        self.commit_block().await?;
-        self.send().await?;
-        if self.state.skipping {
-            return Ok(());
-        }
-        self.emit_no_block_notice(true).await
-    }
-
-    /// Sends COMMIT as the second of two statements.
-    async fn emit_no_block_notice(&mut self, tagged: bool) -> Result<(), End> {
-        self.send_query(&format!("{NOTHING};COMMIT\0")).await?;
-        let mut first = true;
-        loop {
-            let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
-            match tag {
-                b'Z' => return Ok(()),
-                b'T' if first => {}
-                b'C' if std::mem::take(&mut first) || !tagged => {}
-                b'S' => self.observe_text(&frame),
-                b'N' | b'A' | b'C' => self.reply.bytes.extend(&frame),
-                b'E' => {
-                    self.reply.bytes.extend(&frame);
-                    self.state.skipping = true;
-                }
-                _ => {
-                    return Err(
-                        io::Error::new(io::ErrorKind::InvalidData, "unexpected reply to COMMIT").into()
-                    );
-                }
-            }
-        }
-    }
-
-    /// Runs a statement that the server refuses outside a block, in the simple protocol so that the error has
-    /// the same source location. The earlier statements of the query are rolled back.
-    async fn out_of_block(&mut self, text: &str) -> Result<(), End> {
-        self.send().await?;
-        if self.state.skipping {
-            return Ok(());
-        }
-        self.abandon().await?;
-        self.send_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\"\0")).await?;
-        loop {
-            let Message { tag, frame } = self.server.packets.message(LIMIT).await?;
-            match tag {
-                b'Z' => break,
-                b'S' => self.observe_text(&frame),
-                b'E' | b'N' | b'A' => self.reply.bytes.extend(&frame),
-                _ => {
-                    return Err(io::Error::new(
-                        io::ErrorKind::InvalidData,
-                        "the server accepted a statement that needs a block",
-                    )
-                    .into());
-                }
-            }
-        }
-        self.state.skipping = true;
-        Ok(())
-    }
-
-    /// Records and forwards a ParameterStatus.
-    pub fn observe_text(&mut self, frame: &[u8]) {
-        self.reported(parameter(&frame[HEADER..]));
-        self.reply.bytes.extend(frame);
-    }
-
-    /// Sends a simple Query.
-    pub async fn send_query(&mut self, query: &str) -> Result<(), End> {
-        let mut frame = vec![b'Q'];
-        frame.extend((query.len() as u32 + 4).to_be_bytes());
-        frame.extend(query.as_bytes());
-        Ok(self.server.packets.write(&frame).await?)
     }
 }
 
-/// Queues Parse, Bind, Execute and Close for one of the proxy's own statements.
-pub fn queue_internal(pipeline: &mut Pipeline, name: &str, sql: &str, action: ReplyAction) {
-    pipeline.parse(name, sql, &[], ReplyAction::Drop);
-    pipeline.bind(&bind_of(name), ReplyAction::Drop);
-    pipeline.execute(name, action);
-    pipeline.close(b'S', name);
-}
-
-fn bind_of(name: &str) -> Bind {
-    Bind {
-        portal: name.as_bytes().to_vec(),
-        statement: name.as_bytes().to_vec(),
-        formats: Vec::new(),
-        values: Vec::new(),
-        results: Vec::new(),
+/// Runs a statement that the server refuses outside a block, in the simple protocol so that the error has
+/// the same source location. The earlier statements of the query are rolled back.
+async fn out_of_block(conn: &mut Connection, txn: &mut Transaction, text: &str) -> Result<(), End> {
+    txn.send(conn).await?;
+    if conn.state.skipping {
+        return Ok(());
     }
+    txn.abandon(conn).await?;
+    conn.send_query(&format!("{text}\n;EXECUTE \"atone refused the statement before\"\0")).await?;
+    loop {
+        let Message { tag, frame } = conn.server.packets.message(LIMIT).await?;
+        match tag {
+            b'Z' => break,
+            b'S' => conn.forward_parameter(&frame),
+            b'E' | b'N' | b'A' => conn.reply.bytes.extend(&frame),
+            _ => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the server accepted a statement that needs a block",
+                )
+                .into());
+            }
+        }
+    }
+    conn.state.skipping = true;
+    Ok(())
 }
 
 /// Whether it begins or ends a block, or needs one.

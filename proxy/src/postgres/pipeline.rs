@@ -1,9 +1,11 @@
 //! The queue of messages to the server, each with what to do with its reply. The client's and the proxy's
 //! messages share the queue, so their replies stay in order.
 
-use super::capture::columns::{capture, describe};
-pub use super::reply_action::{Expected, ReplyAction};
-pub use super::run_result::{CapturedRow, Completion, RunResult};
+use super::{
+    capture::columns::{capture, describe},
+    reply_action::{Expected, ReplyAction},
+    run_result::{Completion, RunResult},
+};
 use crate::{
     isolation::{interrupt::InterruptGate, read_committed},
     net::Packets,
@@ -18,6 +20,25 @@ use std::{
     io,
     sync::Arc,
 };
+
+/// query_canceled
+const CANCELLED: &str = "57014";
+
+impl Pipeline {
+    /// Replaces the error of a cancelled deadlock victim with a deadlock error.
+    pub async fn translate_error(&self, error: Message) -> Message {
+        match &self.gate {
+            Some(gate) if Fault::read(error.body()).state == CANCELLED => match gate.cycle().await {
+                Some(cycle) => {
+                    let failure = PreparedWait::error(self.prepared_wait.as_ref(), &cycle);
+                    Message { tag: b'E', frame: failure.response().into() }
+                }
+                None => error,
+            },
+            _ => error,
+        }
+    }
+}
 
 /// Replies are forwarded when this much is buffered.
 const PASS_ON: usize = 32 << 10;
@@ -84,11 +105,11 @@ impl Pipeline {
 
     /// Queues a client's message, whose reply is forwarded.
     pub fn pass(&mut self, frame: &[u8], expected: Expected) {
-        self.give(frame, expected, ReplyAction::Pass);
+        self.pass_with(frame, expected, ReplyAction::Pass);
     }
 
     /// Queues a client's message with another reply action.
-    pub fn give(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
+    pub fn pass_with(&mut self, frame: &[u8], expected: Expected, action: ReplyAction) {
         self.out.extend(frame);
         self.awaited.push_back((expected, action));
     }
@@ -194,7 +215,7 @@ impl Pipeline {
         let locks =
             self.awaited.iter().any(|(_, action)| matches!(action, ReplyAction::Capture { reads: 1.., .. }));
         let hold = if self.most.is_some() && !locks { HOLD } else { usize::MAX };
-        let (mut copying, mut told) = (false, false);
+        let (mut copying, mut notice_pending) = (false, false);
         while let Some((expected, action)) = self.awaited.front().cloned() {
             let message = match copying {
                 true => match super::copy::rows(database, client).await? {
@@ -240,7 +261,7 @@ impl Pipeline {
                     } else if action.forwards_notices() || expected == Expected::Sync {
                         reply.extend(&message.frame);
                         // The statement may run for a long time before its next message.
-                        told = self.prompt && !held && expected == Expected::Execute;
+                        notice_pending = self.prompt && !held && expected == Expected::Execute;
                     }
                 }
                 (b'A' | b'S', _) => {
@@ -273,17 +294,17 @@ impl Pipeline {
                     }
                 }
                 (b'D', Expected::Execute) => match &action {
-                    ReplyAction::Pass | ReplyAction::Silently => {
+                    ReplyAction::Pass | ReplyAction::PassWithoutNotices => {
                         reply.append(&mut withheld);
                         reply.extend(&message.frame);
                     }
                     ReplyAction::Drop
                     | ReplyAction::DropUnlessError
-                    | ReplyAction::DropUnlessSaid
+                    | ReplyAction::DropExceptDiagnostics
                     | ReplyAction::Commits
                     | ReplyAction::DropNoData
                     | ReplyAction::Withhold => {}
-                    ReplyAction::Keep | ReplyAction::Gate | ReplyAction::Behind => {
+                    ReplyAction::Keep | ReplyAction::Gate | ReplyAction::KeepWithHeld => {
                         rows.push(owned(&message)?)
                     }
                     ReplyAction::Hold => {
@@ -335,7 +356,7 @@ impl Pipeline {
                     if matches!(message.tag, b'C' | b's')
                         && matches!(
                             action,
-                            ReplyAction::Capture { .. } | ReplyAction::Pass | ReplyAction::Silently
+                            ReplyAction::Capture { .. } | ReplyAction::Pass | ReplyAction::PassWithoutNotices
                         )
                     {
                         if let ReplyAction::Capture { write, .. } = &action {
@@ -379,10 +400,10 @@ impl Pipeline {
                             let says = rows.first().and_then(|row| row.first()?.as_deref());
                             let says = says.and_then(|says| std::str::from_utf8(says).ok());
                             ran.held.passed = read_committed::read("", says) == Ok(false);
-                            ran.held.told.push(std::mem::take(&mut rows));
+                            ran.held.query_results.push(std::mem::take(&mut rows));
                         }
-                        (b'C' | b'I' | b's', ReplyAction::Behind) => {
-                            ran.held.told.push(std::mem::take(&mut rows))
+                        (b'C' | b'I' | b's', ReplyAction::KeepWithHeld) => {
+                            ran.held.query_results.push(std::mem::take(&mut rows))
                         }
                         (b'C' | b'I' | b's', ReplyAction::Hold) => {
                             ran.held.extend(&std::mem::take(&mut withheld));
@@ -396,7 +417,10 @@ impl Pipeline {
                             }
                         }
                         (b'n', ReplyAction::DropNoData | ReplyAction::Withhold) => {}
-                        (_, ReplyAction::Pass | ReplyAction::Silently | ReplyAction::DropNoData) => {
+                        (
+                            _,
+                            ReplyAction::Pass | ReplyAction::PassWithoutNotices | ReplyAction::DropNoData,
+                        ) => {
                             if message.tag == b'C' {
                                 ran.last_complete = Some(reply.len());
                             }
@@ -411,7 +435,7 @@ impl Pipeline {
                 }
                 _ => return Err(invalid("the server's reply does not match the request")),
             }
-            let waits = std::mem::take(&mut told) && database.arrived().is_empty();
+            let waits = std::mem::take(&mut notice_pending) && database.arrived().is_empty();
             if waits || reply.len() > if held { hold } else { PASS_ON } {
                 client.write(reply).await?;
                 reply.clear();
@@ -429,4 +453,23 @@ fn invalid(what: &'static str) -> io::Error {
 fn owned(message: &Message) -> io::Result<Vec<Option<Vec<u8>>>> {
     let values = row(message.body()).ok_or_else(|| invalid("a malformed row"))?;
     Ok(values.into_iter().map(|v| v.map(<[u8]>::to_vec)).collect())
+}
+
+/// Queues Parse, Bind, Execute and Close for one of the proxy's own statements.
+pub fn queue_internal(pipeline: &mut Pipeline, name: &str, sql: &str, action: ReplyAction) {
+    pipeline.parse(name, sql, &[], ReplyAction::Drop);
+    pipeline.bind(&bind_of(name), ReplyAction::Drop);
+    pipeline.execute(name, action);
+    pipeline.close(b'S', name);
+}
+
+/// Binds one of the proxy's statements to a portal of the same name.
+pub fn bind_of(name: &str) -> Bind {
+    Bind {
+        portal: name.as_bytes().to_vec(),
+        statement: name.as_bytes().to_vec(),
+        formats: Vec::new(),
+        values: Vec::new(),
+        results: Vec::new(),
+    }
 }

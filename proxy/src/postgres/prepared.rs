@@ -2,10 +2,13 @@
 
 use super::scan::{counts, first_word};
 use crate::wire::text::{mentions, mentions_atone};
-use atone_undo_log::carrier::{self, Carried};
-use atone_undo_log::postgres::{
-    Class, Counted, Hidden, SkippingInsert, classify, classify_either_way, locks_beside_write,
-    skipping_inserts,
+use atone_undo_log::{
+    carrier,
+    carrier::Carried,
+    postgres::{
+        Class, Counted, Hidden, SkippingInsert, classify, classify_either_way, locks_beside_write,
+        skipping_inserts,
+    },
 };
 use std::sync::{
     OnceLock,
@@ -105,7 +108,7 @@ impl Prepared {
     /// Whether a write or locking read may call functions that write.
     pub fn calls(&self) -> bool {
         self.writes.load(Relaxed)
-            || match self.said() {
+            || match self.syntactic_class() {
                 Class::Write(write) => write.calls,
                 Class::Locking(Some(locking)) => locking.calls,
                 Class::Counted(_) => true,
@@ -115,7 +118,7 @@ impl Prepared {
 
     /// Whether a write, CALL, DO or CREATE TABLE AS contains a read that locks other rows.
     pub fn locks_within(&self) -> bool {
-        let writes = match self.said() {
+        let writes = match self.syntactic_class() {
             Class::Write(_) | Class::Counted(Counted::Plain | Counted::Procedure) => true,
             Class::Unsupported(_) => counts(&self.text),
             _ => false,
@@ -127,17 +130,17 @@ impl Prepared {
     pub fn class(&self) -> &Class {
         static LOCKS: Class = Class::Locking(None);
         static WRITES: Class = Class::Counted(Counted::Plain);
-        match self.said() {
+        match self.syntactic_class() {
             Class::Write(_) if self.locks_within() => &WRITES,
             Class::Read | Class::Locking(_) | Class::Counted(Counted::Plain) if self.locks.load(Relaxed) => {
                 &LOCKS
             }
             Class::Read if self.writes.load(Relaxed) => &WRITES,
-            said => said,
+            syntactic_class => syntactic_class,
         }
     }
 
-    fn said(&self) -> &Class {
+    fn syntactic_class(&self) -> &Class {
         let text = self.text.as_bytes();
         self.class.get_or_init(|| match self.strings {
             Strings::Standard => classify(text, true),

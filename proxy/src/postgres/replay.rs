@@ -1,7 +1,10 @@
 //! Keeps the messages of an implicit transaction that is one write, so that it can run again.
 
-use super::Session;
-use crate::{txn::Retry, wire::postgres::message::Message};
+use super::Connection;
+use crate::{
+    txn::{Binding, Retry},
+    wire::postgres::message::Message,
+};
 use atone_undo_log::postgres::Class;
 use std::collections::VecDeque;
 
@@ -33,45 +36,39 @@ impl Replay {
     }
 }
 
-impl Session {
-    /// Records an intercepted message.
-    pub fn record_for_replay(&mut self, message: &Message) {
-        if !self.state.begun {
-            self.replay.restart();
-            if !std::mem::take(&mut self.replay.again) {
-                self.binding.retry = Retry::new(true);
-            }
-        }
-        let Some(seen) = &mut self.replay.seen else { return };
-        let repeatable = match message.tag {
-            // A named statement or portal would exist already.
-            b'P' | b'B' => message.body().first() == Some(&0),
-            b'E' | b'Q' => seen.iter().all(|earlier| earlier.tag != b'E'),
-            tag => matches!(tag, b'D' | b'S'),
-        };
-        if repeatable && seen.len() < MAX_MESSAGES {
-            seen.push(message.clone())
-        } else {
-            self.replay.forbid()
+/// Records an intercepted message.
+pub fn record_for_replay(conn: &mut Connection, binding: &mut Binding, message: &Message) {
+    if !conn.state.begun {
+        conn.replay.restart();
+        if !std::mem::take(&mut conn.replay.again) {
+            binding.retry = Retry::new(true);
         }
     }
+    let Some(seen) = &mut conn.replay.seen else { return };
+    let repeatable = match message.tag {
+        // A named statement or portal would exist already.
+        b'P' | b'B' => message.body().first() == Some(&0),
+        b'E' | b'Q' => seen.iter().all(|earlier| earlier.tag != b'E'),
+        tag => matches!(tag, b'D' | b'S'),
+    };
+    if repeatable && seen.len() < MAX_MESSAGES { seen.push(message.clone()) } else { conn.replay.forbid() }
+}
 
-    /// Records a statement that is queued for capture.
-    pub fn note_for_replay(&mut self, class: &Class) {
-        match class {
-            Class::Write(write) if !write.returning && !write.calls => self.replay.writes += 1,
-            _ => self.replay.forbid(),
-        }
+/// Records a statement that is queued for capture.
+pub fn note_for_replay(replay: &mut Replay, class: &Class) {
+    match class {
+        Class::Write(write) if !write.returning && !write.calls => replay.writes += 1,
+        _ => replay.forbid(),
     }
+}
 
-    /// After a lock conflict, queues the messages again if the write is to be retried.
-    pub async fn queue_replay(&mut self) -> bool {
-        let (resource, lock_wait) = (self.resource.clone(), self.lock_wait());
-        let Some(seen) = self.replay.seen.take().filter(|_| self.replay.writes == 1) else { return false };
-        self.replay.again = self.binding.retry.is_due(&resource.coordinator, lock_wait).await;
-        if self.replay.again {
-            self.replay.queued = seen.into();
-        }
-        self.replay.again
+/// After a lock conflict, queues the messages again if the write is to be retried.
+pub async fn queue_replay(conn: &mut Connection, binding: &mut Binding) -> bool {
+    let (resource, lock_wait) = (conn.resource.clone(), conn.lock_wait());
+    let Some(seen) = conn.replay.seen.take().filter(|_| conn.replay.writes == 1) else { return false };
+    conn.replay.again = binding.retry.is_due(&resource.coordinator, lock_wait).await;
+    if conn.replay.again {
+        conn.replay.queued = seen.into();
     }
+    conn.replay.again
 }

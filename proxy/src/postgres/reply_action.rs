@@ -47,13 +47,13 @@ pub enum ReplyAction {
     /// Forward it.
     Pass,
     /// Forward it without notices.
-    Silently,
+    PassWithoutNotices,
     /// Drop it.
     Drop,
     /// Drop it, but forward an error.
     DropUnlessError,
     /// Drop it, but forward errors and notices. The client's own text is being parsed or planned.
-    DropUnlessSaid,
+    DropExceptDiagnostics,
     /// Drop it, but forward an error as the reply to the client's COMMIT.
     Commits,
     /// Forward a RowDescription, but not NoData.
@@ -67,7 +67,7 @@ pub enum ReplyAction {
     /// Buffer it until the read is checked.
     Hold,
     /// Keep its rows with the buffered reply.
-    Behind,
+    KeepWithHeld,
     /// Keep the extra columns, and forward the client's own.
     Capture {
         /// The index of the write.
@@ -82,7 +82,7 @@ pub enum ReplyAction {
 impl ReplyAction {
     /// Whether the client gets the notices that come with it.
     pub fn forwards_notices(&self) -> bool {
-        matches!(self, Self::Pass | Self::DropUnlessSaid | Self::Capture { .. })
+        matches!(self, Self::Pass | Self::DropExceptDiagnostics | Self::Capture { .. })
     }
 
     /// Whether this is the Execute of a COMMIT or SET CONSTRAINTS that the proxy runs for the client.
@@ -92,6 +92,6 @@ impl ReplyAction {
 
     /// Whether the client sees nothing of it, not even an error.
     pub fn is_ours(&self) -> bool {
-        matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::Behind)
+        matches!(self, Self::Drop | Self::Keep | Self::Gate | Self::KeepWithHeld)
     }
 }

@@ -1,8 +1,33 @@
 //! What the server's replies to a pipeline contained.
 
-use super::held_reply::Held;
-use crate::wire::postgres::message::Message;
+use crate::{isolation::read_committed::BUFFER_LIMIT, wire::postgres::message::Message};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A reply that the client may get later.
+#[derive(Debug, Default)]
+pub struct Held {
+    pub frames: Vec<u8>,
+    /// The offset of its CommandComplete.
+    pub complete: Option<usize>,
+    /// It exceeded the buffer limit, and was discarded.
+    pub overflow: bool,
+    /// The results of the proxy's queries before and after the read.
+    pub query_results: Vec<Vec<Vec<Option<Vec<u8>>>>>,
+    /// It was not buffered, because the session does not use `read_committed`.
+    pub passed: bool,
+}
+
+impl Held {
+    /// Appends messages.
+    pub fn extend(&mut self, frames: &[u8]) {
+        self.overflow |= self.frames.len() + frames.len() > BUFFER_LIMIT;
+        if self.overflow {
+            self.frames = Vec::new();
+        } else {
+            self.frames.extend(frames);
+        }
+    }
+}
 
 /// A row returned by a write or locking read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -10,7 +35,7 @@ pub struct CapturedRow {
     /// The index of the write.
     pub write: usize,
     /// The OID of the table that the statement named.
-    pub meant: u32,
+    pub target: u32,
     /// The OID of the row's table or partition.
     pub found: u32,
     /// The row in binary format.

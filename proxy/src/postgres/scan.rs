@@ -175,10 +175,10 @@ fn keeps_names(text: &[u8]) -> bool {
     let is = |word: &str| first_word(text).eq_ignore_ascii_case(word.as_bytes());
     let one = !text.trim_ascii_end().strip_suffix(b";").unwrap_or(text).contains(&b';');
     let names = ["path", "role", "auth", "schema", "security", "atone", "all", "(", "\"", "\\"];
-    let said =
+    let leading =
         skip_comments(text).split(|b| b.is_ascii_whitespace() || *b == b'=').filter(|word| !word.is_empty());
     let range = |word: &&[u8]| ["LOCAL", "SESSION"].iter().any(|w| word.eq_ignore_ascii_case(w.as_bytes()));
-    let own = said.skip(1).find(|word| !range(word)).is_some_and(is_own);
+    let own = leading.skip(1).find(|word| !range(word)).is_some_and(is_own);
     one && (is("SET") || is("RESET")) && (own || !names.iter().any(|name| says(name)))
 }
 

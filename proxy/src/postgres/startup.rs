@@ -3,7 +3,10 @@
 use crate::{
     net::{Packets, Stream, route::Route},
     txn::ClientError,
-    wire::postgres::startup::{self, First, Startup},
+    wire::postgres::{
+        startup,
+        startup::{First, Startup},
+    },
 };
 use std::io;
 use tokio::net::TcpStream;

@@ -1,6 +1,5 @@
 //! Protocol state of a PostgreSQL session: the transaction block, the pipeline up to the next Sync, and error recovery.
 
-use super::sync::Due;
 use crate::txn::ClientError;
 
 /// ReadyForQuery status: no transaction is open.
@@ -82,6 +81,14 @@ impl ProtocolState {
         (self.skipping, self.unsynced, self.refused, self.text_block) = (false, false, false, false);
         (self.executed, self.queried) = (false, false);
     }
+}
+
+/// An error for the client's next statement, because none is running that could report it.
+pub struct Due {
+    /// The ErrorResponse.
+    pub frame: Vec<u8>,
+    /// A lone Sync gets the error too.
+    pub at_sync: bool,
 }
 
 #[cfg(test)]

@@ -134,7 +134,7 @@ mod tests {
             table: Err(String::new()),
             triggers: Vec::new(),
             fires: false,
-            alone: false,
+            self_contained: false,
             quiet: None,
             cascades: Vec::new(),
             parents: Vec::new(),

@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_lock_is_for_a_write_if_its_table_is_written() {
-        for (body, told) in [
+        for (body, expected) in [
             ("SELECT v FROM t -- not for update\n; RAISE 'no row for update'", Locks::Nothing),
             ("PERFORM FROM ONLY s.\"t\" FOR NO KEY UPDATE; UPDATE t SET v = 1", Locks::ToWrite),
             ("DELETE FROM t WHERE id IN (SELECT id FROM t FOR UPDATE SKIP LOCKED)", Locks::Nothing),
@@ -117,7 +117,7 @@ mod tests {
             ("SELECT '--' FROM t\nFOR KEY SHARE", Locks::ToRead),
             ("EXECUTE format('SELECT v FROM %I FOR UPDATE', name)", Locks::ToRead),
         ] {
-            assert_eq!(locks(body), told, "{body}");
+            assert_eq!(locks(body), expected, "{body}");
         }
     }
 }

@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 /// The index expressions to evaluate for a table's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IndexValues {
-    asked: Vec<IndexExpression>,
+    expressions: Vec<IndexExpression>,
     /// The columns that they use.
     inputs: Vec<Input>,
 }
@@ -61,10 +61,10 @@ impl IndexValues {
     pub fn new(
         schema: &str,
         columns: &[(String, Option<String>)],
-        asked: impl IntoIterator<Item = (String, String)>,
+        expressions: impl IntoIterator<Item = (String, String)>,
     ) -> Self {
         let (mut values, mut used) = (Self::default(), BTreeSet::new());
-        for (name, sql) in asked {
+        for (name, sql) in expressions {
             let Ok(tokens) = tokens(sql.as_bytes(), true) else { continue };
             let words = Tokens { sql: sql.as_bytes(), tokens: &tokens };
             let dots: Vec<usize> = (1..tokens.len()).filter(|at| words.is_punct(*at, b'.')).collect();
@@ -85,7 +85,12 @@ impl IndexValues {
             let built_in = dots.iter().all(|at| native(*at));
             let names: Vec<String> = (0..tokens.len()).filter_map(|at| words.name(at)).collect();
             used.extend((0..columns.len()).filter(|at| names.contains(&columns[*at].0)));
-            values.asked.push(IndexExpression { name, sql: in_any_session(&sql, &tokens), common, built_in });
+            values.expressions.push(IndexExpression {
+                name,
+                sql: in_any_session(&sql, &tokens),
+                common,
+                built_in,
+            });
         }
         let input = |place: usize| {
             let (name, collation) = columns[place].clone();
@@ -97,7 +102,7 @@ impl IndexValues {
 
     /// Keeps the expressions out of writes, because they might fail for rows that the index has never seen.
     pub fn apart_from_writes(mut self) -> Self {
-        self.asked.iter_mut().for_each(|asked| asked.common = false);
+        self.expressions.iter_mut().for_each(|expression| expression.common = false);
         self
     }
 
@@ -108,32 +113,34 @@ impl IndexValues {
             Some(Input { place, ..input.clone() })
         };
         let inputs: Option<Vec<Input>> = self.inputs.iter().map(input).collect();
-        inputs.map_or_else(Self::default, |inputs| Self { asked: self.asked.clone(), inputs })
+        inputs.map_or_else(Self::default, |inputs| Self { expressions: self.expressions.clone(), inputs })
     }
 
     /// Whether there are no expressions.
     pub fn is_empty(&self) -> bool {
-        self.asked.is_empty()
+        self.expressions.is_empty()
     }
 
     /// Whether any role's write may evaluate them in its RETURNING.
     pub fn for_all(&self) -> bool {
-        self.asked.iter().all(|asked| asked.common)
+        self.expressions.iter().all(|expression| expression.common)
     }
 
     /// Whether they name only built-in functions, operators and types.
     pub fn is_built_in(&self) -> bool {
-        self.asked.iter().all(|asked| asked.built_in)
+        self.expressions.iter().all(|expression| expression.built_in)
     }
 
     /// The names of the expressions.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
-        self.asked.iter().map(|asked| asked.name.as_str())
+        self.expressions.iter().map(|expression| expression.name.as_str())
     }
 
     /// The expressions for a RETURNING clause, given the row's alias.
     fn of(&self, row: &str) -> impl Iterator<Item = String> {
-        self.asked.iter().map(move |asked| format!("(SELECT {} FROM (SELECT {row}.*) x)", asked.sql))
+        self.expressions
+            .iter()
+            .map(move |expression| format!("(SELECT {} FROM (SELECT {row}.*) x)", expression.sql))
     }
 
     /// The input values from a binary row. None if it is not a row of this table.
@@ -158,11 +165,12 @@ impl IndexValues {
             format!("({values}{at})")
         };
         let rows: Vec<String> = (0..rows).map(&mut row).collect();
-        let asked: Vec<&str> = self.asked.iter().map(|asked| asked.sql.as_str()).collect();
+        let expressions: Vec<&str> =
+            self.expressions.iter().map(|expression| expression.sql.as_str()).collect();
         let names: String = self.inputs.iter().map(|input| quote(&input.name) + ", ").collect();
         format!(
             "SELECT pg_catalog.record_send(ROW({})) FROM (VALUES {}) x ({names}\"atone at\") ORDER BY x.\"atone at\"",
-            asked.join(", "),
+            expressions.join(", "),
             rows.join(", ")
         )
     }
@@ -206,23 +214,24 @@ impl KeyParts<'_> {
 mod tests {
     use super::*;
 
-    fn of(asked: &[&str]) -> IndexValues {
+    fn of(expressions: &[&str]) -> IndexValues {
         let columns = [("id", None), ("Email", Some("pg_catalog.\"C\"")), ("gone", None)];
         let columns = columns.map(|(name, collation)| (name.to_owned(), collation.map(str::to_owned)));
-        let named = asked.iter().enumerate().map(|(at, sql)| (index_value("i", Some(at)), (*sql).to_owned()));
+        let named =
+            expressions.iter().enumerate().map(|(at, sql)| (index_value("i", Some(at)), (*sql).to_owned()));
         IndexValues::new("s", &columns, named)
     }
 
     #[test]
     fn query_needs_only_the_input_columns() {
-        let asked = of(&["lower(\"Email\")", "CASE WHEN (gone IS NULL) THEN true END"]);
+        let expressions = of(&["lower(\"Email\")", "CASE WHEN (gone IS NULL) THEN true END"]);
         assert_eq!(
-            asked.query(2),
+            expressions.query(2),
             "SELECT pg_catalog.record_send(ROW(lower(\"Email\"), CASE WHEN (gone IS NULL) THEN true END)) FROM \
              (VALUES ($1 COLLATE pg_catalog.\"C\", $2, 0), ($3 COLLATE pg_catalog.\"C\", $4, 1)) \
              x (\"Email\", \"gone\", \"atone at\") ORDER BY x.\"atone at\""
         );
-        let beside: Vec<String> = asked.of("t").collect();
+        let beside: Vec<String> = expressions.of("t").collect();
         assert_eq!(beside[0], "(SELECT lower(\"Email\") FROM (SELECT t.*) x)");
         assert_eq!(of(&["1"]).query(1).matches('$').count(), 0);
     }
@@ -238,15 +247,15 @@ mod tests {
 
     #[test]
     fn columns_may_have_moved() {
-        let asked = of(&["lower(\"Email\")"]);
-        let moved = asked.moved(&["Email".to_owned(), "id".to_owned()]);
-        assert_eq!((moved.query(1), moved.inputs[0].place), (asked.query(1), 0));
-        assert!(asked.moved(&["id".to_owned()]).is_empty());
+        let expressions = of(&["lower(\"Email\")"]);
+        let moved = expressions.moved(&["Email".to_owned(), "id".to_owned()]);
+        assert_eq!((moved.query(1), moved.inputs[0].place), (expressions.query(1), 0));
+        assert!(expressions.moved(&["id".to_owned()]).is_empty());
     }
 
     #[test]
     fn strings_mean_the_same_in_every_session() {
-        let asked = of(&[r#"("Email" ~ '^\w+''$'::text)"#]);
-        assert!(asked.of("t").next().unwrap().contains(r#"("Email" ~ E'^\\w+''$'::text)"#));
+        let expressions = of(&[r#"("Email" ~ '^\w+''$'::text)"#]);
+        assert!(expressions.of("t").next().unwrap().contains(r#"("Email" ~ E'^\\w+''$'::text)"#));
     }
 }

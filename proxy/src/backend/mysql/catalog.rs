@@ -172,7 +172,7 @@ pub(super) async fn read(
         cascades,
         parents,
         fires: false,
-        alone: false,
+        self_contained: false,
         quiet: checkable.then_some(keys_across),
         foreign_keys: Vec::new(),
         layout: None,

@@ -150,7 +150,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         created: String::new(),
         triggers: row.try_get(7)?,
         fires: !ordinary.is_empty(),
-        alone: row.try_get(12)?,
+        self_contained: row.try_get(12)?,
         quiet: None,
         cascades: across.keys.children.iter().filter(|r| r.on_delete || r.on_update).cloned().collect(),
         parents: across.parents_locked_as(),
@@ -160,7 +160,7 @@ async fn describe(client: &Connection, oid: u32) -> Result<Option<Entry>, Error>
         trusted: false,
         confirmed: Default::default(),
     };
-    entry.alone &= !across.cascades;
+    entry.self_contained &= !across.cascades;
     if can_be_quiet {
         entry.quiet = Some(across.keys.clone());
     } else {

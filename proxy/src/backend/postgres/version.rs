@@ -50,7 +50,7 @@ impl Postgres {
             let same = |now: Entry| {
                 (&now.name, &now.layout) == (&entry.name, &entry.layout)
                     && now.acts_like(entry)
-                    && now.alone >= entry.alone
+                    && now.self_contained >= entry.self_contained
             };
             if !self.query_connection().await?.0.describe(oid).await?.is_some_and(same) {
                 self.catalog.forget();

@@ -410,7 +410,7 @@ impl Planner<'_> {
                 cascades: entry.cascades.clone(),
                 parents: entry.parents.clone(),
                 fires: false,
-                alone: false,
+                self_contained: false,
                 quiet: None,
                 foreign_keys: Vec::new(),
                 layout: None,

@@ -1,7 +1,7 @@
 //! Separates the columns that the proxy added to a write or locking read from the client's own.
 
 use crate::{
-    postgres::pipeline::CapturedRow,
+    postgres::run_result::CapturedRow,
     wire::postgres::{
         build,
         message::{HEADER, Message, row},
@@ -35,7 +35,7 @@ pub fn capture(
             // An outer join found no row in this table.
             continue;
         }
-        let (Some(meant), Some(found), Some(row)) = (oid(0), oid(1), text(2).and_then(unhex)) else {
+        let (Some(target), Some(found), Some(row)) = (oid(0), oid(1), text(2).and_then(unhex)) else {
             return Err(malformed());
         };
         let old = match (ours[3], text(3)) {
@@ -43,7 +43,7 @@ pub fn capture(
             (Some(_), Some("")) => None,
             (Some(_), hex) => Some(Some(hex.and_then(unhex).ok_or_else(malformed)?)),
         };
-        seen.push(CapturedRow { write, meant, found, row, old });
+        seen.push(CapturedRow { write, target, found, row, old });
     }
     if at > 0 || reads > 0 {
         build::data_row(reply, &values[..at]);

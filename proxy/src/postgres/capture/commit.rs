@@ -1,14 +1,23 @@
 //! The PostgreSQL steps of phase one. It runs at the client's COMMIT, or at the Sync that ends an implicit
 //! transaction.
 
-use super::counters::InternalQuery;
+use super::{
+    counters::InternalQuery,
+    counting::{
+        check_before, check_counters, count_what_is_deferred, expects_counts, fire_deferred, queue_counters,
+    },
+    uncounted::defers_uncounted,
+    write_set::WriteSet,
+};
 use crate::{
     backend::Entry,
     postgres::{
-        End, IDLE, Session,
-        multi_statement::queue_internal,
-        pipeline::{Expected, Pipeline, ReplyAction, RunResult},
-        sync::Due,
+        Connection, End, IDLE, Transaction,
+        isolation::local_writes::commit_checked,
+        pipeline::{Pipeline, queue_internal},
+        reply_action::{Expected, ReplyAction},
+        run_result::RunResult,
+        state::{Due, ProtocolState},
     },
     txn::{
         AfterImages, Branch, ClientError, CommitAttempt, CommitError, CommitOutcome, Local, PhaseOne,
@@ -29,7 +38,8 @@ const ROW_LIMIT: usize = 256 << 20;
 
 /// A local transaction that is about to commit.
 pub struct LocalCommit<'a> {
-    pub session: &'a mut Session,
+    pub conn: &'a mut Connection,
+    pub txn: &'a mut Transaction,
     /// The Execute message of the client's COMMIT. `None`: a Sync commits.
     pub commit: Option<&'a [u8]>,
 }
@@ -44,153 +54,160 @@ pub struct FailedCommit {
     pub by_database: bool,
 }
 
-impl Session {
-    /// Runs the client's COMMIT.
-    pub async fn commit(&mut self, frame: &[u8], chain: bool) -> Result<(), End> {
-        if let Some(why) = self.state.ended.take() {
-            self.send().await?;
-            if !self.state.skipping {
-                self.reply.error(&why);
-                self.state.skipping = true;
-            }
-            return self.end_refused().await;
+/// Runs the client's COMMIT.
+pub async fn run_commit(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    frame: &[u8],
+    chain: bool,
+) -> Result<(), End> {
+    if let Some(why) = conn.state.ended.take() {
+        txn.send(conn).await?;
+        if !conn.state.skipping {
+            conn.reply.error(&why);
+            conn.state.skipping = true;
         }
-        self.count_what_is_deferred().await;
-        if !self.writes.may_have_written() && self.expects_counts() && !self.checks_local_writes() {
-            // Prove that nothing was written, and commit, in one round trip.
-            self.queue_counters(InternalQuery::Proof);
-        } else {
-            if self.expects_counts() || self.defers_uncounted().await {
-                self.fire_deferred();
-            }
-            match self.checks_local_writes() {
-                true => self.check_before().await?,
-                // The undo record must precede the queued messages.
-                false => self.check_counters().await?,
-            }
+        return end_refused(conn, &mut txn.writes).await;
+    }
+    count_what_is_deferred(conn, txn).await;
+    if !txn.writes.may_have_written()
+        && expects_counts(&conn.state, &txn.writes)
+        && !txn.checks_local_writes(&conn.settings)
+    {
+        // Prove that nothing was written, and commit, in one round trip.
+        queue_counters(conn, &mut txn.writes, InternalQuery::Proof);
+    } else {
+        if expects_counts(&conn.state, &txn.writes) || defers_uncounted(conn, txn).await {
+            fire_deferred(conn);
         }
-        if self.state.skipping {
-            return self.end_if_refused().await;
-        }
-        let failed = self.state.failed();
-        let branch = self.writes.branch.take().filter(|b| !b.is_empty() && !failed);
-        self.binding.finish_write(branch.is_some());
-        let Some(branch) = branch else {
-            // Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is
-            // passed on.
-            self.state.ended = None;
-            self.pipeline.give(frame, Expected::Execute, self.commit_action());
-            self.send().await?;
-            self.writes.counters.forget();
-            if self.state.skipping {
-                return self.end_if_refused().await;
-            }
-            match failed {
-                true => self.binding.open_branch.roll_back(&mut self.client),
-                false => self.binding.open_branch.complete(),
-            }
-            self.state.set_block(chain);
-            self.statements.end_of_transaction();
-            return Ok(());
-        };
-        match self.commit_branch(branch, Some(frame)).await? {
-            Ok(reply) => {
-                self.reply.bytes.extend(&reply);
-                if let Some(level) = self.writes.prepared_level.take().filter(|_| chain) {
-                    self.query_alone(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
-                }
-                self.state.set_block(chain);
-                // This commit stands even if later statements of the same message fail.
-                if self.state.last { Ok(()) } else { self.flush_reply().await }
-            }
-            Err(FailedCommit { response, lost, .. }) => {
-                self.state.block = false;
-                self.reply.bytes.extend(response);
-                if lost {
-                    return Err(End::Done);
-                }
-                self.state.skipping = true;
-                self.end_refused().await
-            }
+        match txn.checks_local_writes(&conn.settings) {
+            true => check_before(conn, txn).await?,
+            // The undo record must precede the queued messages.
+            false => check_counters(conn, txn).await?,
         }
     }
+    if conn.state.skipping {
+        return end_if_refused(conn, &mut txn.writes).await;
+    }
+    let failed = conn.state.failed();
+    let branch = txn.writes.branch.take().filter(|b| !b.is_empty() && !failed);
+    txn.binding.finish_write(branch.is_some());
+    let Some(branch) = branch else {
+        // Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is
+        // passed on.
+        conn.state.ended = None;
+        conn.pipeline.pass_with(frame, Expected::Execute, commit_action(&conn.state));
+        txn.send(conn).await?;
+        txn.writes.counters.forget();
+        if conn.state.skipping {
+            return end_if_refused(conn, &mut txn.writes).await;
+        }
+        match failed {
+            true => txn.binding.open_branch.roll_back(&mut conn.client),
+            false => txn.binding.open_branch.complete(),
+        }
+        conn.state.set_block(chain);
+        conn.statements.end_of_transaction();
+        return Ok(());
+    };
+    match commit_branch(conn, txn, branch, Some(frame)).await? {
+        Ok(reply) => {
+            conn.reply.bytes.extend(&reply);
+            if let Some(level) = txn.writes.prepared_level.take().filter(|_| chain) {
+                conn.query_with_sync(&format!("BEGIN ISOLATION LEVEL {level}")).await?;
+            }
+            conn.state.set_block(chain);
+            // This commit stands even if later statements of the same message fail.
+            if conn.state.last { Ok(()) } else { conn.flush_reply().await }
+        }
+        Err(FailedCommit { response, lost, .. }) => {
+            conn.state.block = false;
+            conn.reply.bytes.extend(response);
+            if lost {
+                return Err(End::Done);
+            }
+            conn.state.skipping = true;
+            end_refused(conn, &mut txn.writes).await
+        }
+    }
+}
 
-    /// The client does not see the result of the proxy's own COMMIT.
-    fn commit_action(&self) -> ReplyAction {
-        if self.state.text_block { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
-    }
+/// The client does not see the result of the proxy's own COMMIT.
+fn commit_action(state: &ProtocolState) -> ReplyAction {
+    if state.text_block { ReplyAction::DropUnlessError } else { ReplyAction::Pass }
+}
 
-    /// After an earlier error the COMMIT was skipped. A refusal by the counters must still end the
-    /// transaction.
-    async fn end_if_refused(&mut self) -> Result<(), End> {
-        if std::mem::take(&mut self.state.refused) { self.end_refused().await } else { Ok(()) }
-    }
+/// After an earlier error the COMMIT was skipped. A refusal by the counters must still end the
+/// transaction.
+async fn end_if_refused(conn: &mut Connection, writes: &mut WriteSet) -> Result<(), End> {
+    if std::mem::take(&mut conn.state.refused) { end_refused(conn, writes).await } else { Ok(()) }
+}
 
-    /// A refused COMMIT ends the local transaction, as a failed one does.
-    async fn end_refused(&mut self) -> Result<(), End> {
-        self.state.synced = None;
-        self.pipeline.sync(ReplyAction::Drop);
-        self.state.poisoned = false;
-        let ran = self.run_internal().await?;
-        if ran.ready.is_some_and(|status| status != IDLE) {
-            self.query_alone("ROLLBACK").await?;
+/// A refused COMMIT ends the local transaction, as a failed one does.
+async fn end_refused(conn: &mut Connection, writes: &mut WriteSet) -> Result<(), End> {
+    conn.state.synced = None;
+    conn.pipeline.sync(ReplyAction::Drop);
+    conn.state.poisoned = false;
+    let ran = conn.run_internal().await?;
+    if ran.ready.is_some_and(|status| status != IDLE) {
+        conn.query_with_sync("ROLLBACK").await?;
+    }
+    writes.branch = None;
+    conn.state.set_block(false);
+    writes.counters.forget();
+    conn.statements.end_of_transaction();
+    Ok(())
+}
+
+/// Commits the branch. `Ok`: the messages for the client.
+pub async fn commit_branch(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    branch: Branch,
+    commit: Option<&[u8]>,
+) -> Result<Result<Vec<u8>, FailedCommit>, End> {
+    txn.writes.prepared_level = None;
+    let Some(xid) = txn.binding.xid() else { return commit_checked(conn, txn, branch, commit).await };
+    txn.binding.start_phase_one();
+    let resource = conn.resource.clone();
+    conn.close_gate().await;
+    // From here on a cancel request would hit the proxy's own statements.
+    let _ours = conn.server.cancellable.ours().await;
+    let (primary, number, lock_wait) = (conn.server.identity.clone(), conn.server.id, conn.lock_wait());
+    let activity = txn.binding.activity().clone();
+    let mut local_commit = LocalCommit { conn, txn, commit };
+    let mut phase_one = PhaseOne {
+        local: &mut local_commit,
+        backend: &resource.backend,
+        coordinator: &resource.coordinator,
+        rules: &resource.rules,
+        primary: &primary,
+        xid,
+        lock_wait,
+        session: number,
+        activity: &activity,
+    };
+    let outcome = Box::pin(phase_one.commit_branch(branch)).await;
+    txn.binding.open_branch.after_phase_one(&outcome, &mut conn.client);
+    txn.binding.set_paused(false);
+    txn.writes.counters.forget();
+    Ok(match outcome {
+        Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),
+        Ok(CommitOutcome::CommittedWithoutReply) => {
+            let mut reply = Vec::new();
+            // Only an explicit COMMIT has a command tag.
+            if commit.is_some() {
+                crate::wire::postgres::build::complete(&mut reply, "COMMIT");
+            }
+            Ok(reply)
         }
-        self.writes.branch = None;
-        self.state.set_block(false);
-        self.writes.counters.forget();
-        self.statements.end_of_transaction();
-        Ok(())
-    }
-
-    /// Commits the branch. `Ok`: the messages for the client.
-    pub async fn commit_branch(
-        &mut self,
-        branch: Branch,
-        commit: Option<&[u8]>,
-    ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
-        self.writes.prepared_level = None;
-        let Some(xid) = self.binding.xid() else { return self.commit_checked(branch, commit).await };
-        self.binding.start_phase_one();
-        let resource = self.resource.clone();
-        self.close_gate().await;
-        // From here on a cancel request would hit the proxy's own statements.
-        let _ours = self.server.cancellable.ours().await;
-        let (primary, number, lock_wait) = (self.server.identity.clone(), self.server.id, self.lock_wait());
-        let activity = self.binding.activity().clone();
-        let mut local_commit = LocalCommit { session: self, commit };
-        let mut phase_one = PhaseOne {
-            local: &mut local_commit,
-            backend: &resource.backend,
-            coordinator: &resource.coordinator,
-            rules: &resource.rules,
-            primary: &primary,
-            xid,
-            lock_wait,
-            session: number,
-            activity: &activity,
-        };
-        let settled = Box::pin(phase_one.commit_branch(branch)).await;
-        self.binding.open_branch.after_phase_one(&settled, &mut self.client);
-        self.binding.set_paused(false);
-        self.writes.counters.forget();
-        Ok(match settled {
-            Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),
-            Ok(CommitOutcome::CommittedWithoutReply) => {
-                let mut told = Vec::new();
-                // Only an explicit COMMIT has a command tag.
-                if commit.is_some() {
-                    crate::wire::postgres::build::complete(&mut told, "COMMIT");
-                }
-                Ok(told)
-            }
-            Err(error) => {
-                self.binding.retry.note(&error);
-                let lost = error.ends_session();
-                let by_database = matches!(error, CommitError::Database(_));
-                Err(FailedCommit { response: commit_error_response(Some(xid), error), lost, by_database })
-            }
-        })
-    }
+        Err(error) => {
+            txn.binding.retry.note(&error);
+            let lost = error.ends_session();
+            let by_database = matches!(error, CommitError::Database(_));
+            Err(FailedCommit { response: commit_error_response(Some(xid), error), lost, by_database })
+        }
+    })
 }
 
 /// The ErrorResponse for a failed local commit. The server's own error is passed on unchanged.
@@ -203,9 +220,9 @@ pub fn commit_error_response(xid: Option<Xid>, error: CommitError) -> Vec<u8> {
 
 impl LocalCommit<'_> {
     pub async fn run(&mut self, pipeline: &mut Pipeline, reply: &mut Vec<u8>) -> io::Result<RunResult> {
-        let Session { client, server, .. } = &mut *self.session;
+        let Connection { client, server, .. } = &mut *self.conn;
         let mut ran = pipeline.run(&mut server.packets, client, reply).await?;
-        self.session.observe(&mut ran);
+        self.conn.observe(&mut ran);
         Ok(ran)
     }
 }
@@ -216,11 +233,12 @@ impl Local for LocalCommit<'_> {
     fn keys_are_known(&self, branch: &Branch) -> bool {
         let plain =
             |entry: &Arc<Entry>| !entry.fires && entry.table.as_ref().is_ok_and(|t| t.has_no_other_unique());
-        let told = branch.uncaptured.is_empty() && branch.moved.is_empty() && !branch.relinked;
+        let all_captured = branch.uncaptured.is_empty() && branch.moved.is_empty() && !branch.relinked;
         // A refusal after Register would doom the global transaction.
         let may_be_refused =
             |entry: &Arc<Entry>| entry.layout.as_ref().is_some_and(|layout| layout.unvalidated);
-        told && branch.unexplained.is_empty()
+        all_captured
+            && branch.unexplained.is_empty()
             && branch.tables.iter().all(|entry| plain(entry) && !may_be_refused(entry))
     }
 
@@ -229,7 +247,7 @@ impl Local for LocalCommit<'_> {
     }
 
     async fn client_gone(&mut self) {
-        self.session.client.gone().await;
+        self.conn.client.gone().await;
     }
 
     fn part_limit(&self) -> usize {
@@ -241,7 +259,7 @@ impl Local for LocalCommit<'_> {
     }
 
     fn can_prepare(&self) -> bool {
-        self.session.resource.backend.mode().may_prepare()
+        self.conn.resource.backend.mode().may_prepare()
     }
 
     async fn check_finishable(&mut self) -> Result<(), CommitError> {
@@ -250,10 +268,10 @@ impl Local for LocalCommit<'_> {
 
     async fn commit(&mut self, undo: &UndoRows<'_>) -> io::Result<CommitAttempt> {
         let mut pipeline = Pipeline::default();
-        self.session.statements.names_in_use = true;
-        let queries = &mut self.session.writes.counters;
+        self.conn.statements.names_in_use = true;
+        let queries = &mut self.txn.writes.counters;
         queries.queue(&mut pipeline, InternalQuery::Durable, Vec::new(), ReplyAction::Drop);
-        let marks = std::mem::take(&mut self.session.writes.marks);
+        let marks = std::mem::take(&mut self.txn.writes.marks);
         if undo.prepare.is_some() {
             let params = marks.into_params(undo.xid);
             queries.queue(&mut pipeline, InternalQuery::MarkWrites, params, ReplyAction::Drop);
@@ -272,9 +290,9 @@ impl Local for LocalCommit<'_> {
             Some(name) => self.prepare_transaction(pipeline, name).await?,
             None => self.finish(pipeline).await?,
         };
-        self.session.writes.counters.answered(false);
+        self.txn.writes.counters.answered(false);
         if matches!(attempt, CommitAttempt::Refused(_)) {
-            self.session.writes.counters.prepare_again();
+            self.txn.writes.counters.prepare_again();
         }
         Ok(attempt)
     }
@@ -284,9 +302,9 @@ impl Local for LocalCommit<'_> {
         pipeline.poison();
         pipeline.sync(ReplyAction::Drop);
         // If the connection is lost, the server rolls back by itself.
-        let ran = self.session.internal(&mut pipeline).await;
+        let ran = self.conn.run_own(&mut pipeline).await;
         if ran.is_ok_and(|ran| ran.ready.is_some_and(|status| status != IDLE)) {
-            let _ = self.session.query_alone("ROLLBACK").await;
+            let _ = self.conn.query_with_sync("ROLLBACK").await;
         }
     }
 }
@@ -295,24 +313,24 @@ impl LocalCommit<'_> {
     /// Runs `pipeline`, followed by the client's COMMIT or the Sync that commits.
     pub async fn finish(&mut self, mut pipeline: Pipeline) -> io::Result<CommitAttempt> {
         let mut reply = Vec::new();
-        let in_block = self.session.state.text_block;
+        let in_block = self.conn.state.text_block;
         let syncs =
-            self.commit.is_some() && self.session.state.last && !in_block && !self.session.state.pipelined();
+            self.commit.is_some() && self.conn.state.last && !in_block && !self.conn.state.pipelined();
         match self.commit {
             Some(frame) => {
-                pipeline.give(frame, Expected::Execute, self.session.commit_action());
+                pipeline.pass_with(frame, Expected::Execute, commit_action(&self.conn.state));
                 if syncs {
                     pipeline.sync(ReplyAction::Drop);
                 }
             }
             None => {
-                if self.session.state.queried {
+                if self.conn.state.queried {
                     pipeline.query_nothing();
                 }
                 if in_block {
                     queue_internal(
                         &mut pipeline,
-                        &self.session.server.own_name(),
+                        &self.conn.server.own_name(),
                         "COMMIT",
                         ReplyAction::DropUnlessError,
                     );
@@ -321,10 +339,10 @@ impl LocalCommit<'_> {
             }
         }
         let ran = self.run(&mut pipeline, &mut reply).await?;
-        self.session.state.synced = ran.ready.filter(|_| syncs);
+        self.conn.state.synced = ran.ready.filter(|_| syncs);
         if let Some((error, _)) = ran.error {
             // An error up to and including the commit is definite: the server has rolled back.
-            self.session.forward_async(&reply);
+            self.conn.forward_async(&reply);
             return Ok(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame }));
         }
         // In a failed transaction COMMIT returns the tag ROLLBACK, without an error.
@@ -335,8 +353,8 @@ impl LocalCommit<'_> {
         };
         if done
             && self.commit.is_none()
-            && self.session.state.queried
-            && self.session.binding.is_bound()
+            && self.conn.state.queried
+            && self.txn.binding.is_bound()
             && let Some(undone) = self.undone().await?
         {
             return Ok(undone);
@@ -354,7 +372,7 @@ impl LocalCommit<'_> {
     /// may fail and roll everything back. So the proxy sends a harmless message, and trusts the commit only
     /// if that succeeds.
     async fn undone(&mut self) -> io::Result<Option<CommitAttempt>> {
-        let (mut probe, name) = (Pipeline::default(), self.session.server.own_name());
+        let (mut probe, name) = (Pipeline::default(), self.conn.server.own_name());
         probe.parse(&name, "", &[], ReplyAction::Drop);
         probe.close(b'S', &name);
         probe.sync(ReplyAction::Drop);
@@ -363,7 +381,7 @@ impl LocalCommit<'_> {
         if Fault::read(error.body()).state != INTERNAL_ERROR {
             return Ok(Some(CommitAttempt::InDoubt));
         }
-        self.session.state.due = Some(Due { frame: error.frame.to_vec(), at_sync: false });
+        self.conn.state.due = Some(Due { frame: error.frame.to_vec(), at_sync: false });
         Ok(Some(CommitAttempt::Refused(ServerError { code: 0, payload: error.frame })))
     }
 }

@@ -5,7 +5,7 @@
 //! transactions. So only differences within one transaction are meaningful.
 
 use crate::{
-    postgres::pipeline::{Pipeline, ReplyAction},
+    postgres::{pipeline::Pipeline, reply_action::ReplyAction},
     wire::postgres::Bind,
 };
 use std::collections::BTreeMap;
@@ -146,7 +146,7 @@ pub struct Counters {
     /// Changes to system catalogs are expected in the next comparison.
     pub ignores_catalogs: bool,
     /// A statement has run whose writes only the counters can reveal.
-    alone: bool,
+    relied_on: bool,
     /// The baseline was dropped within a transaction, whose deferred triggers may still fire.
     within: bool,
     /// The names under which the queries are prepared.
@@ -179,7 +179,7 @@ impl Counters {
 
     /// Resets for the next transaction.
     pub fn forget(&mut self) {
-        (self.baseline, self.alone, self.within) = (None, false, false);
+        (self.baseline, self.relied_on, self.within) = (None, false, false);
         self.captured.clear();
     }
 
@@ -196,12 +196,12 @@ impl Counters {
 
     /// Records a statement whose writes only the counters can reveal.
     pub fn rely(&mut self) {
-        self.alone = true;
+        self.relied_on = true;
     }
 
     /// Whether such a statement has run.
     pub fn relied_on(&self) -> bool {
-        self.alone
+        self.relied_on
     }
 
     /// The server may have dropped the session's prepared statements.

@@ -12,7 +12,7 @@ impl LocalCommit<'_> {
     /// The service account reads the before images that were not returned: it does not see the uncommitted changes, and
     /// the row locks keep the rows stable. Other changes are found by their foreign keys, or else by a scan of their tables.
     pub async fn read_images(&mut self, branch: &mut Branch) -> Result<AfterImages, CommitError> {
-        let resource = self.session.resource.clone();
+        let resource = self.conn.resource.clone();
         let backend =
             resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let mut after = AfterImages::new();
@@ -82,7 +82,7 @@ async fn before(backend: &Postgres, branch: &Branch) -> Result<Before, CommitErr
     // If nothing else has written, the first statement on a row saw its before image.
     let all_returned = branch.uncaptured.is_empty() && branch.unexplained.is_empty();
     for left in left(branch).filter(|left| seen.insert((left.table, &left.row.key.bytes))) {
-        match left.old.filter(|_| all_returned && branch.tables[left.table].alone) {
+        match left.old.filter(|_| all_returned && branch.tables[left.table].self_contained) {
             Some(old) => before.extend(old.map(|old| ((left.table, old.key.bytes.clone()), old.clone()))),
             None => drop(wanted.entry(left.table).or_default().insert(&left.row.key.bytes, left.row)),
         }

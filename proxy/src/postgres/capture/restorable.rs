@@ -105,18 +105,19 @@ async fn find_orphans<'b>(
             !is_known(before)
                 && after.is_none_or(|after| columns.iter().any(|at| before.row.0[*at] != after.row.0[*at]))
         };
-        let asked: Vec<&Captured> = rows.iter().filter(written).map(|(before, _)| *before).collect();
-        if asked.is_empty() {
+        let candidates: Vec<&Captured> = rows.iter().filter(written).map(|(before, _)| *before).collect();
+        if candidates.is_empty() {
             continue;
         }
-        let images: Vec<&Row> = asked.iter().map(|row| &row.row).collect();
+        let images: Vec<&Row> = candidates.iter().map(|row| &row.row).collect();
         let found = match backend.orphans(entry, key, &images).await {
             // The service account need not be able to read the parent. The server checks the key for it.
             Err(BackendError::OwnerCode(..)) => continue,
             Err(error) if error.is_permanent() => continue,
             found => found.map_err(CommitError::Backend)?,
         };
-        orphans.extend(found.into_iter().map(|at| (asked[at], format!("{}.{}", key.table.0, key.table.1))));
+        orphans
+            .extend(found.into_iter().map(|at| (candidates[at], format!("{}.{}", key.table.0, key.table.1))));
     }
     Ok(orphans)
 }

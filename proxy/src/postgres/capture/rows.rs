@@ -1,124 +1,124 @@
 //! Adds the rows that a write returned to its branch.
 
-use super::{counters::UncapturedChange, write::NOT_KEPT};
+use super::{
+    counters::UncapturedChange,
+    counting::note_uncaptured,
+    write::{NOT_KEPT, check_row_limit},
+    xa::leaves_to_xa,
+};
 use crate::{
-    postgres::{Session, pipeline::CapturedRow},
+    postgres::{Connection, Transaction, run_result::CapturedRow},
     txn::{BRANCH_BYTES, Change, ClientError, size},
 };
 use atone_undo_log::{Unsupported, postgres::Verb};
 use std::collections::BTreeSet;
 
-impl Session {
-    pub async fn change(
-        &mut self,
-        (verb, assigned): (Verb, Vec<String>),
-        rows: Vec<CapturedRow>,
-    ) -> Result<(), ClientError> {
-        let Some(meant) = rows.first().map(|r| r.meant) else {
-            // Its triggers may still have written.
-            self.writes.counters.rely();
-            return Ok(());
-        };
-        let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres() else { return Ok(()) };
-        let entry = backend.entry(meant).await.map_err(|e| ClientError::backend(&e))?;
-        let entry = entry.ok_or_else(|| ClientError::table(&format!("number {meant}"), NOT_KEPT))?;
-        if resource.rules.excludes(&entry.name) {
-            rows.iter().for_each(|row| self.writes.counters.captured(row.found, 1));
-            self.writes.counters.rely();
-            return Ok(());
-        }
-        if self.leaves_to_xa(&entry, rows.len()) {
-            return Ok(());
-        }
-        let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
-        let layout =
-            entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
-        let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
-        // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
-        // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
-        // upsert.
-        let always = table.auto_increment.map(|c| &table.columns[c].name);
-        let upsert = verb == Verb::Insert && !assigned.is_empty();
-        if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
-            let what = format!(
-                "an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,"
-            );
-            return Err(ClientError::unsupported(&Unsupported::new(what)));
-        }
-        let told = rows.iter().all(|row| row.old.is_some());
-        let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
-            || upsert && entry.fires
-            || table.is_keyless() && (upsert || verb == Verb::Update);
-        let own = rows.iter().filter(|row| row.found == row.meant || layout.partitioned);
-        let folds =
-            backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(CapturedRow::records))).await;
-        let folds = folds.map_err(|e| ClientError::backend(&e))?;
-        let mut uncaptured = moves && !told;
-        let mut moved = false;
-        let (mut captured, mut children) = (Vec::with_capacity(rows.len()), BTreeSet::new());
-        for row in &rows {
-            self.writes.counters.captured(row.found, 1);
-            if row.found != row.meant && !layout.partitioned {
-                // An inheritance child, with its own key and columns.
-                children.insert(row.found);
-                continue;
-            }
-            let changed =
-                || ClientError::internal("a returned row does not match its table, which was altered");
-            let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
-            let now = image(&row.row)?;
-            let old = match verb {
-                // A plain INSERT has no old rows, and a DELETE returns them.
-                Verb::Insert if !upsert => Some(None),
-                Verb::Delete => None,
-                Verb::Insert | Verb::Update => {
-                    row.old.as_ref().map(|old| old.as_ref().map(image).transpose()).transpose()?
-                }
-            };
-            moved |= matches!(&old, Some(Some(old)) if old.key.bytes != now.key.bytes);
-            captured.push((now, old));
-        }
-        let branch = self.writes.open_branch();
-        // The same row may have been written through both a partition and its parent.
-        uncaptured |=
-            branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
-        let own = rows.iter().filter(|row| !children.contains(&row.found));
-        branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
-        if uncaptured {
-            branch.uncaptured.insert(entry.name.clone());
-        } else if moved && !table.is_keyless() {
-            branch.moved.insert(entry.name.clone());
-        }
-        let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
-        if bytes > BRANCH_BYTES {
-            return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
-        }
-        self.check_row_limit(captured.len())?;
-        let Some(branch) = self.writes.branch.as_mut() else { return Ok(()) };
-        let at = branch.table(&entry);
-        if table.is_keyless() {
-            // Each copy was removed or added. If the old rows are unknown, the scan replaces these changes.
-            branch.bytes = bytes;
-            for (now, old) in captured {
-                branch.changes.extend(old.flatten().map(|old| Change::Deleted(at, old)));
-                branch.changes.push(if verb == Verb::Delete {
-                    Change::Deleted(at, now)
-                } else {
-                    Change::Resolved(at, vec![now])
-                });
-            }
-        } else {
-            branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
-        }
-        self.writes.marks.note_captured(verb, meant);
-        for child in children {
-            let rows = rows.iter().filter(|row| row.found == child).count() as u64;
-            let table = format!("a table that inherits from {}", entry.name);
-            let uncaptured =
-                UncapturedChange { oid: child, table, captured: 0, counted: rows, cumulative: false };
-            self.uncaptured(&uncaptured).await?;
-        }
-        Ok(())
+pub async fn record_rows(
+    conn: &Connection,
+    txn: &mut Transaction,
+    (verb, assigned): (Verb, Vec<String>),
+    rows: Vec<CapturedRow>,
+) -> Result<(), ClientError> {
+    let Some(target) = rows.first().map(|r| r.target) else {
+        // Its triggers may still have written.
+        txn.writes.counters.rely();
+        return Ok(());
+    };
+    let resource = conn.resource.clone();
+    let Some(backend) = resource.backend.postgres() else { return Ok(()) };
+    let entry = backend.entry(target).await.map_err(|e| ClientError::backend(&e))?;
+    let entry = entry.ok_or_else(|| ClientError::table(&format!("number {target}"), NOT_KEPT))?;
+    if resource.rules.excludes(&entry.name) {
+        rows.iter().for_each(|row| txn.writes.counters.captured(row.found, 1));
+        txn.writes.counters.rely();
+        return Ok(());
     }
+    if leaves_to_xa(&conn.resource, &mut txn.writes, &entry, rows.len()) {
+        return Ok(());
+    }
+    let table = entry.restorable().map_err(|why| ClientError::table(&entry.name, &why))?;
+    let layout = entry.layout.as_ref().ok_or_else(|| ClientError::internal("a table without a layout"))?;
+    let key = |column: &&String| table.key.parts.iter().any(|p| table.columns[p.column].name == **column);
+    // If a key is assigned, a row's origin is known only from its old values. An identity column accepts
+    // only its next value. A trigger may assign either; that is detectable in an UPDATE, but not in an
+    // upsert.
+    let always = table.auto_increment.map(|c| &table.columns[c].name);
+    let upsert = verb == Verb::Insert && !assigned.is_empty();
+    if let Some(always) = always.filter(|always| assigned.contains(always) && !key(always)) {
+        let what =
+            format!("an assignment to {always}, GENERATED ALWAYS AS IDENTITY, which an undo cannot restore,");
+        return Err(ClientError::unsupported(&Unsupported::new(what)));
+    }
+    let returns_old = rows.iter().all(|row| row.old.is_some());
+    let moves = assigned.iter().any(|a| key(&a) || Some(a) == always)
+        || upsert && entry.fires
+        || table.is_keyless() && (upsert || verb == Verb::Update);
+    let own = rows.iter().filter(|row| row.found == row.target || layout.partitioned);
+    let folds =
+        backend.folds_and_index_values(&entry, &Vec::from_iter(own.flat_map(CapturedRow::records))).await;
+    let folds = folds.map_err(|e| ClientError::backend(&e))?;
+    let mut uncaptured = moves && !returns_old;
+    let mut moved = false;
+    let (mut captured, mut children) = (Vec::with_capacity(rows.len()), BTreeSet::new());
+    for row in &rows {
+        txn.writes.counters.captured(row.found, 1);
+        if row.found != row.target && !layout.partitioned {
+            // An inheritance child, with its own key and columns.
+            children.insert(row.found);
+            continue;
+        }
+        let changed = || ClientError::internal("a returned row does not match its table, which was altered");
+        let image = |bytes: &Vec<u8>| layout.decode(table, bytes, &folds).ok_or_else(changed);
+        let now = image(&row.row)?;
+        let old = match verb {
+            // A plain INSERT has no old rows, and a DELETE returns them.
+            Verb::Insert if !upsert => Some(None),
+            Verb::Delete => None,
+            Verb::Insert | Verb::Update => {
+                row.old.as_ref().map(|old| old.as_ref().map(image).transpose()).transpose()?
+            }
+        };
+        moved |= matches!(&old, Some(Some(old)) if old.key.bytes != now.key.bytes);
+        captured.push((now, old));
+    }
+    let branch = txn.writes.open_branch();
+    // The same row may have been written through both a partition and its parent.
+    uncaptured |= branch.tables.iter().any(|other| other.name == entry.name && other.table != entry.table);
+    let own = rows.iter().filter(|row| !children.contains(&row.found));
+    branch.written.extend(own.map(|row| (row.found, entry.name.clone())));
+    if uncaptured {
+        branch.uncaptured.insert(entry.name.clone());
+    } else if moved && !table.is_keyless() {
+        branch.moved.insert(entry.name.clone());
+    }
+    let bytes = branch.bytes + captured.iter().map(size).sum::<usize>();
+    if bytes > BRANCH_BYTES {
+        return Err(ClientError::too_large("the local transaction would change over 256 MiB of rows"));
+    }
+    check_row_limit(&conn.resource, &txn.writes, captured.len())?;
+    let Some(branch) = txn.writes.branch.as_mut() else { return Ok(()) };
+    let at = branch.table(&entry);
+    if table.is_keyless() {
+        // Each copy was removed or added. If the old rows are unknown, the scan replaces these changes.
+        branch.bytes = bytes;
+        for (now, old) in captured {
+            branch.changes.extend(old.flatten().map(|old| Change::Deleted(at, old)));
+            branch.changes.push(if verb == Verb::Delete {
+                Change::Deleted(at, now)
+            } else {
+                Change::Resolved(at, vec![now])
+            });
+        }
+    } else {
+        branch.left(at, captured, verb == Verb::Delete, verb == Verb::Insert, &assigned);
+    }
+    txn.writes.marks.note_captured(verb, target);
+    for child in children {
+        let rows = rows.iter().filter(|row| row.found == child).count() as u64;
+        let table = format!("a table that inherits from {}", entry.name);
+        let uncaptured =
+            UncapturedChange { oid: child, table, captured: 0, counted: rows, cumulative: false };
+        note_uncaptured(conn, txn, &uncaptured).await?;
+    }
+    Ok(())
 }

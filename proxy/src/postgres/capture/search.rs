@@ -7,7 +7,7 @@
 use super::{commit::LocalCommit, key_changes};
 use crate::{
     backend::{Entry, HELD_LIMIT, Places, Postgres},
-    postgres::pipeline::{Pipeline, ReplyAction},
+    postgres::{pipeline::Pipeline, reply_action::ReplyAction},
     txn::{AfterImages, BRANCH_BYTES, Branch, CommitError, ServerError},
     wire::postgres::Bind,
 };
@@ -51,7 +51,7 @@ impl LocalCommit<'_> {
         if branch.uncaptured.is_empty() {
             return Ok(());
         }
-        let resource = self.session.resource.clone();
+        let resource = self.conn.resource.clone();
         let backend =
             resource.backend.postgres().ok_or(CommitError::Malformed("not a PostgreSQL database"))?;
         let entries = written(backend, branch).await?;
@@ -136,7 +136,7 @@ impl LocalCommit<'_> {
     ) -> Result<Vec<Answer>, CommitError> {
         let mut pipeline = Pipeline::default();
         for InternalQuery { sql, params } in questions {
-            let name = self.session.server.own_name();
+            let name = self.conn.server.own_name();
             let bind = Bind {
                 portal: name.clone().into_bytes(),
                 statement: name.clone().into_bytes(),
@@ -154,12 +154,12 @@ impl LocalCommit<'_> {
         let ran = self.run(&mut pipeline, &mut Vec::new()).await?;
         if let Some((error, _)) = ran.error {
             let names: Vec<&str> = entries.iter().map(|e| e.name.as_str()).collect();
-            let said = crate::wire::postgres::Fault::read(error.body());
+            let fault = crate::wire::postgres::Fault::read(error.body());
             // Pass on retryable errors, timeouts and cancels.
-            if ["40", "55", "57"].iter().any(|class| said.state.starts_with(class)) {
+            if ["40", "55", "57"].iter().any(|class| fault.state.starts_with(class)) {
                 return Err(CommitError::Database(ServerError { code: 0, payload: error.frame }));
             }
-            let why = format!("the search for them failed: {} ({})", said.message, said.state);
+            let why = format!("the search for them failed: {} ({})", fault.message, fault.state);
             return Err(CommitError::Unsupported(names.join(", "), why));
         }
         Ok(ran.kept)
@@ -193,8 +193,8 @@ pub async fn rows(
     };
     let records: Option<Vec<Vec<u8>>> = answer.iter().map(record).collect();
     let records = records.ok_or_else(changed)?;
-    let asked: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-    let folds = backend.folds_and_index_values(entry, &asked).await.map_err(CommitError::Backend)?;
+    let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
+    let folds = backend.folds_and_index_values(entry, &slices).await.map_err(CommitError::Backend)?;
     records.iter().map(|record| layout.decode(table, record, &folds).ok_or_else(changed)).collect()
 }
 

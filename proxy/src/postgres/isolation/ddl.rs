@@ -3,13 +3,22 @@
 //! The statement runs, and its tables are checked for global locks at commit. The transaction holds their
 //! table locks then, so nobody can write them in between.
 
+use super::{
+    locking_reads::{await_holders, lock_check},
+    targets::Targets,
+};
 use crate::{
     backend::Tables,
     isolation::lock_check::LockRequest,
     postgres::{
-        End, IDLE, Session,
-        capture::{commit::LocalCommit, search::InternalQuery},
-        pipeline::Expected,
+        Connection, End, IDLE, Transaction,
+        capture::{
+            commit::LocalCommit,
+            counting::{rely_on_counts, run_savepoint},
+            search::InternalQuery,
+            write_set::WriteSet,
+        },
+        reply_action::Expected,
         scan::{counts, first_word, sets_savepoint},
         statements::may_define,
     },
@@ -20,12 +29,12 @@ use atone_undo_log::postgres::tokens;
 
 /// The tables that this transaction's DDL affects:
 ///
-/// `alone`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
+/// `exclusive`: locked exclusively for any reason, including cascades and partitions. `named`: given triggers,
 /// unique indexes or foreign keys. `referred`: referenced by a new foreign key.
 ///
 /// Names are matched without their schema, which the session may no longer be allowed to see. Objects created
 /// by a routine are recognized by the age of their catalog rows.
-const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'alone' \
+const TAKEN: &str = "SELECT l.relation::pg_catalog.text, CASE WHEN l.mode = 'AccessExclusiveLock' THEN 'exclusive' \
     WHEN n.named THEN 'named' ELSE 'referred' END \
     FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_class c ON c.oid = l.relation \
     CROSS JOIN LATERAL (SELECT coalesce(c.relname::pg_catalog.text = ANY (pg_catalog.string_to_array($1, E'\\n')), false) \
@@ -85,54 +94,57 @@ fn named(text: &str) -> Option<String> {
     })
 }
 
-impl Session {
-    /// Runs local DDL or a statement that the proxy cannot parse. It is never refused. If it may write, the
-    /// counters show which tables to check.
-    pub async fn run_unparsed(&mut self, text: &str, frame: &[u8]) -> Result<(), End> {
-        if sets_savepoint(text) {
-            self.mark(frame).await?;
-            self.send().await?;
-            if let Some(branch) = &mut self.writes.branch {
-                // With an unknown savepoint name, a later ROLLBACK TO may undo any of these rows.
-                branch.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
-            }
-            return Ok(());
+/// Runs local DDL or a statement that the proxy cannot parse. It is never refused. If it may write, the
+/// counters show which tables to check.
+pub async fn run_unparsed(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    text: &str,
+    frame: &[u8],
+) -> Result<(), End> {
+    if sets_savepoint(text) {
+        run_savepoint(conn, txn, frame).await?;
+        txn.send(conn).await?;
+        if let Some(branch) = &mut txn.writes.branch {
+            // With an unknown savepoint name, a later ROLLBACK TO may undo any of these rows.
+            branch.uncaptured.extend(branch.tables.iter().map(|entry| entry.name.clone()));
         }
-        let (takes, links) = (takes_tables(text), links(text));
-        // TRUNCATE triggers, column defaults and checks may write.
-        if counts(text) || takes {
-            let word = first_word(text.as_bytes());
-            self.rely_on_counts(word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
-        }
-        if takes || links {
-            let branch = self.writes.open_branch();
-            branch.takes_tables |= takes;
-            branch.named.extend(named(text));
-            branch.links |= links;
-        }
-        self.targets.defines |= may_define(text.as_bytes());
-        self.targets.forget(text.as_bytes());
-        self.pipeline.pass(frame, Expected::Execute);
-        Ok(())
+        return Ok(());
     }
-
-    /// The counters show a write to this system catalog, perhaps by DDL in a routine.
-    pub fn catalog_written(&mut self, oid: u32) {
-        if DEFINITIONS.contains(&oid) {
-            self.writes.open_branch().takes_tables = true;
-        }
+    let (takes, links) = (takes_tables(text), links(text));
+    // TRUNCATE triggers, column defaults and checks may write.
+    if counts(text) || takes {
+        let word = first_word(text.as_bytes());
+        rely_on_counts(conn, txn, word.eq_ignore_ascii_case(b"CALL") || word.eq_ignore_ascii_case(b"DO"));
     }
+    if takes || links {
+        let branch = txn.writes.open_branch();
+        branch.takes_tables |= takes;
+        branch.named.extend(named(text));
+        branch.links |= links;
+    }
+    txn.targets.defines |= may_define(text.as_bytes());
+    txn.targets.forget(text.as_bytes());
+    conn.pipeline.pass(frame, Expected::Execute);
+    Ok(())
+}
 
-    /// Clears the catalog cache once DDL has committed, so that other sessions need not wait for it to
-    /// expire.
-    pub fn defined(&mut self) {
-        if self.state.status == IDLE
-            && std::mem::take(&mut self.targets.defines)
-            && let Some(backend) = self.resource.backend.postgres()
-        {
-            backend.forget_tables();
-            self.targets.has_defined = true;
-        }
+/// The counters show a write to this system catalog, perhaps by DDL in a routine.
+pub fn catalog_written(writes: &mut WriteSet, oid: u32) {
+    if DEFINITIONS.contains(&oid) {
+        writes.open_branch().takes_tables = true;
+    }
+}
+
+/// Clears the catalog cache once DDL has committed, so that other sessions need not wait for it to
+/// expire.
+pub fn note_ddl_end(conn: &Connection, targets: &mut Targets) {
+    if conn.state.status == IDLE
+        && std::mem::take(&mut targets.defines)
+        && let Some(backend) = conn.resource.backend.postgres()
+    {
+        backend.forget_tables();
+        targets.has_defined = true;
     }
 }
 
@@ -147,20 +159,20 @@ impl LocalCommit<'_> {
             let text = |at: usize| std::str::from_utf8(row.get(at)?.as_deref()?).ok();
             let Some(number) = text(0).and_then(|number| number.parse::<u32>().ok()) else { continue };
             match text(1) {
-                Some("alone") => taken.push(number),
+                Some("exclusive") => taken.push(number),
                 Some("named") => named.push(number),
                 _ => referred.push(number),
             }
         }
-        let resource = self.session.resource.clone();
+        let resource = self.conn.resource.clone();
         let Some(backend) = resource.backend.postgres() else { return Ok(()) };
         // These are the old names: the service account does not see uncommitted DDL.
         let names = async |tables: &[u32]| backend.locked_as(tables).await.map_err(CommitError::Backend);
-        let (named, wait) = (names(&named).await?, self.session.lock_wait());
-        self.session.await_holders(named, wait).await?;
+        let (named, wait) = (names(&named).await?, self.conn.lock_wait());
+        await_holders(self.conn, &self.txn.binding, named, wait).await?;
         let written = names(&taken).await?.into_iter().collect();
         let tables = Tables { written, referred: names(&referred).await?.into_iter().collect() };
-        Ok(self.session.lock_check().await_free(LockRequest::tables(tables), wait).await?)
+        Ok(lock_check(self.conn, &self.txn.binding).await_free(LockRequest::tables(tables), wait).await?)
     }
 }
 

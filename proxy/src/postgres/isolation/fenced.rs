@@ -4,15 +4,23 @@
 //!
 //! CONCURRENTLY only waits for the current lock holders, because its purpose is to let others keep writing.
 
-use super::local_writes::FIRST_USER_OID;
+use super::{local_writes::FIRST_USER_OID, read_committed::Reads, skip_locked::SkipLocked};
 use crate::{
     backend::{Follow, Reach},
     isolation::fence::Fence,
     postgres::{
-        End, FAILED, IDLE, Session,
-        capture::counters::InternalQuery,
-        pipeline::{ReplyAction, RunResult},
+        Connection, End, FAILED, IDLE, Transaction,
+        capture::{
+            counters::InternalQuery,
+            counting::{check_counters, queue_query},
+            results::process_results,
+        },
+        connection::Admission,
+        reply_action::ReplyAction,
+        run_result::RunResult,
         scan::first_word,
+        server::ServerConnection,
+        state::ProtocolState,
     },
     txn::ClientError,
     wire::{
@@ -96,7 +104,7 @@ fn need(sql: &[u8]) -> Option<Need> {
 }
 
 /// Reads the result of [`PATH`].
-fn told(ran: &mut RunResult) -> Option<String> {
+fn read_path(ran: &mut RunResult) -> Option<String> {
     let path = std::mem::take(&mut ran.kept).into_iter().flatten().flatten().flatten().next()?;
     String::from_utf8(path).ok()
 }
@@ -112,155 +120,175 @@ fn naming(text: &[u8]) -> String {
     String::from_utf8_lossy(&names.join(&b' ')).into_owned()
 }
 
-impl Session {
-    /// Raises the fences for a Query or Bind. Returns true if the message must not run.
-    pub async fn raise_fences(&mut self, message: &Message) -> Result<bool, End> {
-        let tag = message.tag;
-        if matches!(tag, b'E' | b'S' | b'Q') {
-            self.fences.path = None;
-        }
-        if tag == b'F' && self.checks_local_writes() {
-            return self.fence_call(message).await;
-        }
-        if !matches!(tag, b'Q' | b'P' | b'B') || !self.checks_local_writes() {
-            return Ok(false);
-        }
-        let field = fields(message.body()).nth(usize::from(tag != b'Q')).unwrap_or_default();
-        let bound = if tag == b'B' { self.statements.statement(field) } else { None };
-        let text = bound.as_ref().map_or(field, |prepared| prepared.text.as_bytes());
-        for need in needs(text) {
-            if let Err(failure) = Box::pin(self.fence(need, &naming(text), tag != b'P')).await? {
-                self.refuse(&failure).await?;
-                if tag == b'Q' {
-                    self.on_sync().await?;
-                }
-                return Ok(true);
-            }
-        }
-        // The queued messages may have failed meanwhile.
-        Ok(self.state.skipping)
+/// Raises the fences for a Query or Bind.
+pub async fn raise_fences(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &mut Fences,
+    reads: &Reads,
+    message: &Message,
+) -> Result<Admission, End> {
+    let tag = message.tag;
+    if matches!(tag, b'E' | b'S' | b'Q') {
+        fences.path = None;
     }
-
-    /// Like [`Self::raise_fences`], for a FunctionCall. Most are built-in large-object functions.
-    async fn fence_call(&mut self, message: &Message) -> Result<bool, End> {
-        let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
-        let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_USER_OID) else {
-            return Ok(false);
-        };
-        let fenced = match backend.call_of(oid).await {
-            Ok(text) => Box::pin(self.fence(Need::Call, &text, true)).await?,
-            Err(error) => Err(ClientError::backend(&error)),
-        };
-        let Err(failure) = fenced else { return Ok(self.state.skipping) };
-        self.refuse(&failure).await?;
-        self.on_sync().await.map(|()| true)
+    if tag == b'F' && txn.checks_local_writes(&conn.settings) {
+        return fence_call(conn, txn, fences, reads, message).await;
     }
-
-    /// Raises one fence. For a statement that is only being parsed and will not `run` yet, it just queries
-    /// the search path.
-    async fn fence(&mut self, need: Need, text: &str, run: bool) -> Result<Result<(), ClientError>, End> {
-        let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres().filter(|_| !self.state.failed()) else {
-            return Ok(Ok(()));
-        };
-        let how = match need {
-            Need::Fence(how) => how,
-            Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
-            Need::Call | Need::Cursor => Follow::Writes,
-            Need::Wait => Follow::Parts,
-        };
-        let procedure = need == Need::Fence(Follow::Writes);
-        if procedure && (self.state.block || !backend.commits(text).await.unwrap_or(true)) {
-            return Ok(Ok(()));
-        }
-        self.query_search_path().await?;
-        if !run {
-            return Ok(Ok(()));
-        }
-        let path = match self.fences.path.take() {
-            None if need != Need::Wait => self.path_within().await?,
-            path => path,
-        };
-        let mut reach = match backend.reach(text, path.as_deref(), how).await {
-            Ok(reach) => reach,
-            Err(error) => return Ok(Err(ClientError::backend(&error))),
-        };
-        if procedure && self.writes.may_have_written() {
-            // The procedure also commits the earlier writes of its pipeline.
-            self.check_counters().await?;
-            if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &self.writes.branch) {
-                branch.tables.iter().for_each(|entry| tables.whole(entry));
-                tables.written.extend(branch.uncaptured.iter().cloned());
-                tables.referred.extend(branch.referred.iter().cloned());
-            }
-        }
-        if self.state.skipping
-            || reach.is_nothing()
-            || self.fences.standing.iter().any(|(around, _)| *around == reach)
+    if !matches!(tag, b'Q' | b'P' | b'B') || !txn.checks_local_writes(&conn.settings) {
+        return Ok(Admission::Run);
+    }
+    let field = fields(message.body()).nth(usize::from(tag != b'Q')).unwrap_or_default();
+    let bound = if tag == b'B' { conn.statements.statement(field) } else { None };
+    let text = bound.as_ref().map_or(field, |prepared| prepared.text.as_bytes());
+    for need in needs(text) {
+        if let Err(failure) =
+            Box::pin(raise_fence(conn, txn, fences, reads, need, &naming(text), tag != b'P')).await?
         {
-            return Ok(Ok(()));
-        }
-        let site = resource.fence_site(reach.clone(), self.server.id);
-        let free = match need {
-            Need::Wait => site.await_free(self.lock_wait()).await,
-            Need::Fence(_) | Need::Call | Need::Cursor => {
-                let fence = site.fence(self.lock_wait(), self.server.cancellable.interrupt()).await;
-                fence.map(|fence| self.fences.standing.push((reach, fence)))
-            }
-        };
-        Ok(free.map_err(|error| ClientError::local_write_check(&error)))
-    }
-
-    /// Queries the search path with its own Sync, because these statements must be first in their pipeline.
-    /// So it runs only where a Sync ends nothing.
-    async fn query_search_path(&mut self) -> Result<(), End> {
-        let begun = self.state.unsynced || self.state.pipelined() || self.skip_locked.bound_unseen;
-        if self.reads.ended && !begun && self.pipeline.is_empty() {
-            self.fences.path = told(&mut self.query_alone(PATH).await?);
-        }
-        Ok(())
-    }
-
-    /// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the
-    /// server reports the value at each Sync.
-    async fn path_within(&mut self) -> Result<Option<String>, End> {
-        if self.settings.major() >= 18 {
-            return Ok(self.settings.parameters.get("search_path").filter(|_| !self.targets.moved).cloned());
-        }
-        self.send().await?;
-        if self.state.skipping {
-            return Ok(None);
-        }
-        self.queue_query(InternalQuery::Path, ReplyAction::Keep);
-        let mut ran = self.run_pipeline().await?;
-        let path = told(&mut ran);
-        self.process_results(ran).await?;
-        Ok(path)
-    }
-
-    /// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if
-    /// it has failed.
-    pub async fn lift_fences(&mut self) {
-        let Fences { standing, succeeded, .. } = &mut self.fences;
-        *succeeded = match self.state.status {
-            _ if self.state.skipping => return,
-            IDLE => 0,
-            FAILED => *succeeded,
-            _ => standing.len(),
-        };
-        for (_, fence) in standing.split_off(*succeeded) {
-            fence.lift().await;
+            return Ok(Admission::Refuse(failure));
         }
     }
+    // The queued messages may have failed meanwhile.
+    Ok(if conn.state.skipping { Admission::Skip } else { Admission::Run })
+}
 
-    /// Closes the server connection. A fenced statement keeps running without its client, so it is awaited
-    /// first.
-    pub async fn leave_database(&mut self) {
-        match self.fences.standing.is_empty() {
-            true => self.server.packets.close().await,
-            false => self.server.packets.close_and_wait().await,
+/// Like [`raise_fences`], for a FunctionCall. Most are built-in large-object functions.
+async fn fence_call(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &mut Fences,
+    reads: &Reads,
+    message: &Message,
+) -> Result<Admission, End> {
+    let oid = message.body().first_chunk().map_or(0, |oid| u32::from_be_bytes(*oid));
+    let resource = conn.resource.clone();
+    let Some(backend) = resource.backend.postgres().filter(|_| oid >= FIRST_USER_OID) else {
+        return Ok(Admission::Run);
+    };
+    let fenced = match backend.call_of(oid).await {
+        Ok(text) => Box::pin(raise_fence(conn, txn, fences, reads, Need::Call, &text, true)).await?,
+        Err(error) => Err(ClientError::backend(&error)),
+    };
+    let Err(failure) = fenced else {
+        return Ok(if conn.state.skipping { Admission::Skip } else { Admission::Run });
+    };
+    Ok(Admission::Refuse(failure))
+}
+
+/// Raises one fence. For a statement that is only being parsed and will not `run` yet, it just queries
+/// the search path.
+async fn raise_fence(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &mut Fences,
+    reads: &Reads,
+    need: Need,
+    text: &str,
+    run: bool,
+) -> Result<Result<(), ClientError>, End> {
+    let resource = conn.resource.clone();
+    let Some(backend) = resource.backend.postgres().filter(|_| !conn.state.failed()) else {
+        return Ok(Ok(()));
+    };
+    let how = match need {
+        Need::Fence(how) => how,
+        Need::Cursor if !backend.side_effects().lead_to_a_write(text.as_bytes()) => return Ok(Ok(())),
+        Need::Call | Need::Cursor => Follow::Writes,
+        Need::Wait => Follow::Parts,
+    };
+    let procedure = need == Need::Fence(Follow::Writes);
+    if procedure && (conn.state.block || !backend.commits(text).await.unwrap_or(true)) {
+        return Ok(Ok(()));
+    }
+    query_search_path(conn, &txn.skip_locked, fences, reads).await?;
+    if !run {
+        return Ok(Ok(()));
+    }
+    let path = match fences.path.take() {
+        None if need != Need::Wait => path_within(conn, txn).await?,
+        path => path,
+    };
+    let mut reach = match backend.reach(text, path.as_deref(), how).await {
+        Ok(reach) => reach,
+        Err(error) => return Ok(Err(ClientError::backend(&error))),
+    };
+    if procedure && txn.writes.may_have_written() {
+        // The procedure also commits the earlier writes of its pipeline.
+        check_counters(conn, txn).await?;
+        if let (Reach::Tables(tables), Some(branch)) = (&mut reach, &txn.writes.branch) {
+            branch.tables.iter().for_each(|entry| tables.whole(entry));
+            tables.written.extend(branch.uncaptured.iter().cloned());
+            tables.referred.extend(branch.referred.iter().cloned());
         }
+    }
+    if conn.state.skipping || reach.is_nothing() || fences.standing.iter().any(|(around, _)| *around == reach)
+    {
+        return Ok(Ok(()));
+    }
+    let site = resource.fence_site(reach.clone(), conn.server.id);
+    let free = match need {
+        Need::Wait => site.await_free(conn.lock_wait()).await,
+        Need::Fence(_) | Need::Call | Need::Cursor => {
+            let fence = site.fence(conn.lock_wait(), conn.server.cancellable.interrupt()).await;
+            fence.map(|fence| fences.standing.push((reach, fence)))
+        }
+    };
+    Ok(free.map_err(|error| ClientError::local_write_check(&error)))
+}
+
+/// Queries the search path with its own Sync, because these statements must be first in their pipeline.
+/// So it runs only where a Sync ends nothing.
+async fn query_search_path(
+    conn: &mut Connection,
+    skip_locked: &SkipLocked,
+    fences: &mut Fences,
+    reads: &Reads,
+) -> Result<(), End> {
+    let begun = conn.state.unsynced || conn.state.pipelined() || skip_locked.bound_unseen;
+    if reads.ended && !begun && conn.pipeline.is_empty() {
+        fences.path = read_path(&mut conn.query_with_sync(PATH).await?);
+    }
+    Ok(())
+}
+
+/// The search path within a pipeline. From PostgreSQL 18 on, a query would prevent the commit, but the
+/// server reports the value at each Sync.
+async fn path_within(conn: &mut Connection, txn: &mut Transaction) -> Result<Option<String>, End> {
+    if conn.settings.major() >= 18 {
+        return Ok(conn.settings.parameters.get("search_path").filter(|_| !txn.targets.moved).cloned());
+    }
+    txn.send(conn).await?;
+    if conn.state.skipping {
+        return Ok(None);
+    }
+    queue_query(conn, &mut txn.writes, InternalQuery::Path, ReplyAction::Keep);
+    let mut ran = txn.run_pipeline(conn).await?;
+    let path = read_path(&mut ran);
+    process_results(conn, txn, ran).await?;
+    Ok(path)
+}
+
+/// Lifts fences after ReadyForQuery: all if the transaction is over, and those of its last statements if
+/// it has failed.
+pub async fn lift_fences(state: &ProtocolState, fences: &mut Fences) {
+    let Fences { standing, succeeded, .. } = fences;
+    *succeeded = match state.status {
+        _ if state.skipping => return,
+        IDLE => 0,
+        FAILED => *succeeded,
+        _ => standing.len(),
+    };
+    for (_, fence) in standing.split_off(*succeeded) {
+        fence.lift().await;
+    }
+}
+
+/// Closes the server connection. A fenced statement keeps running without its client, so it is awaited
+/// first.
+pub async fn leave_database(server: &mut ServerConnection, fences: &Fences) {
+    match fences.standing.is_empty() {
+        true => server.packets.close().await,
+        false => server.packets.close_and_wait().await,
     }
 }
 

@@ -6,21 +6,29 @@
 //! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: its
 //! whole table is checked, or its keys are searched for.
 
-use super::ddl::{links, takes_tables};
+use super::{
+    ddl::{catalog_written, links, takes_tables},
+    fenced::Fences,
+    locking_reads::{await_free, lock_check, locks_opaquely},
+};
 use crate::{
     backend::{BackendError, Entry, Tables, UNDO_LOG},
     isolation::{lock_check::LockRequest, locks::Locks},
     postgres::{
-        End, Session,
+        Connection, End, Transaction,
         capture::{
             commit::{FailedCommit, LocalCommit, commit_error_response},
             counters::UncapturedChange,
+            write::check_row_limit,
+            write_set::WriteSet,
         },
-        pipeline::CapturedRow,
         prepared::Prepared,
+        run_result::CapturedRow,
         scan::{counts, prepares_transaction, sets_savepoint},
+        settings::SessionSettings,
     },
-    txn::{AfterImages, Branch, Change, ClientError, CommitAttempt, CommitError, Local},
+    resource::Resource,
+    txn::{AfterImages, Binding, Branch, Change, ClientError, CommitAttempt, CommitError, Local},
 };
 use atone_protocol::planted::{Bug, WINDOW, planted};
 use atone_undo_log::{
@@ -37,298 +45,313 @@ use std::{
 /// Built-in objects have smaller OIDs.
 pub const FIRST_USER_OID: u32 = 16_384;
 
-impl Session {
-    /// Whether the session is outside a global transaction and its writes are checked.
-    pub fn checks_local_writes(&self) -> bool {
-        self.settings.checks_writes && !self.binding.is_bound()
+/// Whether the proxy must run these statements of a simple Query itself, instead of relaying it.
+pub fn needs_interception(
+    conn: &Connection,
+    txn: &Transaction,
+    fences: &Fences,
+    statements: &[Arc<Prepared>],
+) -> bool {
+    let written = txn.writes.may_have_written();
+    if written && !conn.state.block {
+        // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
+        let read = matches!(statements, [one] if *one.class() == Class::Read);
+        return !(read && conn.query_continues_pipeline());
     }
-
-    /// Whether writes are captured, for a branch or for the lock check.
-    pub fn captures(&self) -> bool {
-        self.settings.checks_writes || self.binding.is_bound()
-    }
-
-    /// Whether the proxy must run these statements of a simple Query itself, instead of relaying it.
-    pub fn needs_interception(&self, statements: &[Arc<Prepared>]) -> bool {
-        let up = self.writes.may_have_written();
-        if up && !self.state.block {
-            // A Query commits the implicit transaction of its pipeline, except for a read that continues it.
-            let read = matches!(statements, [one] if *one.class() == Class::Read);
-            return !(read && self.goes_on());
+    let one = |p: &Arc<Prepared>| match p.class() {
+        Class::Write(_) | Class::Locking(_) => true,
+        Class::Read if locks_opaquely(conn, txn, fences, p) => true,
+        Class::Counted(Counted::Execute(name)) if conn.statements.reads(name) => {
+            written && statements.len() > 1
         }
-        let one = |p: &Arc<Prepared>| match p.class() {
-            Class::Write(_) | Class::Locking(_) => true,
-            Class::Read if self.locks_opaquely(p) => true,
-            Class::Counted(Counted::Execute(name)) if self.statements.reads(name) => {
-                up && statements.len() > 1
-            }
-            Class::Counted(_) => true,
-            Class::Unsupported(_) => {
-                counts(&p.text)
-                    || takes_tables(&p.text)
-                    || self.state.block && links(&p.text)
-                    || up
-                        && (statements.len() > 1 || prepares_transaction(&p.text) || sets_savepoint(&p.text))
-            }
-            Class::Empty | Class::Read | Class::Session | Class::Begin | Class::Control(_) => {
-                up && statements.len() > 1
-            }
-            Class::ResetAll | Class::DiscardAll => up,
-            Class::Commit { .. }
-            | Class::Rollback { .. }
-            | Class::Savepoint(_)
-            | Class::RollbackTo(_)
-            | Class::Release(_) => up,
-        };
-        statements.iter().any(one)
-    }
-
-    /// Whether the database has deferrable triggers.
-    pub async fn may_defer(&self) -> bool {
-        let resource = self.resource.clone();
-        match resource.backend.postgres() {
-            Some(backend) => backend.defers().await.unwrap_or(true),
-            None => false,
+        Class::Counted(_) => true,
+        Class::Unsupported(_) => {
+            counts(&p.text)
+                || takes_tables(&p.text)
+                || conn.state.block && links(&p.text)
+                || written
+                    && (statements.len() > 1 || prepares_transaction(&p.text) || sets_savepoint(&p.text))
         }
-    }
+        Class::Empty | Class::Read | Class::Session | Class::Begin | Class::Control(_) => {
+            written && statements.len() > 1
+        }
+        Class::ResetAll | Class::DiscardAll => written,
+        Class::Commit { .. }
+        | Class::Rollback { .. }
+        | Class::Savepoint(_)
+        | Class::RollbackTo(_)
+        | Class::Release(_) => written,
+    };
+    statements.iter().any(one)
+}
 
-    /// Records the keys of the rows that a write returned.
-    pub async fn record_keys(
-        &mut self,
-        verb: Verb,
-        assigned: &[String],
-        rows: &[CapturedRow],
-        requested: &[Arc<Entry>],
-    ) -> Result<(), ClientError> {
-        let Some(meant) = rows.first().map(|r| r.meant) else {
-            self.rely_if_counted();
-            return Ok(());
-        };
-        let gone = verb == Verb::Delete;
-        rows.iter().for_each(|row| self.writes.counters.captured(row.found, 1));
-        let Some(entry) = self.shared_table(meant).await? else {
-            self.rely_if_counted();
-            return Ok(());
-        };
-        let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
-            // A table that cannot be captured has no global locks, unless it was just altered.
-            self.whole_table(meant, &entry, gone);
-            return Ok(());
-        };
-        let mut found = BTreeSet::new();
-        let mut keys = Vec::with_capacity(rows.len());
-        let own = rows.iter().filter(|row| row.found == meant || layout.partitioned);
-        let folds = match self.folds_of(requested, &entry, own, true).await {
-            Err(BackendError::Uncomputed(..)) => {
-                self.whole_table(meant, &entry, gone);
-                Folds::default()
-            }
-            folds => folds.map_err(|e| ClientError::backend(&e))?,
-        };
-        let key_of = |bytes: &Vec<u8>| {
-            let captured = keys_of(requested, &entry, bytes, &folds)?;
-            Some(Captured { row: Row(Vec::new()), ..captured })
-        };
-        for row in rows {
-            if row.found != meant && !layout.partitioned {
-                found.insert(row.found);
-                continue;
-            }
-            let old = row.old.as_ref().map(|old| old.as_ref().and_then(key_of));
-            match key_of(&row.row) {
-                Some(now) => keys.push((now, old)),
-                None => {
-                    // The table was just altered.
-                    self.whole_table(meant, &entry, gone);
-                    return Ok(());
-                }
+/// Whether the database has deferrable triggers.
+pub async fn may_defer(resource: &Resource) -> bool {
+    match resource.backend.postgres() {
+        Some(backend) => backend.defers().await.unwrap_or(true),
+        None => false,
+    }
+}
+
+/// Records the keys of the rows that a write returned.
+pub async fn record_keys(
+    conn: &Connection,
+    writes: &mut WriteSet,
+    verb: Verb,
+    assigned: &[String],
+    rows: &[CapturedRow],
+    requested: &[Arc<Entry>],
+) -> Result<(), ClientError> {
+    let Some(target) = rows.first().map(|r| r.target) else {
+        rely_if_counted(writes);
+        return Ok(());
+    };
+    let gone = verb == Verb::Delete;
+    rows.iter().for_each(|row| writes.counters.captured(row.found, 1));
+    let Some(entry) = shared_table(conn, writes, target).await? else {
+        rely_if_counted(writes);
+        return Ok(());
+    };
+    let (Ok(table), Some(layout)) = (&entry.table, &entry.layout) else {
+        // A table that cannot be captured has no global locks, unless it was just altered.
+        whole_table(writes, target, &entry, gone);
+        return Ok(());
+    };
+    let mut found = BTreeSet::new();
+    let mut keys = Vec::with_capacity(rows.len());
+    let own = rows.iter().filter(|row| row.found == target || layout.partitioned);
+    let folds = match folds_of(&conn.resource, requested, &entry, own, true).await {
+        Err(BackendError::Uncomputed(..)) => {
+            whole_table(writes, target, &entry, gone);
+            Folds::default()
+        }
+        folds => folds.map_err(|e| ClientError::backend(&e))?,
+    };
+    let key_of = |bytes: &Vec<u8>| {
+        let captured = keys_of(requested, &entry, bytes, &folds)?;
+        Some(Captured { row: Row(Vec::new()), ..captured })
+    };
+    for row in rows {
+        if row.found != target && !layout.partitioned {
+            found.insert(row.found);
+            continue;
+        }
+        let old = row.old.as_ref().map(|old| old.as_ref().and_then(key_of));
+        match key_of(&row.row) {
+            Some(now) => keys.push((now, old)),
+            None => {
+                // The table was just altered.
+                whole_table(writes, target, &entry, gone);
+                return Ok(());
             }
         }
-        let is_key =
-            |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
-        let always = table.auto_increment.map(|c| &table.columns[c].name);
-        let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
-            || (entry.fires || table.is_keyless())
-                && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
-        let returns_old = rows.iter().all(|row| row.old.is_some());
-        let many = self.check_row_limit(keys.len()).is_err();
-        for oid in found {
-            if let Some(child) = self.shared_table(oid).await? {
-                self.whole_table(oid, &child, gone);
+    }
+    let is_key = |column: &String| table.key.parts.iter().any(|p| table.columns[p.column].name == *column);
+    let always = table.auto_increment.map(|c| &table.columns[c].name);
+    let may_move = assigned.iter().any(|a| is_key(a) || Some(a) == always)
+        || (entry.fires || table.is_keyless())
+            && (verb == Verb::Update || verb == Verb::Insert && !assigned.is_empty());
+    let returns_old = rows.iter().all(|row| row.old.is_some());
+    let many = check_row_limit(&conn.resource, writes, keys.len()).is_err();
+    for oid in found {
+        if let Some(child) = shared_table(conn, writes, oid).await? {
+            whole_table(writes, oid, &child, gone);
+        }
+    }
+    if many || may_move && !returns_old {
+        whole_table(writes, target, &entry, gone);
+    }
+    if !many {
+        let branch = writes.open_branch();
+        branch.written.insert(target, entry.name.clone());
+        let at = branch.table(&entry);
+        branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
+        if std::mem::take(&mut branch.relinked) {
+            // The rows' previous references are unknown.
+            whole_table(writes, target, &entry, gone);
+        }
+    }
+    Ok(())
+}
+
+/// A write returned nothing relevant, but its triggers and functions may have written.
+fn rely_if_counted(writes: &mut WriteSet) {
+    if writes.counters.known() {
+        writes.counters.rely();
+    }
+}
+
+/// What is needed to compute these rows' lock keys. Expression index values are included only if the rows
+/// were `written`.
+pub async fn folds_of<'r>(
+    resource: &Resource,
+    requested: &[Arc<Entry>],
+    entry: &Entry,
+    rows: impl Iterator<Item = &'r CapturedRow>,
+    written: bool,
+) -> Result<Folds, BackendError> {
+    let Some(backend) = resource.backend.postgres() else { return Ok(Folds::default()) };
+    let records: Vec<&[u8]> = rows.flat_map(CapturedRow::records).collect();
+    match known(requested, entry) {
+        (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
+        // The index values came with the rows.
+        (entry, _) => backend.folds(entry, &records).await,
+    }
+}
+
+/// The catalog entries of a local statement's tables, for which only key columns will be returned.
+pub async fn targets_of(
+    conn: &Connection,
+    txn: &Transaction,
+    prepared: &Prepared,
+) -> Vec<Option<Arc<Entry>>> {
+    let resource = conn.resource.clone();
+    let (Some(backend), true) = (resource.backend.postgres(), txn.checks_local_writes(&conn.settings)) else {
+        return Vec::new();
+    };
+    let names: Vec<&str> = match prepared.class() {
+        Class::Write(write) => vec![&prepared.text[write.table.clone()]],
+        Class::Locking(Some(locking)) => {
+            locking.tables.iter().map(|(name, _)| &prepared.text[name.clone()]).collect()
+        }
+        _ => Vec::new(),
+    };
+    let mut entries = Vec::new();
+    for name in names {
+        entries.push(match txn.targets.number(name) {
+            Some(oid) => backend.entry(oid).await.ok().flatten().filter(|e| e.index_values.for_all()),
+            None => None,
+        });
+    }
+    entries
+}
+
+/// Whether a local write definitely changes only the rows that it returns. The counters, which cost more
+/// than most writes, are then skipped.
+pub fn returns_all_changes(
+    settings: &SessionSettings,
+    txn: &Transaction,
+    prepared: &Prepared,
+    targets: &[Option<Arc<Entry>>],
+) -> bool {
+    let Class::Write(_) = prepared.class() else { return false };
+    let self_contained = matches!(targets, [Some(entry)] if entry.self_contained && entry.layout.is_some());
+    txn.checks_local_writes(settings) && self_contained && !prepared.calls() && !txn.targets.sets_lock_wait
+}
+
+/// A planted bug: checks before the write has locked its rows.
+pub async fn check_early(
+    conn: &mut Connection,
+    binding: &Binding,
+    targets: &[Option<Arc<Entry>>],
+) -> Result<(), ClientError> {
+    let tables = targets.iter().flatten().map(|entry| entry.name.clone()).collect();
+    await_free(conn, binding, LockRequest::tables(Tables::only(tables)), conn.lock_wait()).await?;
+    tokio::time::sleep(WINDOW).await;
+    Ok(())
+}
+
+/// Marks tables as wholly written, because more rows were returned than are kept.
+pub async fn record_overflow(
+    conn: &Connection,
+    writes: &mut WriteSet,
+    verb: Verb,
+    overflow: &BTreeMap<u32, u64>,
+) -> Result<(), ClientError> {
+    for (oid, rows) in overflow {
+        writes.counters.captured(*oid, *rows);
+        if let Some(entry) = shared_table(conn, writes, *oid).await? {
+            whole_table(writes, *oid, &entry, verb == Verb::Delete);
+        }
+    }
+    Ok(())
+}
+
+/// Marks a table in which the counters show uncaptured changes.
+pub async fn record_uncaptured(
+    conn: &Connection,
+    writes: &mut WriteSet,
+    uncaptured: &UncapturedChange,
+) -> Result<(), ClientError> {
+    if uncaptured.oid < FIRST_USER_OID {
+        catalog_written(writes, uncaptured.oid);
+        return Ok(());
+    }
+    // Without a baseline, the counts may include the undo records of this session's earlier branches.
+    if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !conn.server.identity.is_empty() {
+        return Ok(());
+    }
+    if let Some(entry) = shared_table(conn, writes, uncaptured.oid).await? {
+        whole_table(writes, uncaptured.oid, &entry, false);
+    }
+    Ok(())
+}
+
+/// A written table's catalog entry. `None`: it is excluded, temporary or new in this transaction, so it has no
+/// global locks. Fails if the session may not write it, however the statement reached it.
+async fn shared_table(
+    conn: &Connection,
+    writes: &mut WriteSet,
+    oid: u32,
+) -> Result<Option<Arc<Entry>>, ClientError> {
+    let resource = conn.resource.clone();
+    let Some(backend) = resource.backend.postgres() else { return Ok(None) };
+    let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
+    if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
+        return Err(ClientError::undo_table());
+    }
+    if let (Some(branch), None) = (&mut writes.branch, &entry) {
+        branch.takes_tables |= branch.links;
+    }
+    match entry.filter(|entry| !resource.rules.excludes(&entry.name)) {
+        Some(entry) if conn.settings.requires_xid => Err(ClientError::xid_required(Some(&entry.name))),
+        entry => Ok(entry),
+    }
+}
+
+/// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
+fn whole_table(writes: &mut WriteSet, oid: u32, entry: &Entry, gone: bool) {
+    let branch = writes.open_branch();
+    branch.written.insert(oid, entry.name.clone());
+    branch.uncaptured.insert(entry.name.clone());
+    if !gone {
+        branch.referred.extend(entry.parents.iter().cloned());
+    }
+}
+
+/// Checks and commits a local transaction outside any global one.
+pub async fn commit_checked(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    mut branch: Branch,
+    commit: Option<&[u8]>,
+) -> Result<Result<Vec<u8>, FailedCommit>, End> {
+    // From here on a cancel request would hit the proxy's own statements.
+    let _ours = conn.server.cancellable.ours().await;
+    let mut local_commit = LocalCommit { conn, txn, commit };
+    let settled = match local_commit.check(&mut branch).await {
+        Ok(()) => match local_commit.commit_queued().await? {
+            CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => Ok(reply.to_vec()),
+            CommitAttempt::Refused(error) => {
+                Err(FailedCommit { response: error.payload.to_vec(), lost: false, by_database: true })
             }
-        }
-        if many || may_move && !returns_old {
-            self.whole_table(meant, &entry, gone);
-        }
-        if !many {
-            let branch = self.writes.open_branch();
-            branch.written.insert(meant, entry.name.clone());
-            let at = branch.table(&entry);
-            branch.left(at, keys, verb == Verb::Delete, verb == Verb::Insert, assigned);
-            if std::mem::take(&mut branch.relinked) {
-                // The rows' previous references are unknown.
-                self.whole_table(meant, &entry, gone);
+            CommitAttempt::LostBefore | CommitAttempt::InDoubt => {
+                Err(FailedCommit { response: Vec::new(), lost: true, by_database: false })
             }
+        },
+        Err(error) => {
+            // The COMMIT's Parse and Bind get their replies before the error.
+            let mut messages = Vec::new();
+            let mut queued = local_commit.conn.pipeline.split();
+            let prepared = local_commit.run(&mut queued, &mut messages).await;
+            local_commit.roll_back_local_transaction().await;
+            let lost = matches!(error, CommitError::Lost) || prepared.is_err();
+            messages.extend(commit_error_response(None, error));
+            Err(FailedCommit { response: messages, lost, by_database: false })
         }
-        Ok(())
-    }
-
-    /// A write returned nothing relevant, but its triggers and functions may have written.
-    fn rely_if_counted(&mut self) {
-        if self.writes.counters.known() {
-            self.writes.counters.rely();
-        }
-    }
-
-    /// What is needed to compute these rows' lock keys. Expression index values are included only if the rows
-    /// were `written`.
-    pub async fn folds_of<'r>(
-        &self,
-        requested: &[Arc<Entry>],
-        entry: &Entry,
-        rows: impl Iterator<Item = &'r CapturedRow>,
-        written: bool,
-    ) -> Result<Folds, BackendError> {
-        let Some(backend) = self.resource.backend.postgres() else { return Ok(Folds::default()) };
-        let records: Vec<&[u8]> = rows.flat_map(CapturedRow::records).collect();
-        match known(requested, entry) {
-            (entry, false) if written => backend.folds_and_index_values(entry, &records).await,
-            // The index values came with the rows.
-            (entry, _) => backend.folds(entry, &records).await,
-        }
-    }
-
-    /// The catalog entries of a local statement's tables, for which only key columns will be returned.
-    pub async fn targets_of(&self, prepared: &Prepared) -> Vec<Option<Arc<Entry>>> {
-        let resource = self.resource.clone();
-        let (Some(backend), true) = (resource.backend.postgres(), self.checks_local_writes()) else {
-            return Vec::new();
-        };
-        let names: Vec<&str> = match prepared.class() {
-            Class::Write(write) => vec![&prepared.text[write.table.clone()]],
-            Class::Locking(Some(locking)) => {
-                locking.tables.iter().map(|(name, _)| &prepared.text[name.clone()]).collect()
-            }
-            _ => Vec::new(),
-        };
-        let mut entries = Vec::new();
-        for name in names {
-            entries.push(match self.targets.number(name) {
-                Some(oid) => backend.entry(oid).await.ok().flatten().filter(|e| e.index_values.for_all()),
-                None => None,
-            });
-        }
-        entries
-    }
-
-    /// Whether a local write definitely changes only the rows that it returns. The counters, which cost more
-    /// than most writes, are then skipped.
-    pub fn returns_all_changes(&self, prepared: &Prepared, targets: &[Option<Arc<Entry>>]) -> bool {
-        let Class::Write(_) = prepared.class() else { return false };
-        let alone = matches!(targets, [Some(entry)] if entry.alone && entry.layout.is_some());
-        self.checks_local_writes() && alone && !prepared.calls() && !self.targets.sets_lock_wait
-    }
-
-    /// A planted bug: checks before the write has locked its rows.
-    pub async fn check_early(&mut self, targets: &[Option<Arc<Entry>>]) -> Result<(), ClientError> {
-        let tables = targets.iter().flatten().map(|entry| entry.name.clone()).collect();
-        self.await_free(LockRequest::tables(Tables::only(tables)), self.lock_wait()).await?;
-        tokio::time::sleep(WINDOW).await;
-        Ok(())
-    }
-
-    /// Marks tables as wholly written, because more rows were returned than are kept.
-    pub async fn record_overflow(
-        &mut self,
-        verb: Verb,
-        overflow: &BTreeMap<u32, u64>,
-    ) -> Result<(), ClientError> {
-        for (oid, rows) in overflow {
-            self.writes.counters.captured(*oid, *rows);
-            if let Some(entry) = self.shared_table(*oid).await? {
-                self.whole_table(*oid, &entry, verb == Verb::Delete);
-            }
-        }
-        Ok(())
-    }
-
-    /// Marks a table in which the counters show uncaptured changes.
-    pub async fn record_uncaptured(&mut self, uncaptured: &UncapturedChange) -> Result<(), ClientError> {
-        if uncaptured.oid < FIRST_USER_OID {
-            self.catalog_written(uncaptured.oid);
-            return Ok(());
-        }
-        // Without a baseline, the counts may include the undo records of this session's earlier branches.
-        if uncaptured.table == UNDO_LOG && uncaptured.cumulative && !self.server.identity.is_empty() {
-            return Ok(());
-        }
-        if let Some(entry) = self.shared_table(uncaptured.oid).await? {
-            self.whole_table(uncaptured.oid, &entry, false);
-        }
-        Ok(())
-    }
-
-    /// A written table's catalog entry. `None`: it is excluded, temporary or new in this transaction, so it has no
-    /// global locks. Fails if the session may not write it, however the statement reached it.
-    async fn shared_table(&mut self, oid: u32) -> Result<Option<Arc<Entry>>, ClientError> {
-        let resource = self.resource.clone();
-        let Some(backend) = resource.backend.postgres() else { return Ok(None) };
-        let entry = backend.entry(oid).await.map_err(|e| ClientError::backend(&e))?;
-        if entry.as_ref().is_some_and(|entry| entry.name == UNDO_LOG) {
-            return Err(ClientError::undo_table());
-        }
-        if let (Some(branch), None) = (&mut self.writes.branch, &entry) {
-            branch.takes_tables |= branch.links;
-        }
-        match entry.filter(|entry| !resource.rules.excludes(&entry.name)) {
-            Some(entry) if self.settings.requires_xid => Err(ClientError::xid_required(Some(&entry.name))),
-            entry => Ok(entry),
-        }
-    }
-
-    /// Marks a whole table as written. If rows were only deleted (`gone`), no references were added.
-    fn whole_table(&mut self, oid: u32, entry: &Entry, gone: bool) {
-        let branch = self.writes.open_branch();
-        branch.written.insert(oid, entry.name.clone());
-        branch.uncaptured.insert(entry.name.clone());
-        if !gone {
-            branch.referred.extend(entry.parents.iter().cloned());
-        }
-    }
-
-    /// Checks and commits a local transaction outside any global one.
-    pub async fn commit_checked(
-        &mut self,
-        mut branch: Branch,
-        commit: Option<&[u8]>,
-    ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
-        // From here on a cancel request would hit the proxy's own statements.
-        let _ours = self.server.cancellable.ours().await;
-        let mut local_commit = LocalCommit { session: self, commit };
-        let settled = match local_commit.check(&mut branch).await {
-            Ok(()) => match local_commit.commit_queued().await? {
-                CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply) => Ok(reply.to_vec()),
-                CommitAttempt::Refused(error) => {
-                    Err(FailedCommit { response: error.payload.to_vec(), lost: false, by_database: true })
-                }
-                CommitAttempt::LostBefore | CommitAttempt::InDoubt => {
-                    Err(FailedCommit { response: Vec::new(), lost: true, by_database: false })
-                }
-            },
-            Err(error) => {
-                // The COMMIT's Parse and Bind get their replies before the error.
-                let mut messages = Vec::new();
-                let mut queued = local_commit.session.pipeline.split();
-                let prepared = local_commit.run(&mut queued, &mut messages).await;
-                local_commit.roll_back_local_transaction().await;
-                let lost = matches!(error, CommitError::Lost) || prepared.is_err();
-                messages.extend(commit_error_response(None, error));
-                Err(FailedCommit { response: messages, lost, by_database: false })
-            }
-        };
-        self.writes.counters.forget();
-        Ok(settled)
-    }
+    };
+    txn.writes.counters.forget();
+    Ok(settled)
 }
 
 /// The expressions that return a table's keys. Expression index values are included only for `written` rows.
@@ -339,9 +362,9 @@ pub fn key_parts(entry: &Entry, written: bool) -> KeyParts<'_> {
 
 /// Decodes a returned row. It has only key columns if its table is in `requested`.
 pub fn keys_of(requested: &[Arc<Entry>], entry: &Entry, bytes: &[u8], folds: &Folds) -> Option<Captured> {
-    let (known, keys_only_mode) = known(requested, entry);
+    let (known, keys_only) = known(requested, entry);
     let (Ok(table), Some(layout)) = (&known.table, &known.layout) else { return None };
-    match keys_only_mode {
+    match keys_only {
         true => layout.decode_keys(table, &known.index_values, bytes, folds),
         false => layout.decode(table, bytes, folds),
     }
@@ -357,7 +380,7 @@ fn known<'e>(requested: &'e [Arc<Entry>], entry: &'e Entry) -> (&'e Entry, bool)
 impl LocalCommit<'_> {
     /// Commits, together with the queued messages.
     async fn commit_queued(&mut self) -> io::Result<CommitAttempt> {
-        let queued = self.session.pipeline.split();
+        let queued = self.conn.pipeline.split();
         self.finish(queued).await
     }
 
@@ -371,9 +394,7 @@ impl LocalCommit<'_> {
         }
         let tables = Tables { written: branch.uncaptured.clone(), referred: branch.referred.clone() };
         let mut after = None;
-        let held = match self
-            .session
-            .lock_check()
+        let held = match lock_check(self.conn, &self.txn.binding)
             .await_free(LockRequest::tables(tables.clone()), Duration::ZERO)
             .await
         {
@@ -399,14 +420,16 @@ impl LocalCommit<'_> {
                     | CommitError::TooLarge
                     | CommitError::Backend(BackendError::Uncomputed(..) | BackendError::OwnerCode(..)),
                 ) => {
-                    let wait = self.session.lock_wait();
-                    self.session.lock_check().await_free(LockRequest::tables(tables), wait).await?;
+                    let wait = self.conn.lock_wait();
+                    lock_check(self.conn, &self.txn.binding)
+                        .await_free(LockRequest::tables(tables), wait)
+                        .await?;
                 }
                 Err(error) => return Err(error),
             }
         }
         let wanted = LockRequest { locks: Locks::of(branch, after.as_ref()), ..LockRequest::default() };
-        let wait = self.session.lock_wait();
-        Ok(self.session.lock_check().await_free(wanted, wait).await?)
+        let wait = self.conn.lock_wait();
+        Ok(lock_check(self.conn, &self.txn.binding).await_free(wanted, wait).await?)
     }
 }

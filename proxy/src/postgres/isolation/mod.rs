@@ -6,7 +6,7 @@ pub mod local_writes;
 pub mod locking_reads;
 pub mod name_cache;
 pub mod read_committed;
-pub mod read_kind;
+mod read_kind;
 pub mod side_effects;
 pub mod skip_locked;
 pub mod targets;

@@ -3,15 +3,16 @@
 //! A local write uses the cached table and confirms it in its own round trip. If the confirmation fails, the
 //! write has not run. It is retried after a real lookup, in a new implicit transaction or from a savepoint.
 
-use super::targets::{Target, plain};
+use super::{
+    skip_locked::undo_implicit,
+    targets::{Target, Targets, may_be_plain, plain, plain_target},
+};
 use crate::{
-    postgres::{End, Session, pipeline::ReplyAction, prepared::Prepared, scan::first_word},
+    postgres::{
+        Connection, End, Transaction, prepared::Prepared, reply_action::ReplyAction, scan::first_word,
+    },
     wire::{
-        postgres::{
-            Bind,
-            message::{Message, Reader},
-            startup::Startup,
-        },
+        postgres::{Bind, message::Message, startup::Startup},
         text::fields,
     },
 };
@@ -48,7 +49,7 @@ struct Resolution {
     number: Option<u32>,
     /// The session had set `atone.lock_wait`.
     waits: bool,
-    asked: Instant,
+    resolved_at: Instant,
 }
 
 /// A fingerprint of everything that affects name resolution in a session.
@@ -57,7 +58,7 @@ pub struct NameContext {
     /// A hash of the startup parameters.
     origin: u64,
     /// A hash of the last statement for each setting.
-    said: LastStatements,
+    settings: LastStatements,
     /// The state before the transaction's SET LOCAL statements.
     before: Option<LastStatements>,
     /// Real lookups still due after a misprediction.
@@ -93,18 +94,19 @@ fn hashed(what: impl Hash) -> u64 {
 impl NameContext {
     /// The context of a new session.
     pub fn from(startup: &Startup) -> Self {
-        let said = ["user", "options", "search_path", "role"].map(|name| startup.get(name));
-        Self { origin: hashed(said), ..Self::default() }
+        let parameters = ["user", "options", "search_path", "role"].map(|name| startup.get(name));
+        Self { origin: hashed(parameters), ..Self::default() }
     }
 
     fn key(&self) -> u64 {
-        hashed((self.origin, &self.said))
+        hashed((self.origin, &self.settings))
     }
 
     /// Records a statement that may change name resolution. `text` may be a Parse body.
     pub fn record(&mut self, text: &[u8]) {
-        let said = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
-        let words = said.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
+        let statement = fields(text).find(|part| !first_word(part).is_empty()).unwrap_or_default();
+        let words =
+            statement.split(|b| !b.is_ascii_alphanumeric() && *b != b'_').filter(|word| !word.is_empty());
         let words: Vec<Vec<u8>> = words.take(8).map(<[u8]>::to_ascii_uppercase).collect();
         let is = |at: usize, word: &[u8]| words.get(at).is_some_and(|w| w == word);
         // A rollback rarely undoes a setting.
@@ -112,159 +114,145 @@ impl NameContext {
             return;
         }
         if words.iter().any(|word| word == b"LOCAL") {
-            self.before.get_or_insert_with(|| self.said.clone());
+            self.before.get_or_insert_with(|| self.settings.clone());
         }
-        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") || self.said.len() >= MAX_SETTINGS {
-            self.said.clear();
+        if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") || self.settings.len() >= MAX_SETTINGS {
+            self.settings.clear();
         }
         if is(0, b"DISCARD") || is(0, b"RESET") && is(1, b"ALL") {
             return;
         }
         let settings = is(0, b"SET") || is(0, b"RESET");
         let skipped = usize::from(settings) * (1 + usize::from(is(1, b"LOCAL") || is(1, b"SESSION")));
-        let thing = words.into_iter().nth(skipped).unwrap_or_default();
-        self.said.insert(thing, hashed(said));
+        let setting = words.into_iter().nth(skipped).unwrap_or_default();
+        self.settings.insert(setting, hashed(statement));
     }
 
     /// Reverts the transaction-local changes.
     pub fn ended(&mut self) {
         if let Some(before) = self.before.take() {
-            self.said = before;
+            self.settings = before;
         }
     }
 }
 
-impl Session {
-    /// Whether a local write to this name can be captured with RETURNING. Otherwise only the counters reveal
-    /// it.
-    pub async fn is_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Result<bool, End> {
-        match self.predict_plain(name, again) {
-            Some(plain) => Ok(plain),
-            None => self.plain_target(name).await,
-        }
+/// Whether a local write to this name can be captured with RETURNING. Otherwise only the counters reveal
+/// it.
+pub async fn is_plain(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    name: &str,
+    again: impl FnOnce() -> Retry,
+) -> Result<bool, End> {
+    match predict_plain(conn, txn, name, again) {
+        Some(plain) => Ok(plain),
+        None => plain_target(conn, txn, name).await,
     }
+}
 
-    /// Predicts [`Self::is_plain`] and queues the confirmation. `None` if nothing is cached or the write
-    /// could not be retried.
-    fn predict_plain(&mut self, name: &str, again: impl FnOnce() -> Retry) -> Option<bool> {
-        let within = self.state.block
-            && !self.state.text_block
-            && !self.state.failed()
-            && self.writes.running.is_empty();
-        let alone = self.skip_locked.is_first
-            && !self.writes.may_have_written()
-            && self.pipeline.only_prepares()
-            && self.statements.all_bound().is_some();
-        let may = self.checks_local_writes()
-            && self.may_be_plain(name)
-            && (self.state.last || !self.state.querying);
-        if !may
-            || !(alone || within)
-            || self.targets.context.forced_lookups > 0
-            || self.targets.get(name).is_some()
-        {
-            return None;
-        }
-        let key = (self.targets.context.key(), name.to_owned());
-        let resolution = self.targets.shared.0.get(&key)?;
-        let Some(number) = resolution.number else {
-            // This is not stored in the session: a locking read that relied on it would go unchecked.
-            return (resolution.asked.elapsed() < NON_PLAIN_TTL).then_some(false);
-        };
-        self.targets.sets_lock_wait |= resolution.waits;
-        if !self.targets.sets_lock_wait {
-            // The confirmation checks this too.
-            self.settings.lock_wait = None;
-        }
-        if within {
-            self.queue_statement(&format!("SAVEPOINT {SAVEPOINT}"));
-        }
-        self.targets.savepoint = within;
-        let own = self.server.own_name();
-        let values = [name.to_owned(), number.to_string(), self.targets.sets_lock_wait.to_string()];
-        let bind = Bind {
-            portal: own.clone().into_bytes(),
-            statement: own.clone().into_bytes(),
-            formats: Vec::new(),
-            values: values.into_iter().map(|value| Some(value.into_bytes())).collect(),
-            results: Vec::new(),
-        };
-        // text, oid, bool
-        self.pipeline.parse(&own, CONFIRMED, &[25, 26, 16], ReplyAction::Drop);
-        self.pipeline.bind(&bind, ReplyAction::Drop);
-        self.pipeline.execute(&own, ReplyAction::Drop);
-        self.pipeline.close(b'P', &own);
-        self.pipeline.close(b'S', &own);
-        self.targets.learn(name.to_owned(), Target::Plain(number));
-        self.targets.speculative = Some(again());
-        Some(true)
+/// Predicts [`is_plain`] and queues the confirmation. `None` if nothing is cached or the write
+/// could not be retried.
+fn predict_plain(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    name: &str,
+    again: impl FnOnce() -> Retry,
+) -> Option<bool> {
+    let within =
+        conn.state.block && !conn.state.text_block && !conn.state.failed() && txn.writes.running.is_empty();
+    let first_in_autocommit = txn.skip_locked.is_first
+        && !txn.writes.may_have_written()
+        && conn.pipeline.only_prepares()
+        && conn.statements.all_bound().is_some();
+    let may = txn.checks_local_writes(&conn.settings)
+        && may_be_plain(conn, name)
+        && (conn.state.last || !conn.state.querying);
+    if !may
+        || !(first_in_autocommit || within)
+        || txn.targets.context.forced_lookups > 0
+        || txn.targets.get(name).is_some()
+    {
+        return None;
     }
-
-    /// Caches the result of a real lookup.
-    pub fn cache_resolution(&mut self, name: &str, number: Option<u32>, waits: bool) {
-        let context = &mut self.targets.context;
-        context.forced_lookups = context.forced_lookups.saturating_sub(1);
-        let (all, key) = (&self.targets.shared.0, (context.key(), name.to_owned()));
-
-        all.insert(key, Resolution { number, waits, asked: Instant::now() });
+    let key = (txn.targets.context.key(), name.to_owned());
+    let resolution = txn.targets.shared.0.get(&key)?;
+    let Some(number) = resolution.number else {
+        // This is not stored in the session: a locking read that relied on it would go unchecked.
+        return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(false);
+    };
+    txn.targets.sets_lock_wait |= resolution.waits;
+    if !txn.targets.sets_lock_wait {
+        // The confirmation checks this too.
+        conn.settings.lock_wait = None;
     }
-
-    /// Runs the queue. After a misprediction, it queues the write again and returns true.
-    pub async fn flush_speculation(&mut self) -> Result<bool, End> {
-        self.queue_release();
-        self.send().await?;
-        self.retry_if_mispredicted(false).await
+    if within {
+        conn.queue_statement(&format!("SAVEPOINT {SAVEPOINT}"));
     }
+    txn.targets.savepoint = within;
+    let own = conn.server.own_name();
+    let values = [name.to_owned(), number.to_string(), txn.targets.sets_lock_wait.to_string()];
+    let bind = Bind {
+        portal: own.clone().into_bytes(),
+        statement: own.clone().into_bytes(),
+        formats: Vec::new(),
+        values: values.into_iter().map(|value| Some(value.into_bytes())).collect(),
+        results: Vec::new(),
+    };
+    // text, oid, bool
+    conn.pipeline.parse(&own, CONFIRMED, &[25, 26, 16], ReplyAction::Drop);
+    conn.pipeline.bind(&bind, ReplyAction::Drop);
+    conn.pipeline.execute(&own, ReplyAction::Drop);
+    conn.pipeline.close(b'P', &own);
+    conn.pipeline.close(b'S', &own);
+    txn.targets.learn(name.to_owned(), Target::Plain(number));
+    txn.targets.speculative = Some(again());
+    Some(true)
+}
 
-    /// Queues the release of the prediction's savepoint.
-    pub fn queue_release(&mut self) {
-        if self.targets.savepoint && self.targets.speculative.is_some() && !self.state.skipping {
-            self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
-        }
+/// Caches the result of a real lookup.
+pub fn cache_resolution(targets: &mut Targets, name: &str, number: Option<u32>, waits: bool) {
+    let context = &mut targets.context;
+    context.forced_lookups = context.forced_lookups.saturating_sub(1);
+    let (all, key) = (&targets.shared.0, (context.key(), name.to_owned()));
+
+    all.insert(key, Resolution { number, waits, resolved_at: Instant::now() });
+}
+
+/// Queues the release of the prediction's savepoint.
+pub fn queue_release(conn: &mut Connection, targets: &Targets) {
+    if targets.savepoint && targets.speculative.is_some() && !conn.state.skipping {
+        conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
     }
+}
 
-    /// Like [`Self::flush_speculation`], once the queue has run. `synced`: a Sync followed it.
-    pub async fn retry_if_mispredicted(&mut self, synced: bool) -> Result<bool, End> {
-        let wrong = std::mem::take(&mut self.targets.wrong);
-        let savepoint = std::mem::take(&mut self.targets.savepoint);
-        let Some(again) = self.targets.speculative.take() else { return Ok(false) };
-        if self.state.skipping {
-            // After an error the prediction may be unconfirmed.
-            self.targets.clear();
-        }
-        if wrong {
-            self.targets.context.forced_lookups = LOOKUPS_AFTER_MISS;
-            (self.state.skipping, self.state.refused) = (false, false);
-            if savepoint {
-                if !synced {
-                    // The server skips everything until a Sync, which does not end the block.
-                    self.pipeline.sync(ReplyAction::Drop);
-                }
-                self.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
-                self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
-            } else {
-                self.undo_implicit().await?;
+/// Recovers from a misprediction, and returns the write to run again. `synced`: a Sync followed it.
+pub async fn end_prediction(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    synced: bool,
+) -> Result<Option<Retry>, End> {
+    let wrong = std::mem::take(&mut txn.targets.wrong);
+    let savepoint = std::mem::take(&mut txn.targets.savepoint);
+    let Some(again) = txn.targets.speculative.take() else { return Ok(None) };
+    if conn.state.skipping {
+        // After an error the prediction may be unconfirmed.
+        txn.targets.clear();
+    }
+    if wrong {
+        txn.targets.context.forced_lookups = LOOKUPS_AFTER_MISS;
+        (conn.state.skipping, conn.state.refused) = (false, false);
+        if savepoint {
+            if !synced {
+                // The server skips everything until a Sync, which does not end the block.
+                conn.pipeline.sync(ReplyAction::Drop);
             }
-            Box::pin(self.run_again(again)).await?;
-        }
-        Ok(wrong)
-    }
-
-    async fn run_again(&mut self, again: Retry) -> Result<(), End> {
-        match again {
-            Retry::Query(prepared) => self.simple(&prepared).await,
-            Retry::Execute(message) => {
-                let mut reader = Reader(message.body());
-                let (Some(name), Some(most)) = (reader.text(), reader.int()) else {
-                    return self.malformed().await;
-                };
-                if let Some(portal) = self.statements.portal(name) {
-                    portal.done = None;
-                }
-                self.on_execute(name, most, &message).await
-            }
+            conn.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+            conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+        } else {
+            undo_implicit(conn, txn).await?;
         }
     }
+    Ok(wrong.then_some(again))
 }
 
 #[cfg(test)]

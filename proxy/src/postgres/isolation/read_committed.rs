@@ -10,26 +10,34 @@
 //! Local locking reads whose rows cannot be identified (subqueries, views, cursors, EXECUTE, COPY) are
 //! buffered in the same way under any setting, until the current lock holders of their tables are decided.
 
-use super::read_kind::{
-    begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set,
+use super::{
+    fenced::Fences,
+    locking_reads::{await_holders, lock_check, lock_error, locks_opaquely},
+    read_kind::{begins_block, cursor_of, gives_rows, is_fetch, names_setting, reads_more, repeats, set},
 };
 use crate::{
     backend::Reach,
     isolation::{
         lock_check::{CheckError, ReadCheck},
-        lock_wait,
-        read_committed::{self, MAX_READS},
+        lock_wait, read_committed,
+        read_committed::MAX_READS,
     },
     postgres::{
-        End, IDLE, Session,
-        capture::counters::InternalQuery,
-        held_reply::Held,
-        pipeline::{Expected, ReplyAction},
+        Connection, End, IDLE, Transaction,
+        capture::{
+            counters::InternalQuery, counting::queue_query, results::process_results, write_set::WriteSet,
+        },
+        connection::Admission,
+        execute::run_unchanged,
+        joining::carried_by_message,
         prepared::Prepared,
         query::{QUERY, runs_first},
+        reply_action::{Expected, ReplyAction},
+        run_result::Held,
         scan::{declares, inserts_undo_row},
+        state::ProtocolState,
     },
-    txn::ClientError,
+    txn::{Binding, ClientError},
     wire::{
         postgres::{Bind, build, message::Message, startup::Startup},
         text::{fields, mentions_atone},
@@ -130,7 +138,7 @@ struct ReadContext {
 impl ReadContext {
     /// `None`: unexpected results. `Err`: the setting is invalid.
     fn read(held: &Held) -> Option<Result<Self, String>> {
-        let [before, behind] = held.told.as_slice() else { return None };
+        let [before, after] = held.query_results.as_slice() else { return None };
         let text = |row: &[Option<Vec<u8>>], at: usize| {
             row.get(at)?.as_deref().map(|text| String::from_utf8_lossy(text).into_owned())
         };
@@ -141,8 +149,8 @@ impl ReadContext {
             Ok(committed) => committed,
             Err(why) => return Some(Err(why)),
         };
-        let first = behind.first()?;
-        let mut told = Self {
+        let first = after.first()?;
+        let mut context = Self {
             committed,
             wait: text(before, 1),
             snapshot_per_statement: matches!(
@@ -155,21 +163,21 @@ impl ReadContext {
             locked: Vec::new(),
             unclear: None,
         };
-        for row in behind {
+        for row in after {
             let (Some(kind), Some(name)) = (text(row, 2), text(row, 3)) else { continue };
-            told.locked.extend(text(row, 4).map(|_| name.clone()));
+            context.locked.extend(text(row, 4).map(|_| name.clone()));
             match kind.as_str() {
                 "f" => {
-                    told.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
+                    context.unclear = Some(format!("foreign table {name}, whose rows are on another server,"))
                 }
                 "m" => {
-                    told.unclear =
+                    context.unclear =
                         Some(format!("materialized view {name}, whose rows may come from any earlier time,"))
                 }
-                _ => told.tables.push(name),
+                _ => context.tables.push(name),
             }
         }
-        Some(Ok(told))
+        Some(Ok(context))
     }
 }
 
@@ -184,253 +192,281 @@ fn older(one: Option<UndoMark>, other: Option<UndoMark>) -> Option<UndoMark> {
     (one.run == other.run).then_some(if one.count < other.count { one } else { other })
 }
 
-impl Session {
-    /// Follows the `atone` settings, and remembers the undo mark before a transaction begins. Returns true if
-    /// the message was refused.
-    pub async fn inspect_settings(&mut self, message: &Message) -> Result<bool, End> {
-        let (tag, body) = (message.tag, message.body());
-        if matches!(tag, b'Q' | b'P') && mentions_atone(body) && self.carried(tag, body).names_atone {
-            self.reads.enabled |= names_setting(body);
-            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
-            // Where writes are captured, the counters reveal one to the undo table.
-            let outcome = match !self.captures() && inserts_undo_row(text) {
-                true => Some(Err(ClientError::undo_table())),
-                false => set(text).map(|set| set.map_err(|why| ClientError::invalid_value(&why))),
-            };
-            match outcome.filter(|_| !self.state.failed()) {
-                Some(Err(failure)) => {
-                    self.refuse(&failure).await?;
-                    if tag == b'Q' {
-                        self.on_sync().await?;
-                    }
-                    return Ok(true);
-                }
-                Some(Ok(wait)) => self.settings.lock_wait = wait,
-                None => {}
-            }
-        }
-        self.reads.enabled |= tag == b'B' && names_setting(body);
-        let begins = std::mem::replace(&mut self.reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
-        let between = self.state.status == IDLE
-            && !self.state.block
-            && !self.state.unsynced
-            && self.pipeline.is_empty();
-        if self.reads.enabled && begins && between {
-            let resource = self.resource.clone();
-            let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
-            let begins = matches!(tag, b'Q' | b'P') && begins_block(text);
-            resource.refresh_mark(begins).await;
-            self.reads.since = resource.marks.known();
-        }
-        Ok(false)
-    }
-
-    /// Whether this is a read that `read_committed` would check.
-    pub fn is_checked(&self, prepared: &Prepared) -> bool {
-        self.reads.enabled
-            && !self.state.failed()
-            && gives_rows(prepared)
-            && !(self.binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
-    }
-
-    /// Whether a local locking read can be checked by its locked rows alone. Under `read_committed` it must
-    /// return no others.
-    pub async fn only_locks(&mut self, prepared: &Prepared) -> Result<bool, End> {
-        let more = self.is_checked(prepared) && reads_more(prepared);
-        Ok(self.captures() && !(more && self.wants_committed().await?))
-    }
-
-    /// Queries whether the session uses `read_committed`.
-    pub async fn wants_committed(&mut self) -> Result<bool, End> {
-        if !self.reads.enabled || self.state.failed() || self.state.skipping {
-            return Ok(false);
-        }
-        self.send().await?;
-        if self.state.skipping {
-            return Ok(false);
-        }
-        self.queue_query(InternalQuery::Reading, ReplyAction::Gate);
-        let mut ran = self.run_pipeline().await?;
-        let held = std::mem::take(&mut ran.held);
-        self.process_results(ran).await?;
-        Ok(!held.passed)
-    }
-
-    /// Queues one of the proxy's own queries.
-    pub fn queue_query(&mut self, query: InternalQuery, action: ReplyAction) {
-        self.statements.names_in_use = true;
-        self.writes.counters.queue(&mut self.pipeline, query, Vec::new(), action);
-    }
-
-    /// Executes a read's portal with a check.
-    pub async fn checked_portal(
-        &mut self,
-        name: &[u8],
-        prepared: &Arc<Prepared>,
-        bind: &Bind,
-        frame: &[u8],
-    ) -> Result<(), End> {
-        let now = self.statements.statement(&bind.statement);
-        let same = now.is_some_and(|now| Arc::ptr_eq(&now, prepared));
-        let Some(portal) = self.statements.portal(name) else { return Ok(()) };
-        let (since, begun) = (portal.since, std::mem::replace(&mut portal.begun, true));
-        let again = (same && !begun).then_some(bind);
-        let (cursor, locks) = (is_fetch(prepared), self.locks_opaquely(prepared));
-        let prepared = Some(prepared);
-        self.checked(Reading { prepared, frame, since, again, simple: false, cursor, locks }).await
-    }
-
-    /// Executes a portal that only the server knows, such as an SQL cursor.
-    pub async fn checked_cursor(&mut self, frame: &[u8]) -> Result<(), End> {
-        let locks = self.statements.cursor_locks && self.checks_local_writes();
-        let reading =
-            Reading { prepared: None, frame, since: None, again: None, simple: false, cursor: true, locks };
-        self.checked(reading).await
-    }
-
-    /// Records DECLARE … BINARY, which decides the format of a FETCH in a simple Query.
-    pub fn note_cursor(&mut self, prepared: &Prepared) {
-        if declares(&prepared.text)
-            && let Some((name, true)) = cursor_of(prepared)
-        {
-            self.statements.binary_cursors.insert(name);
-        }
-    }
-
-    /// Runs a read from a simple Query with a check.
-    pub async fn checked_simple(&mut self, prepared: &Arc<Prepared>, none: &Bind) -> Result<(), End> {
-        let since = self.resource.marks.known();
-        let binary = is_fetch(prepared)
-            && cursor_of(prepared).is_some_and(|(name, _)| self.statements.binary_cursors.contains(&name));
-        let none = &Bind { results: if binary { vec![1] } else { Vec::new() }, ..none.clone() };
-        self.pipeline.close(b'S', QUERY);
-        self.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropUnlessSaid);
-        self.pipeline.bind(none, ReplyAction::DropUnlessSaid);
-        self.pipeline
-            .describe("", if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData });
-        let mut frame = Vec::new();
-        build::execute(&mut frame, "", 0);
-        let (cursor, locks) = (is_fetch(prepared), self.locks_opaquely(prepared));
-        let (prepared, frame, again) = (Some(prepared), frame.as_slice(), Some(none));
-        self.checked(Reading { prepared, frame, since, again, simple: true, cursor, locks }).await
-    }
-
-    async fn checked(&mut self, reading: Reading<'_>) -> Result<(), End> {
-        if self.state.skipping {
-            return Ok(());
-        }
-        self.queue_query(reading.query(), ReplyAction::Gate);
-        match reading.prepared {
-            Some(prepared) if self.captures() => Box::pin(self.statement(prepared, reading.frame)).await?,
-            Some(_) | None => self.pipeline.pass(reading.frame, Expected::Execute),
-        }
-        if self.state.skipping || !self.pipeline.hold_last() {
-            return Ok(());
-        }
-        let mut since = reading.since;
-        for round in 1.. {
-            let Some(held) = self.run_held().await? else { return Ok(()) };
-            let undone = match self.examine(&reading, &held, since).await? {
-                Ok(None) => {
-                    let at = self.reply.bytes.len();
-                    self.reply.complete = held.complete.map(|complete| at + complete).or(self.reply.complete);
-                    self.reply.bytes.extend(held.frames);
-                    return Ok(());
-                }
-                Ok(Some(undone)) => undone,
-                Err(failure) => return self.refuse(&failure).await,
-            };
-            let Some(bind) = reading.again.filter(|_| round < MAX_READS && undone.repeats) else {
-                return self.refuse(&ClientError::undone(SETTING, undone.repeats)).await;
-            };
-            since = Some(undone.mark);
-            if let (false, Some(portal)) = (reading.simple, self.statements.portal(&bind.portal)) {
-                portal.since = since;
-            }
-            self.queue_reread(&reading, bind);
-        }
-        Ok(())
-    }
-
-    /// Queues the same read again, in the same transaction.
-    fn queue_reread(&mut self, reading: &Reading<'_>, bind: &Bind) {
-        if !bind.portal.is_empty() {
-            self.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
-        }
-        self.pipeline.bind(bind, ReplyAction::DropUnlessError);
-        if reading.simple && reading.prepared.is_some_and(|p| runs_first(p)) {
-            self.pipeline.describe("", ReplyAction::Withhold);
-        }
-        self.queue_query(reading.query(), ReplyAction::Gate);
-        self.pipeline.give(reading.frame, Expected::Execute, ReplyAction::Hold);
-    }
-
-    /// Runs the queue. `None`: nothing was buffered, because of an error or because no check is wanted.
-    async fn run_held(&mut self) -> Result<Option<Held>, End> {
-        self.queue_query(InternalQuery::Touched, ReplyAction::Behind);
-        let mut ran = self.run_pipeline().await?;
-        let held = std::mem::take(&mut ran.held);
-        self.process_results(ran).await?;
-        Ok((!self.state.skipping && !held.passed).then_some(held))
-    }
-
-    /// Checks a buffered read. `Ok(None)`: it may be sent. `Ok(Some)`: its rows may have been undone.
-    async fn examine(
-        &mut self,
-        reading: &Reading<'_>,
-        held: &Held,
-        since: Option<UndoMark>,
-    ) -> Result<Result<Option<Undone>, ClientError>, End> {
-        let told = match ReadContext::read(held) {
-            None => {
-                return Ok(Err(ClientError::internal("an internal query of the proxy returned no result")));
-            }
-            Some(Err(why)) => return Ok(Err(ClientError::invalid_value(&why))),
-            Some(Ok(told)) => told,
+/// Follows the `atone` settings, and remembers the undo mark before a transaction begins.
+pub async fn inspect_settings(
+    conn: &mut Connection,
+    txn: &Transaction,
+    reads: &mut Reads,
+    message: &Message,
+) -> Result<Admission, End> {
+    let (tag, body) = (message.tag, message.body());
+    if matches!(tag, b'Q' | b'P') && mentions_atone(body) && carried_by_message(conn, tag, body).names_atone {
+        reads.enabled |= names_setting(body);
+        let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
+        // Where writes are captured, the counters reveal one to the undo table.
+        let outcome = match !txn.captures(&conn.settings) && inserts_undo_row(text) {
+            true => Some(Err(ClientError::undo_table())),
+            false => set(text).map(|set| set.map_err(|why| ClientError::invalid_value(&why))),
         };
-        if let Err(why) = &self.settings.fit {
-            return Ok(Err(uncheckable(why)));
+        match outcome.filter(|_| !conn.state.failed()) {
+            Some(Err(failure)) => return Ok(Admission::Refuse(failure)),
+            Some(Ok(wait)) => conn.settings.lock_wait = wait,
+            None => {}
         }
-        match lock_wait::read("atone.lock_wait", told.wait.as_deref()) {
-            Ok(wait) => self.settings.lock_wait = wait,
-            Err(what) => return Ok(Err(ClientError::misuse(what))),
-        }
-        if held.overflow {
-            return Ok(Err(ClientError::result_too_large(told.committed.then_some(SETTING))));
-        }
-        if !told.committed {
-            let wait = if reading.nowait() { Duration::ZERO } else { self.lock_wait() };
-            let checked = self.await_holders(told.locked, wait).await;
-            return Ok(checked.map(|()| None).map_err(|error| self.lock_error(&error)));
-        }
-        if let Some(what) = told.unclear {
-            return Ok(Err(uncheckable(&what)));
-        }
-        if reading.cursor && told.holdable {
-            return Ok(Err(uncheckable("a cursor while a cursor WITH HOLD exists")));
-        }
-        if told.tables.is_empty() && !reading.cursor {
-            return Ok(Ok(None));
-        }
-        let since = match (reading.cursor, told.snapshot_per_statement) {
-            (true, _) => self.reads.since.filter(|_| self.state.block),
-            (false, true) => since,
-            (false, false) => older(since, self.reads.since),
-        };
-        let (reach, wait) = (Reach::only(told.tables.into_iter().collect()), self.lock_wait());
-        let checked =
-            self.lock_check().read(ReadCheck { reach: &reach, since, holds_rows: told.written }, wait).await;
-        let fresh = told.snapshot_per_statement && !told.written && !reading.cursor;
-        let repeats = fresh && reading.prepared.is_some_and(|p| repeats(p));
-        Ok(match checked {
-            Ok(None) => Ok(None),
-            Ok(Some(mark)) => Ok(Some(Undone { mark, repeats })),
-            Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
-                Err(ClientError::read(SETTING, self.binding.xid(), &error))
-            }
-            Err(CheckError::ClientGone) => return Err(End::Done),
-        })
     }
+    reads.enabled |= tag == b'B' && names_setting(body);
+    let begins = std::mem::replace(&mut reads.ended, matches!(tag, b'S' | b'Q' | b'F'));
+    let between =
+        conn.state.status == IDLE && !conn.state.block && !conn.state.unsynced && conn.pipeline.is_empty();
+    if reads.enabled && begins && between {
+        let resource = conn.resource.clone();
+        let text = fields(body).nth(usize::from(tag == b'P')).unwrap_or_default();
+        let begins = matches!(tag, b'Q' | b'P') && begins_block(text);
+        resource.refresh_mark(begins).await;
+        reads.since = resource.marks.known();
+    }
+    Ok(Admission::Run)
+}
+
+/// Whether this is a read that `read_committed` would check.
+pub fn is_checked(state: &ProtocolState, binding: &Binding, reads: &Reads, prepared: &Prepared) -> bool {
+    reads.enabled
+        && !state.failed()
+        && gives_rows(prepared)
+        && !(binding.is_bound() && matches!(prepared.class(), Class::Unsupported(_)))
+}
+
+/// Whether a local locking read can be checked by its locked rows alone. Under `read_committed` it must
+/// return no others.
+pub async fn only_locks(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    reads: &Reads,
+    prepared: &Prepared,
+) -> Result<bool, End> {
+    let more = is_checked(&conn.state, &txn.binding, reads, prepared) && reads_more(prepared);
+    Ok(txn.captures(&conn.settings) && !(more && wants_committed(conn, txn, reads).await?))
+}
+
+/// Queries whether the session uses `read_committed`.
+pub async fn wants_committed(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    reads: &Reads,
+) -> Result<bool, End> {
+    if !reads.enabled || conn.state.failed() || conn.state.skipping {
+        return Ok(false);
+    }
+    txn.send(conn).await?;
+    if conn.state.skipping {
+        return Ok(false);
+    }
+    queue_query(conn, &mut txn.writes, InternalQuery::Reading, ReplyAction::Gate);
+    let mut ran = txn.run_pipeline(conn).await?;
+    let held = std::mem::take(&mut ran.held);
+    process_results(conn, txn, ran).await?;
+    Ok(!held.passed)
+}
+
+/// Executes a read's portal with a check.
+pub async fn checked_portal(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &Fences,
+    reads: &Reads,
+    prepared: &Arc<Prepared>,
+    bind: &Bind,
+    frame: &[u8],
+) -> Result<(), End> {
+    let now = conn.statements.statement(&bind.statement);
+    let same = now.is_some_and(|now| Arc::ptr_eq(&now, prepared));
+    let Some(portal) = conn.statements.portal(&bind.portal) else { return Ok(()) };
+    let (since, begun) = (portal.since, std::mem::replace(&mut portal.begun, true));
+    let again = (same && !begun).then_some(bind);
+    let (cursor, locks) = (is_fetch(prepared), locks_opaquely(conn, txn, fences, prepared));
+    let prepared = Some(prepared);
+    run_checked_read(
+        conn,
+        txn,
+        reads,
+        Reading { prepared, frame, since, again, simple: false, cursor, locks },
+    )
+    .await
+}
+
+/// Executes a portal that only the server knows, such as an SQL cursor.
+pub async fn checked_cursor(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    reads: &Reads,
+    frame: &[u8],
+) -> Result<(), End> {
+    let locks = conn.statements.cursor_locks && txn.checks_local_writes(&conn.settings);
+    let reading =
+        Reading { prepared: None, frame, since: None, again: None, simple: false, cursor: true, locks };
+    run_checked_read(conn, txn, reads, reading).await
+}
+
+/// Records DECLARE … BINARY, which decides the format of a FETCH in a simple Query.
+pub fn note_cursor(conn: &mut Connection, prepared: &Prepared) {
+    if declares(&prepared.text)
+        && let Some((name, true)) = cursor_of(prepared)
+    {
+        conn.statements.binary_cursors.insert(name);
+    }
+}
+
+/// Runs a read from a simple Query with a check.
+pub async fn checked_simple(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    fences: &Fences,
+    reads: &Reads,
+    prepared: &Arc<Prepared>,
+    none: &Bind,
+) -> Result<(), End> {
+    let since = conn.resource.marks.known();
+    let binary = is_fetch(prepared)
+        && cursor_of(prepared).is_some_and(|(name, _)| conn.statements.binary_cursors.contains(&name));
+    let none = &Bind { results: if binary { vec![1] } else { Vec::new() }, ..none.clone() };
+    conn.pipeline.close(b'S', QUERY);
+    conn.pipeline.parse(QUERY, prepared.sent(), &[], ReplyAction::DropExceptDiagnostics);
+    conn.pipeline.bind(none, ReplyAction::DropExceptDiagnostics);
+    conn.pipeline
+        .describe("", if runs_first(prepared) { ReplyAction::Withhold } else { ReplyAction::DropNoData });
+    let mut frame = Vec::new();
+    build::execute(&mut frame, "", 0);
+    let (cursor, locks) = (is_fetch(prepared), locks_opaquely(conn, txn, fences, prepared));
+    let (prepared, frame, again) = (Some(prepared), frame.as_slice(), Some(none));
+    run_checked_read(conn, txn, reads, Reading { prepared, frame, since, again, simple: true, cursor, locks })
+        .await
+}
+
+async fn run_checked_read(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    reads: &Reads,
+    reading: Reading<'_>,
+) -> Result<(), End> {
+    if conn.state.skipping {
+        return Ok(());
+    }
+    queue_query(conn, &mut txn.writes, reading.query(), ReplyAction::Gate);
+    match reading.prepared {
+        Some(prepared) if txn.captures(&conn.settings) => {
+            Box::pin(run_unchanged(conn, txn, prepared, reading.frame)).await?
+        }
+        Some(_) | None => conn.pipeline.pass(reading.frame, Expected::Execute),
+    }
+    if conn.state.skipping || !conn.pipeline.hold_last() {
+        return Ok(());
+    }
+    let mut since = reading.since;
+    for round in 1.. {
+        let Some(held) = run_held(conn, txn).await? else { return Ok(()) };
+        let undone = match examine(conn, &txn.binding, reads, &reading, &held, since).await? {
+            Ok(None) => {
+                let at = conn.reply.bytes.len();
+                conn.reply.complete = held.complete.map(|complete| at + complete).or(conn.reply.complete);
+                conn.reply.bytes.extend(held.frames);
+                return Ok(());
+            }
+            Ok(Some(undone)) => undone,
+            Err(failure) => return txn.refuse(conn, &failure).await,
+        };
+        let Some(bind) = reading.again.filter(|_| round < MAX_READS && undone.repeats) else {
+            return txn.refuse(conn, &ClientError::undone(SETTING, undone.repeats)).await;
+        };
+        since = Some(undone.mark);
+        if let (false, Some(portal)) = (reading.simple, conn.statements.portal(&bind.portal)) {
+            portal.since = since;
+        }
+        queue_reread(conn, &mut txn.writes, &reading, bind);
+    }
+    Ok(())
+}
+
+/// Queues the same read again, in the same transaction.
+fn queue_reread(conn: &mut Connection, writes: &mut WriteSet, reading: &Reading<'_>, bind: &Bind) {
+    if !bind.portal.is_empty() {
+        conn.pipeline.close(b'P', &String::from_utf8_lossy(&bind.portal));
+    }
+    conn.pipeline.bind(bind, ReplyAction::DropUnlessError);
+    if reading.simple && reading.prepared.is_some_and(|p| runs_first(p)) {
+        conn.pipeline.describe("", ReplyAction::Withhold);
+    }
+    queue_query(conn, writes, reading.query(), ReplyAction::Gate);
+    conn.pipeline.pass_with(reading.frame, Expected::Execute, ReplyAction::Hold);
+}
+
+/// Runs the queue. `None`: nothing was buffered, because of an error or because no check is wanted.
+async fn run_held(conn: &mut Connection, txn: &mut Transaction) -> Result<Option<Held>, End> {
+    queue_query(conn, &mut txn.writes, InternalQuery::Touched, ReplyAction::KeepWithHeld);
+    let mut ran = txn.run_pipeline(conn).await?;
+    let held = std::mem::take(&mut ran.held);
+    process_results(conn, txn, ran).await?;
+    Ok((!conn.state.skipping && !held.passed).then_some(held))
+}
+
+/// Checks a buffered read. `Ok(None)`: it may be sent. `Ok(Some)`: its rows may have been undone.
+async fn examine(
+    conn: &mut Connection,
+    binding: &Binding,
+    reads: &Reads,
+    reading: &Reading<'_>,
+    held: &Held,
+    since: Option<UndoMark>,
+) -> Result<Result<Option<Undone>, ClientError>, End> {
+    let context = match ReadContext::read(held) {
+        None => {
+            return Ok(Err(ClientError::internal("an internal query of the proxy returned no result")));
+        }
+        Some(Err(why)) => return Ok(Err(ClientError::invalid_value(&why))),
+        Some(Ok(context)) => context,
+    };
+    if let Err(why) = &conn.settings.fit {
+        return Ok(Err(uncheckable(why)));
+    }
+    match lock_wait::read("atone.lock_wait", context.wait.as_deref()) {
+        Ok(wait) => conn.settings.lock_wait = wait,
+        Err(what) => return Ok(Err(ClientError::misuse(what))),
+    }
+    if held.overflow {
+        return Ok(Err(ClientError::result_too_large(context.committed.then_some(SETTING))));
+    }
+    if !context.committed {
+        let wait = if reading.nowait() { Duration::ZERO } else { conn.lock_wait() };
+        let checked = await_holders(conn, binding, context.locked, wait).await;
+        return Ok(checked.map(|()| None).map_err(|error| lock_error(binding, &error)));
+    }
+    if let Some(what) = context.unclear {
+        return Ok(Err(uncheckable(&what)));
+    }
+    if reading.cursor && context.holdable {
+        return Ok(Err(uncheckable("a cursor while a cursor WITH HOLD exists")));
+    }
+    if context.tables.is_empty() && !reading.cursor {
+        return Ok(Ok(None));
+    }
+    let since = match (reading.cursor, context.snapshot_per_statement) {
+        (true, _) => reads.since.filter(|_| conn.state.block),
+        (false, true) => since,
+        (false, false) => older(since, reads.since),
+    };
+    let (reach, wait) = (Reach::only(context.tables.into_iter().collect()), conn.lock_wait());
+    let checked = lock_check(conn, binding)
+        .read(ReadCheck { reach: &reach, since, holds_rows: context.written }, wait)
+        .await;
+    let fresh = context.snapshot_per_statement && !context.written && !reading.cursor;
+    let repeats = fresh && reading.prepared.is_some_and(|p| repeats(p));
+    Ok(match checked {
+        Ok(None) => Ok(None),
+        Ok(Some(mark)) => Ok(Some(Undone { mark, repeats })),
+        Err(CheckError::Call(error) | CheckError::Unskippable(error)) => {
+            Err(ClientError::read(SETTING, binding.xid(), &error))
+        }
+        Err(CheckError::ClientGone) => return Err(End::Done),
+    })
 }
 
 /// A read whose rows may have been undone.

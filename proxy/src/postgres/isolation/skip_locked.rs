@@ -8,6 +8,7 @@
 //! read must be first in its implicit transaction, which is rolled back. Keeping the locks would block their
 //! holders' undo for as long as the client likes.
 
+use super::locking_reads::{lock_check, lock_error};
 use crate::{
     backend::{Entry, Hold},
     isolation::{
@@ -16,8 +17,12 @@ use crate::{
         skip_locked::SkipAttempts,
     },
     postgres::{
-        End, Session, capture::write::Rewritten, multi_statement::queue_internal, pipeline::ReplyAction,
+        Connection, End, Transaction,
+        capture::write::{Rewritten, queue_write},
+        reply_action::ReplyAction,
+        state::ProtocolState,
     },
+    resource::Resource,
     txn::ClientError,
 };
 use atone_undo_log::{mysql::capture, postgres::Class, table::Captured};
@@ -74,172 +79,173 @@ impl SkipLocked {
     }
 }
 
-impl Session {
-    /// Records whether the next statement is the first of an implicit transaction.
-    pub fn note_first(&mut self) {
-        let unsynced = self.state.awaits_sync();
-        let begun = self.state.block || self.state.text_block || unsynced || self.skip_locked.bound_unseen;
-        self.skip_locked.is_first = !begun;
-    }
+/// Records whether the next statement is the first of an implicit transaction.
+pub fn note_first(state: &ProtocolState, skip_locked: &mut SkipLocked) {
+    let unsynced = state.awaits_sync();
+    let begun = state.block || state.text_block || unsynced || skip_locked.bound_unseen;
+    skip_locked.is_first = !begun;
+}
 
-    /// Runs a SKIP LOCKED read, together with the queued messages.
-    pub async fn skip_locked(&mut self, read: &Rewritten) -> Result<(), End> {
-        let how = self.lock_release(read);
-        self.skip_locked.how = how;
-        let savepoint = (how == Ok(LockRelease::ToSavepoint)).then_some(SAVEPOINT);
-        self.queue_write(read, savepoint);
-        self.send().await?;
-        if self.skip_locked.met.is_some() {
-            let mut hold = None;
-            let done = self.skip_held_rows(read, &mut hold).await;
-            if let Some(hold) = hold {
-                hold.end().await;
+/// Runs a SKIP LOCKED read, together with the queued messages.
+pub async fn run_skip_locked(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    read: &Rewritten,
+) -> Result<(), End> {
+    let how = lock_release(conn, txn, read);
+    txn.skip_locked.how = how;
+    let savepoint = (how == Ok(LockRelease::ToSavepoint)).then_some(SAVEPOINT);
+    queue_write(conn, txn, read, savepoint);
+    txn.send(conn).await?;
+    if txn.skip_locked.met.is_some() {
+        let mut hold = None;
+        let done = skip_held_rows(conn, txn, read, &mut hold).await;
+        if let Some(hold) = hold {
+            hold.end().await;
+        }
+        done?;
+    }
+    txn.skip_locked.give_up();
+    if savepoint.is_some() && !conn.state.skipping {
+        conn.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
+    }
+    Ok(())
+}
+
+fn lock_release(conn: &Connection, txn: &Transaction, read: &Rewritten) -> Result<LockRelease, &'static str> {
+    if conn.state.failed() {
+        return Err(ENDED);
+    }
+    let advisory = |word: &[u8]| word.eq_ignore_ascii_case(b"advisory");
+    if read.prepared.text.as_bytes().windows(8).any(advisory) {
+        return Err(ADVISORY);
+    }
+    if conn.state.block || conn.state.text_block {
+        return Ok(LockRelease::ToSavepoint);
+    }
+    // A rollback destroys the portals, so they must all be bindable again.
+    let whole =
+        txn.skip_locked.is_first && !txn.writes.may_have_written() && conn.statements.all_bound().is_some();
+    if whole { Ok(LockRelease::Whole) } else { Err(BEHIND_OTHERS) }
+}
+
+/// Checks a SKIP LOCKED read. Returns true if global transactions hold some of its rows, which a second run will skip.
+pub async fn find_held(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    wanted: &LockRequest,
+    taken: &[(Arc<Entry>, Captured)],
+) -> Result<bool, ClientError> {
+    let keys = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
+    let limit = if txn.skip_locked.how.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
+    let held = lock_check(conn, &txn.binding).held_rows(wanted.clone(), keys, limit).await;
+    txn.skip_locked.met = match held.map_err(|error| lock_error(&txn.binding, &error))? {
+        None => None,
+        Some(held) => {
+            let failure = lock_error(&txn.binding, &held.conflict);
+            if let Err(why) = txn.skip_locked.how {
+                return Err(failure.because(why));
             }
-            done?;
+            Some(HeldLocks { rows: held.rows.iter().map(|at| taken[*at].clone()).collect(), failure })
         }
-        self.skip_locked.give_up();
-        if savepoint.is_some() && !self.state.skipping {
-            self.queue_statement(&format!("RELEASE SAVEPOINT {SAVEPOINT}"));
-        }
-        Ok(())
-    }
+    };
+    Ok(txn.skip_locked.met.is_some())
+}
 
-    fn lock_release(&self, read: &Rewritten) -> Result<LockRelease, &'static str> {
-        if self.state.failed() {
-            return Err(ENDED);
-        }
-        let advisory = |word: &[u8]| word.eq_ignore_ascii_case(b"advisory");
-        if read.prepared.text.as_bytes().windows(8).any(advisory) {
-            return Err(ADVISORY);
-        }
-        if self.state.block || self.state.text_block {
-            return Ok(LockRelease::ToSavepoint);
-        }
-        // A rollback destroys the portals, so they must all be bindable again.
-        let whole = self.skip_locked.is_first
-            && !self.writes.may_have_written()
-            && self.statements.all_bound().is_some();
-        if whole { Ok(LockRelease::Whole) } else { Err(BEHIND_OTHERS) }
-    }
-
-    /// Queues one of the proxy's own statements, whose result is dropped.
-    pub fn queue_statement(&mut self, sql: &str) {
-        let name = self.server.own_name();
-        queue_internal(&mut self.pipeline, &name, sql, ReplyAction::Drop);
-        self.pipeline.close(b'P', &name);
-    }
-
-    /// Checks a SKIP LOCKED read. Returns true if global transactions hold some of its rows, which a second run will skip.
-    pub async fn find_held(
-        &mut self,
-        wanted: &LockRequest,
-        taken: &[(Arc<Entry>, Captured)],
-    ) -> Result<bool, ClientError> {
-        let keys = taken.iter().map(|(entry, row)| lock_key(&entry.name, &row.key)).collect();
-        let limit = if self.skip_locked.how.is_ok() { HELD_ROWS_PER_ATTEMPT } else { 1 };
-        let held = self.lock_check().held_rows(wanted.clone(), keys, limit).await;
-        self.skip_locked.met = match held.map_err(|error| self.lock_error(&error))? {
-            None => None,
-            Some(held) => {
-                let failure = self.lock_error(&held.conflict);
-                if let Err(why) = self.skip_locked.how {
-                    return Err(failure.because(why));
-                }
-                Some(HeldLocks { rows: held.rows.iter().map(|at| taken[*at].clone()).collect(), failure })
-            }
+/// Repeats the read until none of its rows is locked globally.
+async fn skip_held_rows(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    read: &Rewritten,
+    hold: &mut Option<Hold>,
+) -> Result<(), End> {
+    let mut attempts = SkipAttempts::default();
+    while let Some(met) = txn.skip_locked.met.take() {
+        let keys = met.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key));
+        let again = match attempts.with(keys) {
+            Ok(()) => run_without(conn, txn, read, &met, hold).await?,
+            few => few,
         };
-        Ok(self.skip_locked.met.is_some())
+        if let Err(why) = again {
+            conn.reply.error(&met.failure.because(&why));
+            return txn.fail_locally(conn).await;
+        }
     }
+    Ok(())
+}
 
-    /// Repeats the read until none of its rows is locked globally.
-    async fn skip_held_rows(&mut self, read: &Rewritten, hold: &mut Option<Hold>) -> Result<(), End> {
-        let mut attempts = SkipAttempts::default();
-        while let Some(met) = self.skip_locked.met.take() {
-            let keys = met.rows.iter().map(|(entry, row)| lock_key(&entry.name, &row.key));
-            let again = match attempts.with(keys) {
-                Ok(()) => self.run_without(read, &met, hold).await?,
-                few => few,
-            };
-            if let Err(why) = again {
-                self.reply.error(&met.failure.because(&why));
-                return self.fail_locally().await;
-            }
+/// Runs it once more without these rows. The inner `Err` says why that is impossible.
+async fn run_without(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    read: &Rewritten,
+    met: &HeldLocks,
+    hold: &mut Option<Hold>,
+) -> Result<Result<(), String>, End> {
+    match txn.skip_locked.how {
+        Ok(LockRelease::ToSavepoint) => {
+            conn.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
+            Hold::during(hold, Box::pin(txn.send(conn))).await?;
         }
-        Ok(())
+        Ok(LockRelease::Whole) => Hold::during(hold, Box::pin(undo_implicit(conn, txn))).await?,
+        Err(why) => return Ok(Err(why.to_owned())),
     }
+    if conn.state.skipping {
+        return Ok(Ok(()));
+    }
+    if let Err(why) = hold_rows(&conn.resource, read, met, hold).await {
+        return Ok(Err(why));
+    }
+    if let Some(portal) = conn.statements.portal(&read.bind.portal) {
+        // Discard the rows of the previous run.
+        portal.done = portal.done.take().map(|_| std::collections::VecDeque::new());
+    }
+    queue_write(conn, txn, read, None);
+    Hold::during(hold, Box::pin(txn.send(conn))).await?;
+    Ok(Ok(()))
+}
 
-    /// Runs it once more without these rows. The inner `Err` says why that is impossible.
-    async fn run_without(
-        &mut self,
-        read: &Rewritten,
-        met: &HeldLocks,
-        hold: &mut Option<Hold>,
-    ) -> Result<Result<(), String>, End> {
-        match self.skip_locked.how {
-            Ok(LockRelease::ToSavepoint) => {
-                self.queue_statement(&format!("ROLLBACK TO SAVEPOINT {SAVEPOINT}"));
-                Hold::during(hold, Box::pin(self.send())).await?;
-            }
-            Ok(LockRelease::Whole) => Hold::during(hold, Box::pin(self.undo_implicit())).await?,
-            Err(why) => return Ok(Err(why.to_owned())),
-        }
-        if self.state.skipping {
-            return Ok(Ok(()));
-        }
-        if let Err(why) = self.hold_rows(read, met, hold).await {
-            return Ok(Err(why));
-        }
-        if let Some(portal) = self.statements.portal(&read.bind.portal) {
-            // Discard the rows of the previous run.
-            portal.done = portal.done.take().map(|_| std::collections::VecDeque::new());
-        }
-        self.queue_write(read, None);
-        Hold::during(hold, Box::pin(self.send())).await?;
-        Ok(Ok(()))
+/// Rolls the implicit transaction back, and binds its portals again.
+pub async fn undo_implicit(conn: &mut Connection, txn: &mut Transaction) -> Result<(), End> {
+    let bound = conn.statements.all_bound().unwrap_or_default();
+    conn.pipeline.poison();
+    conn.pipeline.sync(ReplyAction::Drop);
+    let mut ran = txn.run_pipeline(conn).await?;
+    conn.observe(&mut ran);
+    // The baseline belonged to that transaction.
+    txn.writes.counters.forget();
+    for bind in bound {
+        conn.pipeline.bind(&bind, ReplyAction::Drop);
     }
+    Ok(())
+}
 
-    /// Rolls the implicit transaction back, and binds its portals again.
-    pub async fn undo_implicit(&mut self) -> Result<(), End> {
-        let bound = self.statements.all_bound().unwrap_or_default();
-        self.pipeline.poison();
-        self.pipeline.sync(ReplyAction::Drop);
-        let mut ran = self.run_pipeline().await?;
-        self.observe(&mut ran);
-        // The baseline belonged to that transaction.
-        self.writes.counters.forget();
-        for bind in bound {
-            self.pipeline.bind(&bind, ReplyAction::Drop);
-        }
-        Ok(())
+/// Has the service account lock those of the rows that are unlocked.
+async fn hold_rows(
+    resource: &Resource,
+    read: &Rewritten,
+    met: &HeldLocks,
+    hold: &mut Option<Hold>,
+) -> Result<(), String> {
+    let failed = |error| format!("SKIP LOCKED could not skip it: {error}");
+    let weak = matches!(read.prepared.class(), Class::Locking(Some(locking)) if locking.weak);
+    let held = match hold {
+        Some(held) => held,
+        None => hold.insert(Hold::begin(&resource.backend).await.map_err(failed)?),
+    };
+    let mut by_table: BTreeMap<&str, (&Entry, Vec<&Captured>)> = BTreeMap::new();
+    for (entry, row) in &met.rows {
+        by_table.entry(&entry.name).or_insert((entry, Vec::new())).1.push(row);
     }
-
-    /// Has the service account lock those of the rows that are unlocked.
-    async fn hold_rows(
-        &mut self,
-        read: &Rewritten,
-        met: &HeldLocks,
-        hold: &mut Option<Hold>,
-    ) -> Result<(), String> {
-        let failed = |error| format!("SKIP LOCKED could not skip it: {error}");
-        let weak = matches!(read.prepared.class(), Class::Locking(Some(locking)) if locking.weak);
-        let held = match hold {
-            Some(held) => held,
-            None => hold.insert(Hold::begin(&self.resource.backend).await.map_err(failed)?),
-        };
-        let mut by_table: BTreeMap<&str, (&Entry, Vec<&Captured>)> = BTreeMap::new();
-        for (entry, row) in &met.rows {
-            by_table.entry(&entry.name).or_insert((entry, Vec::new())).1.push(row);
+    for (entry, rows) in by_table.into_values() {
+        let Ok(table) = &entry.table else { continue };
+        if rows.iter().any(|row| row.row.0.len() != table.columns.len()) {
+            return Err(format!("Table {} was altered concurrently", entry.name));
         }
-        for (entry, rows) in by_table.into_values() {
-            let Ok(table) = &entry.table else { continue };
-            if rows.iter().any(|row| row.row.0.len() != table.columns.len()) {
-                return Err(format!("Table {} was altered concurrently", entry.name));
-            }
-            let keys = capture::keys_of(table, rows);
-            if !held.take((entry, table), &keys, weak).await.map_err(failed)? {
-                return Err("SKIP LOCKED timed out while skipping globally locked rows".to_owned());
-            }
+        let keys = capture::keys_of(table, rows);
+        if !held.take((entry, table), &keys, weak).await.map_err(failed)? {
+            return Err("SKIP LOCKED timed out while skipping globally locked rows".to_owned());
         }
-        Ok(())
     }
+    Ok(())
 }

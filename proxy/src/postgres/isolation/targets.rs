@@ -1,9 +1,12 @@
 //! Resolves the table names of local writes. Only a plain table's rows can be captured with RETURNING.
 
-use super::name_cache::{NameCache, NameContext, Retry};
+use super::name_cache::{NameCache, NameContext, Retry, cache_resolution};
 use crate::{
     isolation::lock_wait,
-    postgres::{End, Session, pipeline::ReplyAction, statements::ENCODING},
+    postgres::{
+        Connection, End, Transaction, capture::results::process_results, reply_action::ReplyAction,
+        statements::ENCODING,
+    },
     txn::ClientError,
     wire::{
         postgres::{Bind, startup::Startup},
@@ -148,80 +151,83 @@ const IS_PLAIN: &str = concat!(
      FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1)"
 );
 
-impl Session {
-    /// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
-    pub fn may_be_plain(&self, name: &str) -> bool {
-        let encoding = self.settings.parameters.get(ENCODING);
-        encoding.is_none_or(|e| e == "UTF8") && !self.statements.recoded && name.matches('.').count() < 2
-    }
+/// Keys must arrive in UTF-8, and a name with a database prefix cannot be resolved.
+pub fn may_be_plain(conn: &Connection, name: &str) -> bool {
+    let encoding = conn.settings.parameters.get(ENCODING);
+    encoding.is_none_or(|e| e == "UTF8") && !conn.statements.recoded && name.matches('.').count() < 2
+}
 
-    /// Whether a name is a plain table, looked up on the server unless it is cached.
-    pub async fn plain_target(&mut self, name: &str) -> Result<bool, End> {
-        if self.state.failed() || !self.may_be_plain(name) {
-            return Ok(false);
-        }
-        if let Some(plain) = self.targets.get(name) {
-            return Ok(plain);
-        }
-        if !self.pipeline.only_prepares() {
-            self.send().await?;
-        }
-        if self.state.skipping {
-            return Ok(false);
-        }
-        let own = self.server.own_name();
-        let bind = Bind {
-            portal: own.clone().into_bytes(),
-            statement: own.clone().into_bytes(),
-            formats: Vec::new(),
-            values: vec![Some(name.as_bytes().to_vec())],
-            results: Vec::new(),
-        };
-        self.pipeline.parse(&own, IS_PLAIN, &[25], ReplyAction::Drop);
-        self.pipeline.bind(&bind, ReplyAction::Drop);
-        self.pipeline.execute(&own, ReplyAction::Keep);
-        self.pipeline.close(b'P', &own);
-        self.pipeline.close(b'S', &own);
-        let mut ran = self.run_pipeline().await?;
-        if let Some((error, own)) = &ran.error {
-            if *own {
-                self.process_results(ran).await?;
-            } else {
-                self.reply.bytes.extend(&error.frame);
-                self.state.skipping = true;
-                self.observe(&mut ran);
-            }
-            return Ok(false);
-        }
-        self.observe(&mut ran);
-        let row = ran.kept.into_iter().flatten().next();
-        let text = |at: usize| std::str::from_utf8(row.as_ref()?.get(at)?.as_deref()?).ok();
-        let number = text(0).and_then(|number| number.parse().ok());
-        let waits = text(1).is_some_and(|wait| !wait.is_empty());
-        match lock_wait::read("atone.lock_wait", text(1)) {
-            Ok(wait) => self.settings.lock_wait = wait,
-            Err(what) => {
-                self.refuse(&ClientError::misuse(what)).await?;
-                return Ok(false);
-            }
-        }
-        self.targets.sets_lock_wait |= waits;
-        let other = if text(2) == Some("t") { Target::WithRules } else { Target::Other };
-        if row.is_some() && other != Target::WithRules {
-            // A missing table, or one with rules, is not cached for other sessions.
-            self.cache_resolution(name, number, waits);
-        }
-        self.targets.learn(name.to_owned(), number.map_or(other, Target::Plain));
-        Ok(number.is_some())
+/// Whether a name is a plain table, looked up on the server unless it is cached.
+pub async fn plain_target(conn: &mut Connection, txn: &mut Transaction, name: &str) -> Result<bool, End> {
+    if conn.state.failed() || !may_be_plain(conn, name) {
+        return Ok(false);
     }
+    if let Some(plain) = txn.targets.get(name) {
+        return Ok(plain);
+    }
+    if !conn.pipeline.only_prepares() {
+        txn.send(conn).await?;
+    }
+    if conn.state.skipping {
+        return Ok(false);
+    }
+    let own = conn.server.own_name();
+    let bind = Bind {
+        portal: own.clone().into_bytes(),
+        statement: own.clone().into_bytes(),
+        formats: Vec::new(),
+        values: vec![Some(name.as_bytes().to_vec())],
+        results: Vec::new(),
+    };
+    conn.pipeline.parse(&own, IS_PLAIN, &[25], ReplyAction::Drop);
+    conn.pipeline.bind(&bind, ReplyAction::Drop);
+    conn.pipeline.execute(&own, ReplyAction::Keep);
+    conn.pipeline.close(b'P', &own);
+    conn.pipeline.close(b'S', &own);
+    let mut ran = txn.run_pipeline(conn).await?;
+    if let Some((error, own)) = &ran.error {
+        if *own {
+            process_results(conn, txn, ran).await?;
+        } else {
+            conn.reply.bytes.extend(&error.frame);
+            conn.state.skipping = true;
+            conn.observe(&mut ran);
+        }
+        return Ok(false);
+    }
+    conn.observe(&mut ran);
+    let row = ran.kept.into_iter().flatten().next();
+    let text = |at: usize| std::str::from_utf8(row.as_ref()?.get(at)?.as_deref()?).ok();
+    let number = text(0).and_then(|number| number.parse().ok());
+    let waits = text(1).is_some_and(|wait| !wait.is_empty());
+    match lock_wait::read("atone.lock_wait", text(1)) {
+        Ok(wait) => conn.settings.lock_wait = wait,
+        Err(what) => {
+            txn.refuse(conn, &ClientError::misuse(what)).await?;
+            return Ok(false);
+        }
+    }
+    txn.targets.sets_lock_wait |= waits;
+    let other = if text(2) == Some("t") { Target::WithRules } else { Target::Other };
+    if row.is_some() && other != Target::WithRules {
+        // A missing table, or one with rules, is not cached for other sessions.
+        cache_resolution(&mut txn.targets, name, number, waits);
+    }
+    txn.targets.learn(name.to_owned(), number.map_or(other, Target::Plain));
+    Ok(number.is_some())
+}
 
-    /// Whether all tables of a locking read are plain.
-    pub async fn plain_targets(&mut self, text: &str, locking: &Locking) -> Result<bool, End> {
-        for (name, _) in &locking.tables {
-            if !self.plain_target(&text[name.clone()]).await? {
-                return Ok(false);
-            }
+/// Whether all tables of a locking read are plain.
+pub async fn plain_targets(
+    conn: &mut Connection,
+    txn: &mut Transaction,
+    text: &str,
+    locking: &Locking,
+) -> Result<bool, End> {
+    for (name, _) in &locking.tables {
+        if !plain_target(conn, txn, &text[name.clone()]).await? {
+            return Ok(false);
         }
-        Ok(true)
     }
+    Ok(true)
 }

@@ -1,13 +1,16 @@
 //! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
 
+use super::read_committed::Reads;
 use crate::{
     isolation::enlistment::Unchecked,
     postgres::{
-        Session,
-        pipeline::Expected,
+        Connection, Transaction,
+        joining::Joining,
         prepared::Prepared,
+        reply_action::Expected,
         scan::{first_word, may_lock, moves_block},
     },
+    resource::Resource,
     wire::{
         postgres::{header, message::HEADER},
         text::fields,
@@ -82,87 +85,104 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     all.filter(|(tag, _)| *tag != b'D')
 }
 
-impl Session {
-    /// Decides on a Query, Parse or Bind that the lock check would intercept. `rest` is what has arrived after it.
-    pub fn passage(&self, tag: u8, body: &[u8], rest: &[u8]) -> Passage {
-        let subject = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
-        let prepared = (tag == b'B').then(|| self.statements.statement(subject)).flatten();
-        let text = match &prepared {
-            Some(prepared) => prepared.text.as_bytes(),
-            None if tag == b'B' => return Passage::Intercept,
-            None => subject,
-        };
-        let mut next = messages(rest).skip_while(|(next, _)| tag == b'P' && *next == b'B');
-        // A portal that is executed later would run outside its admission.
-        let executed = next.next().is_some_and(|(next, portal)| {
-            next == b'E' && (tag != b'B' || fields(portal).next() == fields(body).next())
-        });
-        if tag != b'Q' && !executed {
-            return Passage::Intercept;
-        }
-        if tag != b'Q' && moves_block(text) {
-            // The ReadyForQuery that follows reports the block, as it does after a simple Query.
-            let alone = !self.state.awaits_sync() && next.next().is_some_and(|(next, _)| next == b'S');
-            return if alone { Passage::Pass } else { Passage::Intercept };
-        }
-        match self.admit_unchecked(text, prepared.as_deref(), tag != b'P') {
-            None => Passage::Intercept,
-            Some(_) if tag == b'P' => Passage::Pass,
-            Some(admitted) => Passage::Write(admitted),
-        }
+/// Decides on a Query, Parse or Bind that the lock check would intercept. `rest` is what has arrived after it.
+pub fn passage_of(
+    conn: &Connection,
+    txn: &Transaction,
+    reads: &Reads,
+    tag: u8,
+    body: &[u8],
+    rest: &[u8],
+) -> Passage {
+    let subject = fields(body).nth(usize::from(tag != b'Q')).unwrap_or_default();
+    let prepared = (tag == b'B').then(|| conn.statements.statement(subject)).flatten();
+    let text = match &prepared {
+        Some(prepared) => prepared.text.as_bytes(),
+        None if tag == b'B' => return Passage::Intercept,
+        None => subject,
+    };
+    let mut next = messages(rest).skip_while(|(next, _)| tag == b'P' && *next == b'B');
+    // A portal that is executed later would run outside its admission.
+    let executed = next.next().is_some_and(|(next, portal)| {
+        next == b'E' && (tag != b'B' || fields(portal).next() == fields(body).next())
+    });
+    if tag != b'Q' && !executed {
+        return Passage::Intercept;
     }
-
-    /// Admits a write that can change only rows of the table that it names. Unless it `runs`, it is not analysed.
-    pub fn admit_unchecked(&self, text: &[u8], prepared: Option<&Prepared>, runs: bool) -> Option<Unchecked> {
-        let settings = &self.settings;
-        if !self.checks_local_writes() || settings.requires_xid || self.targets.defines || self.reads.enabled
-        {
-            return None;
-        }
-        let ((name, end), backend) = (target(text)?, self.resource.backend.postgres()?);
-        if !self.resource.enlistment.may_admit(&name) {
-            return None;
-        }
-        let reach = backend.neighborhood(&name)?;
-        let plain =
-            |class: &Class| matches!(class, Class::Write(write) if !write.calls && write.table.end == end);
-        let harmless = || {
-            (text.is_ascii() || settings.wide().is_none())
-                && !may_lock(text)
-                && backend.side_effects().within(text, false) == Hidden::default()
-                && prepared
-                    .map_or_else(|| plain(&classify_either_way(text)), |prepared| plain(prepared.class()))
-        };
-        (!runs || harmless()).then(|| self.resource.enlistment.admit(reach))?
+    if tag != b'Q' && moves_block(text) {
+        // The ReadyForQuery that follows reports the block, as it does after a simple Query.
+        let sole = !conn.state.awaits_sync() && next.next().is_some_and(|(next, _)| next == b'S');
+        return if sole { Passage::Pass } else { Passage::Intercept };
     }
-
-    /// Queues an intercepted Execute unchanged, if its write is admitted.
-    pub fn execute_unchecked(&mut self, portal: &[u8], prepared: &Prepared, frame: &[u8]) -> bool {
-        let Some(admitted) = self.admit_unchecked(prepared.text.as_bytes(), Some(prepared), true) else {
-            return false;
-        };
-        self.joining.wrote(0);
-        self.unchecked.add(admitted, 0);
-        // The server's portal is the one that has run, so a second Execute must reach it too.
-        self.statements.close(b'P', portal);
-        self.pipeline.pass(frame, Expected::Execute);
-        true
+    match admit_unchecked(conn, txn, reads, text, prepared.as_deref(), tag != b'P') {
+        None => Passage::Intercept,
+        Some(_) if tag == b'P' => Passage::Pass,
+        Some(admitted) => Passage::Write(admitted),
     }
+}
 
-    /// Enlists the tables that a statement of a global transaction names, before it locks their rows.
-    pub async fn enlist_targets(&self, prepared: &Prepared) {
-        let enlist = async |name: &std::ops::Range<usize>| {
-            self.resource.enlist(&prepared.text[name.clone()].replace('"', "")).await;
-        };
-        match prepared.class() {
-            Class::Write(write) => enlist(&write.table).await,
-            Class::Locking(Some(locking)) => {
-                for (name, _) in &locking.tables {
-                    enlist(name).await;
-                }
+/// Admits a write that can change only rows of the table that it names. Unless it `runs`, it is not analysed.
+pub fn admit_unchecked(
+    conn: &Connection,
+    txn: &Transaction,
+    reads: &Reads,
+    text: &[u8],
+    prepared: Option<&Prepared>,
+    runs: bool,
+) -> Option<Unchecked> {
+    let settings = &conn.settings;
+    if !txn.checks_local_writes(&conn.settings)
+        || settings.requires_xid
+        || txn.targets.defines
+        || reads.enabled
+    {
+        return None;
+    }
+    let ((name, end), backend) = (target(text)?, conn.resource.backend.postgres()?);
+    if !conn.resource.enlistment.may_admit(&name) {
+        return None;
+    }
+    let reach = backend.neighborhood(&name)?;
+    let plain =
+        |class: &Class| matches!(class, Class::Write(write) if !write.calls && write.table.end == end);
+    let harmless = || {
+        (text.is_ascii() || settings.wide().is_none())
+            && !may_lock(text)
+            && backend.side_effects().within(text, false) == Hidden::default()
+            && prepared.map_or_else(|| plain(&classify_either_way(text)), |prepared| plain(prepared.class()))
+    };
+    (!runs || harmless()).then(|| conn.resource.enlistment.admit(reach))?
+}
+
+/// Queues an intercepted Execute unchanged, because its write is admitted.
+pub fn execute_unchecked(
+    conn: &mut Connection,
+    joining: &mut Joining,
+    unchecked: &mut UncheckedWrites,
+    admitted: Unchecked,
+    portal: &[u8],
+    frame: &[u8],
+) {
+    joining.wrote(0);
+    unchecked.add(admitted, 0);
+    // The server's portal is the one that has run, so a second Execute must reach it too.
+    conn.statements.close(b'P', portal);
+    conn.pipeline.pass(frame, Expected::Execute);
+}
+
+/// Enlists the tables that a statement of a global transaction names, before it locks their rows.
+pub async fn enlist_targets(resource: &Resource, prepared: &Prepared) {
+    let enlist = async |name: &std::ops::Range<usize>| {
+        resource.enlist(&prepared.text[name.clone()].replace('"', "")).await;
+    };
+    match prepared.class() {
+        Class::Write(write) => enlist(&write.table).await,
+        Class::Locking(Some(locking)) => {
+            for (name, _) in &locking.tables {
+                enlist(name).await;
             }
-            _ => {}
         }
+        _ => {}
     }
 }
 

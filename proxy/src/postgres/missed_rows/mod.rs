@@ -6,7 +6,7 @@ pub mod prepared_rows;
 mod queries;
 mod skipped_inserts;
 
-use super::{End, Session, pipeline::Completion, prepared::Prepared};
+use super::{Connection, End, Transaction, prepared::Prepared, run_result::Completion};
 use crate::wire::postgres::Bind;
 use atone_protocol::UndoMark;
 use atone_undo_log::postgres::{Class, Verb};
@@ -28,32 +28,33 @@ enum Check {
 }
 
 /// Notes the statement that was queued last.
-pub async fn note(session: &mut Session, statement: &Arc<Prepared>, bind: &Bind) {
+pub async fn note(conn: &mut Connection, txn: &mut Transaction, statement: &Arc<Prepared>, bind: &Bind) {
     let matches_rows = match statement.class() {
-        _ if session.state.skipping || session.state.failed() || !session.captures() => return,
+        _ if conn.state.skipping || conn.state.failed() || !txn.captures(&conn.settings) => return,
         Class::Write(write) => write.verb != Verb::Insert,
         Class::Counted(_) => false,
         _ => return,
     };
-    let may_prepare = session.binding.is_bound() && session.resource.backend.mode().may_prepare();
+    let may_prepare = txn.binding.is_bound() && conn.resource.backend.mode().may_prepare();
     if may_prepare {
-        session.writes.marks.note_statement(statement.class());
+        txn.writes.marks.note_statement(statement.class());
     }
     let check = if matches_rows && may_prepare {
         Check::PreparedRows(bind.clone())
     } else if !matches_rows && !statement.skipping_inserts().is_empty() {
-        Check::SkippedInserts(bind.clone(), Box::pin(skipped_inserts::mark(session, statement)).await)
+        Check::SkippedInserts(bind.clone(), Box::pin(skipped_inserts::mark(conn, txn, statement)).await)
     } else {
         return;
     };
-    if let Some(position) = session.pipeline.last_statement() {
-        session.writes.to_check.push(Pending { statement: statement.clone(), position, check });
+    if let Some(position) = conn.pipeline.last_statement() {
+        txn.writes.to_check.push(Pending { statement: statement.clone(), position, check });
     }
 }
 
 /// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.
 pub async fn check(
-    session: &mut Session,
+    conn: &mut Connection,
+    txn: &mut Transaction,
     pending: Vec<Pending>,
     completions: &[Completion],
 ) -> Result<(), End> {
@@ -61,10 +62,10 @@ pub async fn check(
         let Some(completion) = completions.get(position) else { continue };
         let checked = match check {
             Check::SkippedInserts(bind, mark) => {
-                skipped_inserts::check(session, &statement, &bind, completion.rows, mark).await
+                skipped_inserts::check(conn, txn, &statement, &bind, completion.rows, mark).await
             }
             Check::PreparedRows(bind) => {
-                prepared_rows::check(session, &statement, &bind, completion.rows).await
+                prepared_rows::check(conn, txn, &statement, &bind, completion.rows).await
             }
         };
         let (response, server_skips) = match checked {
@@ -73,10 +74,10 @@ pub async fn check(
             Err(Failure::Refused(error)) => (error.response(), false),
             Err(Failure::Server { response, synced }) => (response, !synced),
         };
-        session.reply.bytes.truncate(completion.offset);
-        session.reply.bytes.extend(response);
-        session.state.skipping = true;
-        return if server_skips { Ok(()) } else { session.fail_locally().await };
+        conn.reply.bytes.truncate(completion.offset);
+        conn.reply.bytes.extend(response);
+        conn.state.skipping = true;
+        return if server_skips { Ok(()) } else { txn.fail_locally(conn).await };
     }
     Ok(())
 }

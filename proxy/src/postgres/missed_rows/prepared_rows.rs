@@ -5,9 +5,12 @@
 //! 0 for inserts, -1 for updates, and the column's number for an assigned key column. The prepared transaction keeps
 //! these locks until its end, so every proxy sees them, also after a restart of the server.
 
-use super::queries::{self, Failure, Param, text};
+use super::{
+    queries,
+    queries::{Failure, Param, text},
+};
 use crate::{
-    postgres::{Session, prepared::Prepared},
+    postgres::{Connection, Transaction, prepared::Prepared},
     txn::ClientError,
     wire::postgres::Bind,
 };
@@ -124,24 +127,25 @@ fn lock_class(xid: Xid) -> [u8; 4] {
 
 /// Checks an UPDATE or DELETE that reported `count` rows.
 pub(super) async fn check(
-    session: &mut Session,
+    conn: &mut Connection,
+    txn: &mut Transaction,
     statement: &Prepared,
     bind: &Bind,
     count: Option<u64>,
 ) -> Result<(), Failure> {
-    let (Class::Write(write), Some(xid)) = (statement.class(), session.binding.xid()) else { return Ok(()) };
+    let (Class::Write(write), Some(xid)) = (statement.class(), txn.binding.xid()) else { return Ok(()) };
     let name = &statement.text[write.table.clone()];
-    let known = session.targets.written.get(name).copied();
-    if found_all(session, known, (statement, write), count).await? {
+    let known = txn.targets.written.get(name).copied();
+    if found_all(conn, known, (statement, write), count).await? {
         return Ok(());
     }
     let class = Param { kind: 0, format: 1, value: Some(lock_class(xid).into()) };
-    let rows = queries::run(session, READ_MARKS, &[Param::text(name), class]).await?;
+    let rows = queries::run(conn, READ_MARKS, &[Param::text(name), class]).await?;
     let column = |at| text(rows.first()?, at);
     let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
-    session.targets.written.insert(name.to_owned(), oid);
+    txn.targets.written.insert(name.to_owned(), oid);
     let (inserted, updaters) = (column(1) == Some("t"), column(2));
-    if !inserted && updaters.is_none() || found_all(session, Some(oid), (statement, write), count).await? {
+    if !inserted && updaters.is_none() || found_all(conn, Some(oid), (statement, write), count).await? {
         return Ok(());
     }
     let unchanged: Vec<&str> = rows.iter().filter_map(|row| text(row, 3)).collect();
@@ -157,7 +161,7 @@ pub(super) async fn check(
              branches AS (SELECT pg_catalog.unnest(${}::pg_catalog.xid[]) AS branch) {IS_REPLACED}",
             params.len()
         );
-        if queries::run(session, &sql, &params).await?.is_empty() {
+        if queries::run(conn, &sql, &params).await?.is_empty() {
             return Ok(());
         }
     }
@@ -170,12 +174,12 @@ pub(super) async fn check(
 
 /// Whether the statement found a row for each key value that it names.
 async fn found_all(
-    session: &Session,
+    conn: &Connection,
     oid: Option<u32>,
     (statement, write): (&Prepared, &Write),
     count: Option<u64>,
 ) -> Result<bool, Failure> {
-    let entry = queries::entry(session, oid).await?;
+    let entry = queries::entry(conn, oid).await?;
     let table = entry.as_ref().and_then(|entry| entry.table.as_ref().ok());
     let most =
         table.and_then(|table| write.max_matches(&statement.text, statement.standard_strings(), table));

@@ -2,11 +2,7 @@
 
 use crate::{
     backend::{BackendError, Entry},
-    postgres::{
-        Session,
-        pipeline::{Pipeline, ReplyAction},
-        prepared::Prepared,
-    },
+    postgres::{Connection, pipeline::Pipeline, prepared::Prepared, reply_action::ReplyAction},
     txn::ClientError,
     wire::postgres::Bind,
 };
@@ -53,8 +49,8 @@ impl Param {
     }
 }
 
-pub async fn run(session: &mut Session, sql: &str, params: &[Param]) -> Result<Vec<Row>, Failure> {
-    let (mut pipeline, name) = (Pipeline::default(), session.server.own_name());
+pub async fn run(conn: &mut Connection, sql: &str, params: &[Param]) -> Result<Vec<Row>, Failure> {
+    let (mut pipeline, name) = (Pipeline::default(), conn.server.own_name());
     let bind = Bind {
         portal: name.clone().into_bytes(),
         statement: name.clone().into_bytes(),
@@ -68,11 +64,11 @@ pub async fn run(session: &mut Session, sql: &str, params: &[Param]) -> Result<V
     pipeline.close(b'P', &name);
     pipeline.close(b'S', &name);
     // In a block the client's own Sync may have been sent already. Outside one, a Sync would commit.
-    let synced = session.state.block && !session.state.pipelined();
+    let synced = conn.state.block && !conn.state.pipelined();
     if synced {
         pipeline.sync(ReplyAction::Drop);
     }
-    let mut ran = session.internal(&mut pipeline).await.map_err(Failure::Lost)?;
+    let mut ran = conn.run_own(&mut pipeline).await.map_err(Failure::Lost)?;
     match ran.error {
         Some((error, _)) => Err(Failure::Server { response: error.frame.to_vec(), synced }),
         None => Ok(ran.kept.pop().unwrap_or_default()),
@@ -84,8 +80,8 @@ pub fn text(row: &Row, column: usize) -> Option<&str> {
 }
 
 /// The catalog entry of a table. `None` if it is temporary, or new in this transaction.
-pub async fn entry(session: &Session, oid: Option<u32>) -> Result<Option<Arc<Entry>>, Failure> {
-    match session.resource.backend.postgres().zip(oid) {
+pub async fn entry(conn: &Connection, oid: Option<u32>) -> Result<Option<Arc<Entry>>, Failure> {
+    match conn.resource.backend.postgres().zip(oid) {
         Some((backend, oid)) => Ok(backend.entry(oid).await?),
         None => Ok(None),
     }

@@ -6,7 +6,10 @@
 //! 2. Each proposed row has a conflicting row, and those have no holder.
 //! 3. All holders of the table commit.
 
-use super::queries::{self, Failure, Param, Row, text};
+use super::{
+    queries,
+    queries::{Failure, Param, Row, text},
+};
 use crate::{
     backend::{Entry, Reach},
     isolation::{
@@ -14,7 +17,15 @@ use crate::{
         locks::lock_key,
         read_committed::MAX_READS,
     },
-    postgres::{Session, capture::columns::unhex, isolation::targets::plain, prepared::Prepared},
+    postgres::{
+        Connection, Transaction,
+        capture::{columns::unhex, counting::note_lock_wait},
+        isolation::{
+            locking_reads::{lock_check, lock_error},
+            targets::{may_be_plain, plain},
+        },
+        prepared::Prepared,
+    },
     txn::{ClientError, CommitError, ErrorKind},
     wire::postgres::Bind,
 };
@@ -30,21 +41,22 @@ const RESOLVE: &str = concat!(
 );
 
 /// The current undo mark. With an older one, an undo from before the statement could fail it.
-pub async fn mark(session: &mut Session, statement: &Prepared) -> Option<UndoMark> {
+pub async fn mark(conn: &mut Connection, txn: &Transaction, statement: &Prepared) -> Option<UndoMark> {
     if let [insert] = statement.skipping_inserts()
-        && let Ok(Some(entry)) = queries::entry(session, session.targets.number(&insert.table)).await
-        && session.resource.rules.excludes(&entry.name)
+        && let Ok(Some(entry)) = queries::entry(conn, txn.targets.number(&insert.table)).await
+        && conn.resource.rules.excludes(&entry.name)
     {
         return None;
     }
     let nothing = ReadCheck { reach: &Reach::only(BTreeSet::new()), since: None, holds_rows: false };
     // A failure surfaces at the check.
-    session.lock_check().read(nothing, Duration::ZERO).await.ok().flatten()
+    lock_check(conn, &txn.binding).read(nothing, Duration::ZERO).await.ok().flatten()
 }
 
 /// Checks a statement that reported `count` rows.
 pub async fn check(
-    session: &mut Session,
+    conn: &mut Connection,
+    txn: &mut Transaction,
     statement: &Prepared,
     bind: &Bind,
     count: Option<u64>,
@@ -53,13 +65,13 @@ pub async fn check(
     for insert in
         statement.skipping_inserts().iter().filter(|insert| count.is_none() || insert.full_count != count)
     {
-        let (oid, readable) = resolve(session, &insert.table).await?;
-        let entry = queries::entry(session, oid).await?;
-        let Some(entry) = entry.filter(|entry| !session.resource.rules.excludes(&entry.name)) else {
+        let (oid, readable) = resolve(conn, txn, &insert.table).await?;
+        let entry = queries::entry(conn, oid).await?;
+        let Some(entry) = entry.filter(|entry| !conn.resource.rules.excludes(&entry.name)) else {
             continue;
         };
         let reach = Reach::only([entry.name.clone()].into());
-        let mut check = Check { session, insert, entry: &entry, reach };
+        let mut check = Check { conn, txn, insert, entry: &entry, reach };
         let state = check.table_state(mark).await?;
         if state == TableState::Free {
             continue;
@@ -76,23 +88,22 @@ pub async fn check(
 }
 
 /// The table's OID, and whether the client can read its rows in UTF-8.
-async fn resolve(session: &mut Session, name: &str) -> Result<(Option<u32>, bool), Failure> {
-    if session.targets.get(name) == Some(true) && !session.targets.sets_lock_wait {
-        return Ok((session.targets.number(name), session.may_be_plain(name)));
+async fn resolve(
+    conn: &mut Connection,
+    txn: &Transaction,
+    name: &str,
+) -> Result<(Option<u32>, bool), Failure> {
+    if txn.targets.get(name) == Some(true) && !txn.targets.sets_lock_wait {
+        return Ok((txn.targets.number(name), may_be_plain(conn, name)));
     }
-    let rows = queries::run(session, RESOLVE, &[Param::text(name)]).await?;
-    session.note_lock_wait(&rows).map_err(|what| Failure::Refused(ClientError::misuse(what)))?;
+    let rows = queries::run(conn, RESOLVE, &[Param::text(name)]).await?;
+    note_lock_wait(&mut conn.settings, &rows).map_err(|what| Failure::Refused(ClientError::misuse(what)))?;
     let column = |at| text(rows.first()?, at);
-    Ok((column(0).and_then(|oid| oid.parse().ok()), column(1) == Some("t") && session.may_be_plain(name)))
+    Ok((column(0).and_then(|oid| oid.parse().ok()), column(1) == Some("t") && may_be_plain(conn, name)))
 }
 
 fn params(query: &ConflictQuery, statement: &Prepared, bind: &Bind) -> Vec<Param> {
-    let param = |at: &usize| Param {
-        kind: statement.types.get(*at).copied().unwrap_or(0),
-        format: bind.formats.get(*at).or(bind.formats.first()).copied().unwrap_or(0),
-        value: bind.values.get(*at).cloned().flatten(),
-    };
-    query.params.iter().map(param).collect()
+    query.params.iter().map(|at| Param::of_client(statement, bind, *at)).collect()
 }
 
 #[derive(PartialEq)]
@@ -106,7 +117,8 @@ enum TableState {
 
 /// The check of one insert.
 struct Check<'a> {
-    session: &'a mut Session,
+    conn: &'a mut Connection,
+    txn: &'a mut Transaction,
     insert: &'a SkippingInsert,
     entry: &'a Entry,
     reach: Reach,
@@ -115,7 +127,7 @@ struct Check<'a> {
 impl Check<'_> {
     async fn table_state(&mut self, since: Option<UndoMark>) -> Result<TableState, Failure> {
         let read = ReadCheck { reach: &self.reach, since, holds_rows: true };
-        match self.session.lock_check().read(read, Duration::ZERO).await {
+        match lock_check(self.conn, &self.txn.binding).read(read, Duration::ZERO).await {
             Ok(again) => Ok(again.map_or(TableState::Free, TableState::Undone)),
             Err(CheckError::Call(error))
                 if matches!(*error, CallError::Refused(Refusal::Conflict { .. })) =>
@@ -135,7 +147,7 @@ impl Check<'_> {
     ) -> Result<bool, Failure> {
         let mut checked = None;
         for _ in 0..MAX_READS {
-            let rows: BTreeSet<Row> = queries::run(self.session, sql, params).await?.into_iter().collect();
+            let rows: BTreeSet<Row> = queries::run(self.conn, sql, params).await?.into_iter().collect();
             match checked {
                 Some(_) if rows.iter().any(|row| text(row, 1).is_none()) => break,
                 // These versions existed before and after a moment in which they had no holder.
@@ -143,8 +155,8 @@ impl Check<'_> {
                 Some(_) | None => {}
             }
             let Some(wanted) = self.keys(&rows).await? else { break };
-            let wait = self.session.lock_wait();
-            let free = self.session.lock_check().await_free(wanted, wait).await;
+            let wait = self.conn.lock_wait();
+            let free = lock_check(self.conn, &self.txn.binding).await_free(wanted, wait).await;
             free.map_err(|error| self.refusal(error))?;
             if self.insert.locks {
                 return Ok(true);
@@ -159,7 +171,7 @@ impl Check<'_> {
     async fn keys(&self, rows: &BTreeSet<Row>) -> Result<Option<LockRequest>, Failure> {
         let records: Option<Vec<Vec<u8>>> = rows.iter().map(|row| unhex(text(row, 0)?)).collect();
         let (Some(records), Some(backend), Ok(table), Some(layout)) =
-            (records, self.session.resource.backend.postgres(), &self.entry.table, &self.entry.layout)
+            (records, self.conn.resource.backend.postgres(), &self.entry.table, &self.entry.layout)
         else {
             return Ok(None);
         };
@@ -173,8 +185,8 @@ impl Check<'_> {
     }
 
     async fn by_table(&mut self, since: Option<UndoMark>) -> Result<(), Failure> {
-        let (wait, reach) = (self.session.lock_wait(), &self.reach);
-        let mut locks = self.session.lock_check();
+        let (wait, reach) = (self.conn.lock_wait(), &self.reach);
+        let mut locks = lock_check(self.conn, &self.txn.binding);
         let undone = match self.insert.locks {
             true => locks.await_holders(reach, since, wait).await.map(|()| None),
             false => locks.read(ReadCheck { reach, since, holds_rows: true }, wait).await,
@@ -191,9 +203,9 @@ impl Check<'_> {
 
     /// The client's error. An autocommit write may run again instead, if the holder is rolling back.
     fn refusal(&mut self, error: CheckError) -> Failure {
-        let failure = self.session.lock_error(&error);
+        let failure = lock_error(&self.txn.binding, &error);
         if let CheckError::Call(call) = error {
-            self.session.binding.retry.note(&CommitError::Call(call));
+            self.txn.binding.retry.note(&CommitError::Call(call));
         }
         Failure::Refused(failure)
     }
