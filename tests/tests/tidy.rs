@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const MAX_SESSION_IMPLS: usize = 6;
-const DIALECTS: &[&str] = &["proxy/src/mysql"];
+const DIALECTS: &[&str] = &["proxy/src/mysql", "proxy/src/postgres"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package lies in the workspace")
@@ -158,8 +158,11 @@ fn only_the_session_loop_knows_the_session() {
             !definition.split_once("\n}").unwrap().0.contains("    pub"),
             "{dialect}: a field of Session is public"
         );
-        let names =
-            |line: &str| line.split(|c: char| !c.is_alphanumeric() && c != '(').any(|word| word == "Session");
+        let names = |line: &str| {
+            line.replace("Class::Session", "")
+                .split(|c: char| !c.is_alphanumeric() && c != '(')
+                .any(|word| word == "Session")
+        };
         let users = outside.into_iter().filter(|source| {
             !source.path.ends_with("/frontend.rs") && source.code().any(|(_, line)| names(line))
         });
