@@ -53,6 +53,16 @@ impl LevelTracker {
         if self.overridden {
             return Ok(IsolationLevel::Unknown);
         }
+        self.session_default(server, settings, mariadb).await
+    }
+
+    /// The level of a transaction that has none of its own.
+    pub async fn session_default(
+        &mut self,
+        server: &mut ServerConnection,
+        settings: &Arc<Settings>,
+        mariadb: bool,
+    ) -> io::Result<IsolationLevel> {
         if let Some((_, level)) = self.default.as_ref().filter(|(of, _)| Arc::ptr_eq(of, settings)) {
             return Ok(*level);
         }

@@ -120,6 +120,14 @@ impl ClientError {
         Self::new(ErrorKind::TransactionTooLarge, format!("{limit}. Split the local transaction"))
     }
 
+    /// A statement whose tables are not known follows a prepared branch of its own global transaction.
+    pub fn behind_prepared_branch() -> Self {
+        Self::misuse(
+            "the statement may miss rows of an earlier local transaction of this global transaction, whose XA branch is \
+             prepared and invisible until the decision. Run both in one local transaction",
+        )
+    }
+
     pub fn misuse(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::InvalidState, message)
     }

@@ -15,7 +15,7 @@ use crate::{
     },
     txn::ClientError,
     wire::{
-        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params},
+        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params, scan::first_word},
         text::mentions,
     },
 };
@@ -27,7 +27,8 @@ use atone_undo_log::mysql::{
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Locks the rows that the statement will change, if it could otherwise miss such a row.
+/// Locks the rows that the statement will change, if it could otherwise miss such a row. The rows of a CALL are not
+/// known, so it is refused.
 pub async fn lock_ahead(
     conn: &mut Connection,
     xid: Option<Xid>,
@@ -36,6 +37,13 @@ pub async fn lock_ahead(
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
     let mysql = conn.frontend.mysql.clone();
+    if first_word(text).eq_ignore_ascii_case(b"CALL")
+        && conn.settings.isolation.session_default(&mut conn.server, settings, mysql.is_mariadb()).await?
+            == IsolationLevel::ReadCommitted
+        && has_prepared_branch(conn, xid).await?
+    {
+        return Err(StatementError::Refused(ClientError::behind_prepared_branch()).into());
+    }
     if !mentions(text, b"UPDATE")
         || conn.settings.isolation.level(&mut conn.server, settings, mysql.is_mariadb()).await?
             == IsolationLevel::RepeatableRead
@@ -90,6 +98,10 @@ async fn may_skip_own_rows(
     {
         return Ok(false);
     }
+    has_prepared_branch(conn, xid).await
+}
+
+async fn has_prepared_branch(conn: &Connection, xid: Option<Xid>) -> Result<bool, BackendError> {
     let (prepared, _) = conn.resource.backend.prepared().await?;
     Ok(prepared.iter().any(|(owner, _)| Some(*owner) == xid))
 }

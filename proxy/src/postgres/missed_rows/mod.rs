@@ -32,23 +32,36 @@ pub async fn note(conn: &mut Connection, txn: &mut Transaction, statement: &Arc<
     let matches_rows = match statement.class() {
         _ if conn.state.skipping || conn.state.failed() || !txn.captures(&conn.settings) => return,
         Class::Write(write) => write.verb != Verb::Insert,
-        Class::Counted(_) => false,
+        Class::Counted(_) => may_change_existing_rows(&statement.text),
         _ => return,
     };
     let may_prepare = txn.binding.is_bound() && conn.resource.backend.mode().may_prepare();
     if may_prepare {
         txn.writes.marks.note_statement(statement.class());
     }
-    let check = if matches_rows && may_prepare {
-        Check::PreparedRows(bind.clone())
-    } else if !matches_rows && !statement.skipping_inserts().is_empty() {
-        Check::SkippedInserts(bind.clone(), Box::pin(skipped_inserts::mark(conn, txn, statement)).await)
-    } else {
-        return;
-    };
-    if let Some(position) = conn.pipeline.last_statement() {
-        txn.writes.to_check.push(Pending { statement: statement.clone(), position, check });
+    let mut checks = Vec::from_iter((matches_rows && may_prepare).then(|| Check::PreparedRows(bind.clone())));
+    let may_insert = !matches_rows || matches!(statement.class(), Class::Counted(_));
+    if may_insert && !statement.skipping_inserts().is_empty() {
+        checks.push(Check::SkippedInserts(
+            bind.clone(),
+            Box::pin(skipped_inserts::mark(conn, txn, statement)).await,
+        ));
     }
+    if let Some(position) = conn.pipeline.last_statement() {
+        txn.writes.to_check.extend(checks.into_iter().map(|check| Pending {
+            statement: statement.clone(),
+            position,
+            check,
+        }));
+    }
+}
+
+/// A test by keywords, with false positives, for a statement whose tables are not known.
+fn may_change_existing_rows(sql: &str) -> bool {
+    // BEGIN opens the body of a DO.
+    const VERBS: [&str; 6] = ["UPDATE", "DELETE", "MERGE", "CALL", "EXECUTE", "BEGIN"];
+    sql.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .any(|word| VERBS.iter().any(|verb| word.eq_ignore_ascii_case(verb)))
 }
 
 /// Checks statements that have run. An error replaces the first failing statement's completion, and all that follows.

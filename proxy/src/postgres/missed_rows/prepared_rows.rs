@@ -49,7 +49,8 @@ pub const MARK: &str = concat!(
 );
 
 /// The table's OID, whether it has prepared inserts, and the server's ids of the branches that have updated it. There is
-/// one row for each key column that they have left unchanged, if the role may read row versions.
+/// one row for each key column that they have left unchanged, if the role may read row versions. The last column says
+/// whether it is a view or an inheritance parent, whose rows are in other tables.
 const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE pid IS NULL), \
     target AS (SELECT t::pg_catalog.oid, coalesce(pg_catalog.pg_partition_root(t), t)::pg_catalog.oid AS root \
     FROM pg_catalog.to_regclass($1) t), \
@@ -57,7 +58,8 @@ const READ_MARKS: &str = "WITH locks AS (SELECT * FROM pg_catalog.pg_locks WHERE
     WHERE locktype = 'advisory' AND objsubid = 2 AND objid = root \
     AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())) \
     SELECT t, 0 IN (SELECT mark FROM marks), (SELECT pg_catalog.array_agg(transactionid) FROM locks \
-    JOIN marks USING (virtualtransaction) WHERE mark = -1 AND locktype = 'transactionid'), attname FROM target \
+    JOIN marks USING (virtualtransaction) WHERE mark = -1 AND locktype = 'transactionid'), attname, \
+    (SELECT relkind = 'v' OR relkind = 'r' AND relhassubclass FROM pg_catalog.pg_class WHERE oid = t) FROM target \
     LEFT JOIN LATERAL (SELECT attname FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid \
     AND attnum = ANY (indkey) WHERE indrelid = root AND indisunique AND attnum NOT IN (SELECT mark FROM marks) \
     AND pg_catalog.has_table_privilege(t, 'SELECT')) unchanged ON true";
@@ -133,7 +135,8 @@ pub(super) async fn check(
     bind: &Bind,
     count: Option<u64>,
 ) -> Result<(), Failure> {
-    let (Class::Write(write), Some(xid)) = (statement.class(), txn.binding.xid()) else { return Ok(()) };
+    let Some(xid) = txn.binding.xid() else { return Ok(()) };
+    let Class::Write(write) = statement.class() else { return refuse_after_any_write(conn, xid).await };
     let name = &statement.text[write.table.clone()];
     let known = txn.targets.written.get(name).copied();
     if found_all(conn, known, (statement, write), count).await? {
@@ -143,6 +146,9 @@ pub(super) async fn check(
     let rows = queries::run(conn, READ_MARKS, &[Param::text(name), class]).await?;
     let column = |at| text(rows.first()?, at);
     let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
+    if column(4) == Some("t") {
+        return refuse_after_any_write(conn, xid).await;
+    }
     txn.targets.written.insert(name.to_owned(), oid);
     let (inserted, updaters) = (column(1) == Some("t"), column(2));
     if !inserted && updaters.is_none() || found_all(conn, Some(oid), (statement, write), count).await? {
@@ -170,6 +176,18 @@ pub(super) async fn check(
          to {name}. That XA branch is prepared, and its changes are invisible until the decision. Write the table in \
          one local transaction"
     ))))
+}
+
+/// For a statement whose tables are not known: fails if a prepared branch of the xid has marked any table.
+async fn refuse_after_any_write(conn: &mut Connection, xid: Xid) -> Result<(), Failure> {
+    const ANY_MARK: &str = "SELECT FROM pg_catalog.pg_locks WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 \
+        AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) IN (0, -1) \
+        AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) LIMIT 1";
+    let class = Param { kind: 0, format: 1, value: Some(lock_class(xid).into()) };
+    if queries::run(conn, ANY_MARK, &[class]).await?.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Refused(ClientError::behind_prepared_branch()))
 }
 
 /// Whether the statement found a row for each key value that it names.

@@ -20,8 +20,33 @@ pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) 
     let (scope, refused) =
         if postgres { ("SESSION CHARACTERISTICS AS", "55000") } else { ("SESSION", "1568") };
     run(later, &format!("SET {scope} TRANSACTION ISOLATION LEVEL READ COMMITTED")).await;
+    let (definition, indirect): (_, &[&str]) = match postgres {
+        true => (
+            "CREATE OR REPLACE VIEW all_t AS SELECT * FROM t",
+            &[
+                "UPDATE all_t SET v = 0 WHERE id = 3",
+                "WITH w AS (DELETE FROM t WHERE id = 3) SELECT 1",
+                "MERGE INTO t USING (SELECT 3 AS id) s ON t.id = s.id WHEN MATCHED THEN DELETE",
+                "DO 'BEGIN DELETE FROM t WHERE id = 3; END'",
+            ],
+        ),
+        false => (
+            "CREATE PROCEDURE IF NOT EXISTS clear_30() UPDATE t SET v = 0 WHERE v = 30",
+            &["CALL clear_30()"],
+        ),
+    };
+    run(first, definition).await;
     let xid = run(first, "SELECT atone_create()").await;
     run(first, &tagged("INSERT INTO t VALUES (3, 30)", &xid)).await;
+    for sql in indirect {
+        run(later, "BEGIN").await;
+        assert_eq!(
+            later.query(&format!("/*atone_xid='{xid}'*/ {sql}")).await.expect_err(sql).0,
+            refused,
+            "{sql}"
+        );
+        run(later, "ROLLBACK").await;
+    }
     for sql in MISSES.map(|sql| tagged(sql, &xid)) {
         assert_eq!(later.query(&sql).await.expect_err(&sql).0, refused, "{sql}");
     }
