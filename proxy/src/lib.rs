@@ -10,7 +10,7 @@
 //! | `txn` | Binding, control operations, write set, phase one, client errors |
 //! | `resource` | One database as sessions see it |
 //! | `isolation` | Lock check, fences, hot-row queue, deadlock monitor |
-//! | `relay` | Delivery of the messages in an outbox |
+//! | `outbox` | Delivery of the messages in an outbox |
 //! | `phase_two` | Undo, clean-up and inspection of branches |
 //! | `backend` | The service account: catalog, undo table, primary |
 //! | `activity` | What each session is doing, for operators |
@@ -29,9 +29,9 @@ mod isolation;
 mod metrics;
 mod mysql;
 mod net;
+mod outbox;
 mod phase_two;
 mod postgres;
-mod relay;
 mod resource;
 mod tasks;
 mod txn;

@@ -112,7 +112,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     });
     let next = Arc::new(AtomicU64::new(u64::MAX / 2));
     println!("{:>12} {:>24}", "clients", "transactions, one has 1.0");
-    let mut alone = None;
+    let mut baseline = None;
     for clients in CROWDS {
         let (before, end) = (next.load(Relaxed), Instant::now() + WORK);
         let work = |client: Client, next: Arc<AtomicU64>| async move {
@@ -127,7 +127,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
             worker.await??;
         }
         let done = (next.load(Relaxed) - before) as f64;
-        let ratio = done / *alone.get_or_insert(done);
+        let ratio = done / *baseline.get_or_insert(done);
         println!("{clients:>12} {ratio:>24.1}");
         if clients == 64 && ratio < TOGETHER {
             return Err(

@@ -196,14 +196,14 @@ impl Cluster {
             self.environment.clock.at_least(node.read(|state| state.clock()));
             let (leading, leadership) = watch::channel(());
             let part = (Arc::clone(&node), node.proposer(term, leadership.clone()));
-            let (path, alone) = (self.directory.path(), node.members().len() == 1);
-            let former = if alone { runs::load(path) } else { Vec::new() };
+            let (path, single_node) = (self.directory.path(), node.members().len() == 1);
+            let former = if single_node { runs::load(path) } else { Vec::new() };
             let leader = Leader::new(part, Arc::clone(&self.inbox), &self.environment, leadership, former);
             // If leadership was lost meanwhile, its starting index could include another leader's entries.
             if !node.leads(term) {
                 continue;
             }
-            let noted = if alone { runs::store(path, leader.reached()) } else { runs::forget(path) };
+            let noted = if single_node { runs::store(path, leader.reached()) } else { runs::forget(path) };
             if let Err(error) = noted {
                 return self.end(format!("data_dir {}: {error}; fix the disk and restart", path.display()));
             }

@@ -98,7 +98,7 @@ pub struct Leader {
     term: watch::Receiver<()>,
     inbox: Arc<Inbox>,
     memory: Mutex<Memory>,
-    activity: Mutex<activity::Activity>,
+    activity: Mutex<activity::Observations>,
     accepted: begin::Accepted,
     leases: enlistment::Leases,
     primaries: primaries::Signals,

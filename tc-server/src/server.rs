@@ -159,8 +159,8 @@ async fn begin(cluster: &Arc<Cluster>, spawner: &Spawner) -> Result<(), NodeErro
         return Ok(());
     };
     let loaded = LoadedNode::read(cluster.directory())?;
-    let alone = me.founder && loaded.voters().keys().all(|voter| *voter == me.node);
-    if !alone {
+    let single_node = me.founder && loaded.voters().keys().all(|voter| *voter == me.node);
+    if !single_node {
         let (cluster, spawned) = (Arc::clone(cluster), spawner.clone());
         spawner.spawn("node", async move { cluster.start_or_fail(me, loaded, &spawned).await });
         return Ok(());

@@ -248,7 +248,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "mysql postgres gateway",
             "txn",
             "resource",
-            "isolation relay",
+            "isolation outbox",
             "phase_two",
             "backend",
             "net metrics activity",

@@ -63,7 +63,7 @@ impl Coordinators {
             if let Some(coordinator) = coordinator() {
                 tasks::spawn(
                     "outbox request",
-                    crate::relay::answer(own.borrow().clone(), coordinator, request),
+                    crate::outbox::answer(own.borrow().clone(), coordinator, request),
                 );
             }
         }));

@@ -167,9 +167,9 @@ mod tests {
             (log("b", "y", 1), (false, false), None),
         ] {
             let known = Known { cluster: "a".into(), run: "x".into(), entry: 7, alive, open };
-            let told = conflict("orders", &now, &known);
-            assert_eq!(told.is_some(), why.is_some(), "{now}: {told:?}");
-            assert!(told.unwrap_or_default().contains(why.unwrap_or_default()), "{now}");
+            let refusal = conflict("orders", &now, &known);
+            assert_eq!(refusal.is_some(), why.is_some(), "{now}: {refusal:?}");
+            assert!(refusal.unwrap_or_default().contains(why.unwrap_or_default()), "{now}");
         }
     }
 }

@@ -4,7 +4,6 @@
 //! one dialect anyway, use the types behind it.
 
 mod accounts;
-mod activity;
 mod claim;
 mod coordinators;
 pub mod coverage;
@@ -22,6 +21,7 @@ mod primary;
 mod schema_version;
 mod ttl_cache;
 mod tx;
+mod usage;
 mod xa;
 
 pub use accounts::examine_accounts;
@@ -46,7 +46,6 @@ use crate::{
     metrics::database::DatabaseMetrics,
     tasks,
 };
-use activity::Activity;
 use atone_protocol::{Client, Lineage};
 use pool_limits::PoolLimits;
 use primary::Server;
@@ -56,6 +55,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::sync::Notify;
+use usage::Usage;
 
 /// The undo table, in every database.
 pub const UNDO_LOG: &str = "atone.undo_log";
@@ -75,7 +75,7 @@ pub struct Backend {
     account: Account,
     /// Signals that the primary should be probed.
     probe_requested: Notify,
-    activity: Activity,
+    usage: Usage,
     metrics: DatabaseMetrics,
     /// `atone.coordinators` has not been read successfully yet.
     unverified: AtomicBool,
@@ -104,7 +104,7 @@ impl Backend {
             name: config.name.clone(),
             account,
             probe_requested: Notify::new(),
-            activity: Activity::default(),
+            usage: Usage::default(),
             metrics: DatabaseMetrics::default(),
             unverified: AtomicBool::new(false),
             messaging: Messaging::new(config),
@@ -234,14 +234,14 @@ impl Backend {
             Side::MySql(mysql) => mysql.probe(unless).await,
             Side::Postgres(postgres) => postgres.probe(unless).await,
         };
-        self.activity.set_stale(false);
+        self.usage.set_stale(false);
         probed
     }
 
     /// Whether the next probe can be skipped: no global transaction of any proxy uses the database, and a
     /// pooled connection finds it in order. If so, the next session that enters one probes first.
     pub async fn skip_probe(&self) -> bool {
-        if self.activity.is_used() {
+        if self.usage.is_used() {
             return false;
         }
         let unused = async {
@@ -252,9 +252,9 @@ impl Backend {
         };
         let unused = matches!(tokio::time::timeout(IDLE_CHECK_TIMEOUT, unused).await, Ok(Ok(true)));
         if unused {
-            self.activity.set_stale(true);
+            self.usage.set_stale(true);
         } else {
-            self.activity.note_use();
+            self.usage.note_use();
         }
         unused
     }
@@ -273,10 +273,10 @@ impl Backend {
 
     /// Whether this server is the primary. Probes again if a different one is cached.
     pub async fn is_primary(&self, server: &str) -> Result<bool, BackendError> {
-        self.activity.note_use();
-        if self.activity.is_stale() {
+        self.usage.note_use();
+        if self.usage.is_stale() {
             // As after any failed probe, the known primary then stays.
-            let _ = Box::pin(self.probe_unless(|_| !self.activity.is_stale())).await;
+            let _ = Box::pin(self.probe_unless(|_| !self.usage.is_stale())).await;
         }
         let same =
             |primary_info: &PrimaryInfo| *primary_info.primary == *server && primary_info.refused.is_none();

@@ -36,7 +36,7 @@ pub(super) struct Syntax {
     pub create_barrier: &'static str,
 }
 
-/// What a database has enabled, and the state that its sessions share with its relay.
+/// What a database has enabled, and the state that its sessions share with its outbox task.
 pub struct Messaging {
     pub outbox: bool,
     /// How long barrier rows are kept. `None`: there is no barrier table.

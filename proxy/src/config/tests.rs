@@ -43,7 +43,7 @@ fn mistakes_are_named() {
 
 #[test]
 fn file_errors_do_not_print_values() {
-    for (text, told) in [
+    for (text, expected) in [
         ("max_rows = true\n", "line 1, max_rows: invalid type"),
         ("[[database]]\nurl = 'mysql://u:secret@h'\nlisten = 'secret'\n", "line 3, listen: "),
         ("\n\nurl = 'mysql://u:secret\n", "line 3, url: "),
@@ -51,7 +51,7 @@ fn file_errors_do_not_print_values() {
     ] {
         let error = toml::from_str::<Config>(text).unwrap_err();
         let said = super::without_values(text, &error);
-        assert!(said.starts_with(told) && !said.contains("secret"), "{text}: {said}");
+        assert!(said.starts_with(expected) && !said.contains("secret"), "{text}: {said}");
     }
 }
 

@@ -78,12 +78,12 @@ impl Binding {
         &self.activity
     }
 
-    /// Has the relay woken when the local transaction ends.
+    /// Has the outbox task woken when the local transaction ends.
     pub(super) fn note_published(&mut self) {
         *self.published.get_mut() = true;
     }
 
-    /// Shows operators, and the relay, what the session does next.
+    /// Shows operators, and the outbox task, what the session does next.
     pub fn show(&self, phase: Phase) {
         if self.published.load(Relaxed) && phase == Phase::idle(false) {
             self.published.store(false, Relaxed);

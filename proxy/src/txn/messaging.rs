@@ -49,8 +49,8 @@ pub(super) async fn tcc(
         cancel: required(cancel, "cancel path")?.to_owned(),
         payload,
     };
-    let enlisted = binding.resource().coordinator.enlist(TargetRequest::Tcc(tcc)).await;
-    enlisted.map_err(|error| failed(Some(xid), &error))?;
+    let added = binding.resource().coordinator.add_branch(TargetRequest::Tcc(tcc)).await;
+    added.map_err(|error| failed(Some(xid), &error))?;
     Ok(Operation::Try.token(xid, branch))
 }
 
@@ -113,7 +113,7 @@ pub(super) async fn publish<S: ControlSession>(
             resource: backend.name().to_owned(),
             lineage: Some(backend.lineage()),
         };
-        coordinator.enlist(branch).await.map_err(|error| failed(Some(xid), &error))?;
+        coordinator.add_branch(branch).await.map_err(|error| failed(Some(xid), &error))?;
     }
     let id = ids::xid().to_string();
     let message = Message { id, target: target.to_owned(), key: key.to_owned(), payload: payload.to_owned() };

@@ -73,7 +73,7 @@ impl<L: Local> PhaseOne<'_, L> {
             lineage,
             session: self.session,
         };
-        let answer = self.coordinator.enlist(request).await;
+        let answer = self.coordinator.add_branch(request).await;
         self.backend.metrics().register.observe(begun.elapsed());
         answer.map_err(|error| refused(error, registered))?;
         failpoint::reach("proxy.after_register").await;

@@ -91,7 +91,7 @@ struct CurrentWait {
 }
 
 #[derive(Default)]
-pub(super) struct Activity {
+pub(super) struct Observations {
     origins: Origins,
     next: u64,
     waits: BTreeMap<u64, CurrentWait>,
@@ -131,7 +131,7 @@ impl Drop for ShownWait<'_> {
 
 impl Leader {
     /// This lock comes last in the lock order.
-    fn activity(&self) -> MutexGuard<'_, Activity> {
+    fn activity(&self) -> MutexGuard<'_, Observations> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -270,7 +270,7 @@ impl Leader {
     }
 }
 
-impl Activity {
+impl Observations {
     fn add_sample(&mut self, sample: Sample) {
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();

@@ -81,15 +81,15 @@ impl Leader {
                     return invalid(why);
                 }
                 let resource = callback.resource();
-                Entry::Enlist { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
+                Entry::AddBranch { xid, branch, resource, lineage: None, kind: Kind::Tcc(Box::new(callback)) }
             }
             TargetRequest::Messages { xid, resource, lineage } => {
                 // One branch for all messages of the transaction in this database.
                 let branch = BranchId::new(u64::from_le_bytes(digest(&resource)));
-                Entry::Enlist { xid, branch, resource, lineage, kind: Kind::Messages }
+                Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Messages }
             }
             TargetRequest::Xa { xid, branch, resource, lineage, .. } => {
-                Entry::Enlist { xid, branch, resource, lineage, kind: Kind::Xa }
+                Entry::AddBranch { xid, branch, resource, lineage, kind: Kind::Xa }
             }
         };
         match self.upgrade().await {

@@ -274,7 +274,7 @@ mod tests {
         let (xid, resource, [xa, at]) = (Xid::new(now, 1), || "db".to_owned(), [1, 2].map(BranchId::new));
         for entry in [
             Entry::Begin { xid, name: String::new(), timeout_ms: 1000 },
-            Entry::Enlist { xid, branch: xa, resource: resource(), lineage: None, kind: Kind::Xa },
+            Entry::AddBranch { xid, branch: xa, resource: resource(), lineage: None, kind: Kind::Xa },
             Entry::Register { xid, branch: at, resource: resource(), keys: Vec::new() },
             Entry::Rollback { xid, reason: String::new() },
         ] {

@@ -117,8 +117,8 @@ impl Waiters {
         self.by_id.insert(id, Waiter { xid, wants, connection, wakeup: Arc::clone(&wakeup) });
         self.by_xid.entry(xid).or_default().insert(id);
         // A transaction that holds nothing and is last in every queue cannot be in a cycle.
-        let alone = self.by_xid.get(&xid).is_some_and(|places| places.len() == 1);
-        if holds_locks || !alone || self.graph.has_row_lock_waits() {
+        let only_wait = self.by_xid.get(&xid).is_some_and(|places| places.len() == 1);
+        if holds_locks || !only_wait || self.graph.has_row_lock_waits() {
             self.break_cycles_of(&Party::Global(xid), held);
         }
         // If it became a deadlock victim above, its wakeup already carries the refusal.

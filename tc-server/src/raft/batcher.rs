@@ -171,7 +171,7 @@ impl Batcher {
                 | Entry::RegisterOn { keys, shared, .. }
                 | Entry::RegisterSigned { keys, shared, .. } => keys.len() + shared.len(),
                 // A key takes about 32 bytes.
-                Entry::Enlist { kind, .. } => kind.bytes() / 32,
+                Entry::AddBranch { kind, .. } => kind.bytes() / 32,
                 Entry::Saga { steps, .. } => steps.iter().map(|step| 1 + step.payload.len() / 32).sum(),
                 _ => 0,
             };

@@ -185,8 +185,8 @@ impl Node {
         if begun {
             return Ok(());
         }
-        let alone = BTreeMap::from([(self.identity.node, BasicNode::new(address))]);
-        match self.raft.initialize(alone).await {
+        let first_member = BTreeMap::from([(self.identity.node, BasicNode::new(address))]);
+        match self.raft.initialize(first_member).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(NodeError::Raft(error.to_string())),
         }

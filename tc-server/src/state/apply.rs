@@ -82,9 +82,9 @@ impl State {
                 }
                 Reply::Done
             }
-            Entry::Enlist { xid, branch, resource, lineage, kind } => {
+            Entry::AddBranch { xid, branch, resource, lineage, kind } => {
                 self.expire(xid, &mut effects);
-                self.enlist((xid, branch), (resource, lineage), kind)
+                self.add_branch((xid, branch), (resource, lineage), kind)
             }
             Entry::Saga { xid, name, timeout_ms, tenant, id, steps } => {
                 self.begin_saga((xid, name, timeout_ms, tenant), id, steps, &mut effects)

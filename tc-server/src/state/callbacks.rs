@@ -155,7 +155,7 @@ impl State {
         Some((xid, self.transaction(xid)?.saga.as_deref()?))
     }
 
-    pub(super) fn enlist(
+    pub(super) fn add_branch(
         &mut self,
         (xid, id): (Xid, BranchId),
         (resource, lineage): (String, Option<Lineage>),
@@ -201,7 +201,7 @@ impl State {
         for (number, callback) in (1..).zip(steps) {
             let resource = callback.resource();
             let kind = Kind::Saga { callback: Box::new(callback), acted: false };
-            self.enlist((xid, BranchId::new(number)), (resource, None), kind);
+            self.add_branch((xid, BranchId::new(number)), (resource, None), kind);
         }
         effects.moved.push(xid);
         reply

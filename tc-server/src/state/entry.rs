@@ -199,7 +199,7 @@ pub enum Entry {
         origin: Arc<Origin>,
     },
     /// Registers a branch that takes no locks.
-    Enlist {
+    AddBranch {
         /// The transaction.
         xid: Xid,
         /// The branch.

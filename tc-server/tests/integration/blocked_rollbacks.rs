@@ -54,8 +54,8 @@ async fn each_resolution_ends_the_branch_and_is_audited() {
         assert_eq!(given.last(), Some(&kind));
         let (_, shown) = get(&running, &format!("/v1/transactions/{xid}")).await;
         assert_eq!(shown["locks"], json!([]));
-        let told = shown["timeline"].as_array().unwrap().iter().find(|e| e["event"] == "resolve").unwrap();
-        assert_eq!(told["detail"], format!("{how} by anna: counted  by hand"));
+        let event = shown["timeline"].as_array().unwrap().iter().find(|e| e["event"] == "resolve").unwrap();
+        assert_eq!(event["detail"], format!("{how} by anna: counted  by hand"));
         let (_, audit) = get(&running, &format!("/v1/audit?xid={xid}")).await;
         let event = &audit["audit"][0];
         let seen = ["action", "who", "why", "outcome"].map(|field| event[field].as_str().unwrap_or_default());
@@ -205,14 +205,14 @@ async fn rows_are_read_through_a_proxy() {
     let running = start(directory.path()).await;
     let (client, _tasks) = proxy(&running).answering(looked);
     let (xid, b, page) = blocked(&client).await;
-    let (code, told) = get(&running, &format!("{page}/rows?limit=7&all=true")).await;
+    let (code, reply) = get(&running, &format!("{page}/rows?limit=7&all=true")).await;
     // A missing row has no value, not even NULL.
     let column = json!({ "column": "v", "before": "10", "after": null, "differs": true });
     let row = json!({ "table": "shop.item", "key": "41", "state": "changed", "columns": [column] });
     let wanted = json!({ "xid": xid.to_string(), "branch": b.to_string(), "resource": "orders", "status": "blocked",
         "reason": "shop.item row 41 was changed", "record": "normal", "in_the_way": 7, "as_left": 0, "as_before": 0,
         "unknown": 0, "trouble": "", "rows": [row], "more": 1 });
-    assert_eq!((code, told), (200, wanted));
+    assert_eq!((code, reply), (200, wanted));
     assert_eq!(get(&running, &format!("{page}/rows")).await.1["in_the_way"], 20);
     for (path, code) in [
         (format!("{page}/rows?limit=0"), 400),

@@ -47,8 +47,8 @@ impl Nodes {
 
     /// `None` while no node can answer.
     fn status(&self) -> Option<Value> {
-        let told = atone(&self.http(), &["--json", "cluster", "status"]);
-        told.status.success().then(|| serde_json::from_slice(&told.stdout).unwrap())
+        let output = atone(&self.http(), &["--json", "cluster", "status"]);
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
     }
 
     /// The index of the node that leads, once there is one.
@@ -118,9 +118,9 @@ async fn leaders_die_under_load_and_nothing_that_was_answered_is_lost() {
         nodes.start(leader);
         nodes.whole().await;
     }
-    let told = load.end();
+    let acknowledged = load.end();
     let leader = nodes.leader().await;
-    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+    acknowledged.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
 /// It must apply its log first, and its heartbeats would stop the others from electing a node that is ready.
@@ -134,10 +134,10 @@ async fn a_leader_that_is_started_again_at_once_does_not_keep_the_lead_unelected
     nodes.kill(leader);
     nodes.start(leader);
     load.until(load.count() + 100).await;
-    let told = load.end();
+    let acknowledged = load.end();
     let leader = nodes.leader().await;
     assert!(nodes.term(leader).await > term);
-    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+    acknowledged.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,9 +150,9 @@ async fn five_nodes_survive_the_death_of_two() {
     nodes.kill((leader + 1) % 5);
     let before = load.count();
     load.until(before + 100).await;
-    let told = load.end();
+    let acknowledged = load.end();
     let leader = nodes.leader().await;
-    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+    acknowledged.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
 /// Liveness is for supervisors, readiness for load balancers.
@@ -195,9 +195,9 @@ async fn a_rolling_restart_under_load_loses_nothing() {
         nodes.whole().await;
         println!("node {} was restarted: nothing was answered for {:?}", index + 1, load.stall());
     }
-    let told = load.end();
+    let acknowledged = load.end();
     let leader = nodes.leader().await;
-    told.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
+    acknowledged.holds_at(&nodes.running[leader].as_ref().unwrap().http).await;
 }
 
 fn copy(from: &Path, to: &Path) {

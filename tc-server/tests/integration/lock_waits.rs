@@ -220,7 +220,7 @@ async fn sharers_hold_a_key_together_and_a_check_may_share_it_too() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(directory.path()).await;
     let client = answering(&running);
-    let (one, two, alone) = (begin(&client).await, begin(&client).await, begin(&client).await);
+    let (one, two, exclusive) = (begin(&client).await, begin(&client).await, begin(&client).await);
     for xid in [one, two] {
         let mut request = register(xid, branch(), &[], WAIT);
         request.shared = vec![key(1)];
@@ -234,7 +234,7 @@ async fn sharers_hold_a_key_together_and_a_check_may_share_it_too() {
     client.check(shares.clone()).await.unwrap();
     let writes = look(&client, &[1], &[]);
     waiting(&running, 1, 1).await;
-    let takes = ask(&client, alone, &[1]);
+    let takes = ask(&client, exclusive, &[1]);
     waiting(&running, 1, 2).await;
     assert_eq!(client.commit(one).await, Ok(TxStatus::Committed));
     assert!(!writes.is_finished() && !takes.is_finished());
@@ -243,10 +243,10 @@ async fn sharers_hold_a_key_together_and_a_check_may_share_it_too() {
     shares.wait = Duration::ZERO;
     let refused = client.check(shares).await;
     assert!(
-        matches!(&refused, Err(CallError::Refused(Refusal::Conflict { holder, .. })) if *holder == alone),
+        matches!(&refused, Err(CallError::Refused(Refusal::Conflict { holder, .. })) if *holder == exclusive),
         "{refused:?}"
     );
-    assert_eq!(client.commit(alone).await, Ok(TxStatus::Committed));
+    assert_eq!(client.commit(exclusive).await, Ok(TxStatus::Committed));
     writes.await.unwrap().unwrap();
     running.stop().await;
 }
@@ -335,16 +335,16 @@ async fn a_cycle_in_two_databases_interrupts_the_youngest() {
         assert_eq!(proxy.deadlock_requests.next().await, Some(whose("accounts", 11)));
     }
     one.client.report_binding(Bound { resource: "accounts".to_owned(), session: 11, xid: Some(elder) });
-    let told = Interrupt {
+    let interrupt = Interrupt {
         resource: "accounts".to_owned(),
         xid: younger,
         chain: vec![21, 11],
         cycle: vec![younger.prefix().to_string(), elder.prefix().to_string()],
     };
-    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(told.clone())));
+    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(interrupt.clone())));
     // The statement was not interrupted and is reported again, so the request is repeated.
     two.client.report_row_wait(stuck("accounts", 21, younger, 11));
-    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(told)));
+    assert_eq!(two.deadlock_requests.next().await, Some(DeadlockRequest::Interrupt(interrupt)));
     running.stop().await;
 }
 

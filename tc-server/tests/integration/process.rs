@@ -21,9 +21,9 @@ async fn kill_9_under_load_loses_nothing_that_was_answered() {
     }
     load.until(600).await;
     coordinator.kill();
-    let told = load.end();
+    let acknowledged = load.end();
     let coordinator = Coordinator::spawn(directory.path(), &grpc);
-    told.holds_at(&coordinator.http).await;
+    acknowledged.holds_at(&coordinator.http).await;
 }
 
 /// Aborts at `failpoint`, restarts, and finishes the transaction.

@@ -113,7 +113,7 @@ async fn a_proxy_refuses_a_coordinator_that_knows_less_than_the_one_before() {
     running.stop().await;
     for (directory, why) in [(&old, "restored from an old backup"), (&new, "cluster id mismatch")] {
         let running = atone_tc_server::start(at(directory.path())).await.unwrap();
-        until(why, || async { proxy.client.trouble().filter(|told| told.contains(why)) }).await;
+        until(why, || async { proxy.client.trouble().filter(|trouble| trouble.contains(why)) }).await;
         running.stop().await;
     }
     let running = atone_tc_server::start(at(before.path())).await.unwrap();

@@ -42,8 +42,8 @@ async fn nodes_with_certificates_are_a_cluster() {
     assert!(refused(&stranger).contains("a token is required"));
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut false_node = PeersClient::new(tls::channel(&endpoint, place.tls("shop")));
-    let told = false_node.ask(PeerMessage::default()).await.unwrap_err();
-    assert!(told.message().contains("a node certificate is required"), "{told}");
+    let refusal = false_node.ask(PeerMessage::default()).await.unwrap_err();
+    assert!(refusal.message().contains("a node certificate is required"), "{refusal}");
     one.stop().await;
     two.stop().await;
 }

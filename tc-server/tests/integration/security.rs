@@ -38,8 +38,8 @@ async fn a_refused_proxy_gets_the_reason() {
         (Some(expired(&place)), "rejected our certificate as expired"),
         (Some(of_two(&elsewhere, &place)), "rejected our certificate as from an unknown CA"),
     ] {
-        let told = trouble(&grpc, tls).await;
-        assert!(told.contains(why), "{told}");
+        let message = trouble(&grpc, tls).await;
+        assert!(message.contains(why), "{message}");
     }
     running.stop().await;
 }
@@ -58,8 +58,8 @@ async fn a_certificates_tenant_is_that_of_all_its_transactions() {
     let trusted = Proxy::for_tenant(&grpc, place.tls("shop"), "acme");
     assert!(trusted.client.status(xid).await.unwrap().is_some());
     let liar = Proxy::for_tenant(&grpc, place.tls("acme"), "rival");
-    let told = until("a reason", || async { liar.client.trouble().filter(|why| !why.is_empty()) }).await;
-    assert!(told.contains("tenant 'rival', but its certificate is for 'acme'"), "{told}");
+    let message = until("a reason", || async { liar.client.trouble().filter(|why| !why.is_empty()) }).await;
+    assert!(message.contains("tenant 'rival', but its certificate is for 'acme'"), "{message}");
     running.stop().await;
 }
 
@@ -86,8 +86,8 @@ fn expired(place: &Place) -> Arc<Tls> {
 async fn a_proxy_with_a_certificate_trusts_no_coordinator_without_one() {
     let place = Place::new();
     let plain = start(&place.path("plain")).await;
-    let told = trouble(&plain.grpc.to_string(), place.tls("shop")).await;
-    assert!(told.contains("does not use TLS"), "{told}");
+    let message = trouble(&plain.grpc.to_string(), place.tls("shop")).await;
+    assert!(message.contains("does not use TLS"), "{message}");
     plain.stop().await;
     // A coordinator cannot start with a proxy certificate.
     let config = Config { tls: Some(place.files("shop")), ..config(&place.path("false")) };
@@ -117,8 +117,8 @@ async fn an_embedded_coordinator_authenticates_only_http() {
     begin(&Proxy::with(&running.grpc.to_string(), None).client).await;
     let url = format!("https://{}", running.http);
     let authority = place.path("authority.pem").display().to_string();
-    let told = refused(&atone(&["--server", &url, "--authority", &authority, "tx", "list"]));
-    assert!(told.contains("a token is required"), "{told}");
+    let message = refused(&atone(&["--server", &url, "--authority", &authority, "tx", "list"]));
+    assert!(message.contains("a token is required"), "{message}");
     running.stop().await;
 }
 
@@ -195,8 +195,8 @@ async fn a_token_allows_what_its_role_allows() {
     assert!(printed(&ask(Some(&viewer), &["--json", "health"])).contains("proxies"));
     assert!(refused(&ask(None, &["tx", "list"])).contains("a token is required"));
     assert!(printed(&ask(Some(&viewer), &["tx", "list"])).contains("no transactions"));
-    let told = refused(&ask(Some(&viewer), &["tx", "begin"]));
-    assert!(told.contains("token viewer has the role view, but this needs operate"), "{told}");
+    let message = refused(&ask(Some(&viewer), &["tx", "begin"]));
+    assert!(message.contains("token viewer has the role view, but this needs operate"), "{message}");
     let xid = printed(&ask(Some(&dba), &["tx", "begin", "--by", "oncall"]));
     let audit = printed(&ask(Some(&viewer), &["--json", "audit", "--xid", xid.trim()]));
     assert!(audit.contains("\"who\": \"dba (oncall)\""), "{audit}");
@@ -218,22 +218,22 @@ async fn a_wrong_url_scheme_gets_a_clear_error() {
     let running = place.coordinator().await;
     let port = running.http.port();
     let ask = |url: String, more: &[&str]| refused(&atone(&[&["--server", &url, "health"], more].concat()));
-    let told = ask(format!("http://127.0.0.1:{port}"), &[]);
-    assert!(told.contains("this port requires TLS: use https://"), "{told}");
-    let told = ask(format!("https://127.0.0.1:{port}"), &[]);
-    assert!(told.contains("the peer's certificate is from an unknown CA"), "{told}");
+    let message = ask(format!("http://127.0.0.1:{port}"), &[]);
+    assert!(message.contains("this port requires TLS: use https://"), "{message}");
+    let message = ask(format!("https://127.0.0.1:{port}"), &[]);
+    assert!(message.contains("the peer's certificate is from an unknown CA"), "{message}");
     running.stop().await;
     let plain = start(&place.path("plain")).await;
-    let told = ask(format!("https://{}", plain.http), &[]);
-    assert!(told.contains("does not use TLS"), "{told}");
+    let message = ask(format!("https://{}", plain.http), &[]);
+    assert!(message.contains("does not use TLS"), "{message}");
     plain.stop().await;
     // A token is not sent unencrypted to another machine.
     let token = place.path("token");
     std::fs::write(&token, "atone_0123456789\n").unwrap();
-    let told = ask("http://tc1.example:7091".to_owned(), &["--token-file", &token.display().to_string()]);
+    let message = ask("http://tc1.example:7091".to_owned(), &["--token-file", &token.display().to_string()]);
     assert!(
-        told.contains("refusing to send the token unencrypted") && !told.contains("0123456789"),
-        "{told}"
+        message.contains("refusing to send the token unencrypted") && !message.contains("0123456789"),
+        "{message}"
     );
 }
 

@@ -349,9 +349,9 @@ fn a_blocked_branch_keeps_its_locks_until_it_is_resolved() {
         state.apply(T0, Entry::Done { xid: xid(1), branches: vec![b] });
         let tx = state.transaction(xid(1)).unwrap();
         assert_eq!((tx.status(), state.locks().is_empty()), (TxStatus::RolledBack, true));
-        let told: Vec<_> = tx.timeline.iter().filter(|e| e.kind.as_str() == "resolve").collect();
-        assert_eq!(told.len(), 2);
-        assert_eq!(told[0].detail, format!("{} by anna: counted", how.as_str()));
+        let resolutions: Vec<_> = tx.timeline.iter().filter(|e| e.kind.as_str() == "resolve").collect();
+        assert_eq!(resolutions.len(), 2);
+        assert_eq!(resolutions[0].detail, format!("{} by anna: counted", how.as_str()));
         assert_eq!(
             state.apply(T0, resolve(xid(1), b, how)).0,
             Reply::Status(TxStatus::RolledBack, String::new())

@@ -383,7 +383,7 @@ fn kinds_in_version_5_are_read_for_ever() {
     let (xid, branch) = (Xid::new(T0, 99), BranchId::new(1));
     let [target, forward, backward, name, tenant] = ["pay", "/a", "/b", "n", "t"].map(String::from);
     let callback = Callback { target, forward, backward, payload: "{}".into() };
-    let enlist = |id, kind| Entry::Enlist {
+    let add_branch = |id, kind| Entry::AddBranch {
         xid,
         branch: BranchId::new(id),
         resource: "r".into(),
@@ -394,8 +394,8 @@ fn kinds_in_version_5_are_read_for_ever() {
     let entries = vec![
         Entry::Saga { xid, name, timeout_ms: 600_000, tenant, id, steps },
         Entry::Acted { xid, branch },
-        enlist(8, Kind::Tcc(callback.into())),
-        enlist(9, Kind::Messages),
+        add_branch(8, Kind::Tcc(callback.into())),
+        add_branch(9, Kind::Messages),
     ];
     let sample = golden("entries-v5-kinds.hex", &postcard::to_stdvec(&entries).unwrap());
     assert_eq!(postcard::from_bytes::<Vec<Entry>>(&sample).unwrap(), entries);
@@ -405,8 +405,8 @@ fn kinds_in_version_5_are_read_for_ever() {
     let read = Image::decode(&sample).unwrap().state;
     assert_eq!(read.transaction(xid), image.state.transaction(xid));
     assert_eq!(read.saga("t", "s").map(|(xid, _)| xid), Some(xid));
-    let sample = golden("entry-v5-xa.hex", &postcard::to_stdvec(&enlist(10, Kind::Xa)).unwrap());
-    assert_eq!(postcard::from_bytes::<Entry>(&sample).unwrap(), enlist(10, Kind::Xa));
+    let sample = golden("entry-v5-xa.hex", &postcard::to_stdvec(&add_branch(10, Kind::Xa)).unwrap());
+    assert_eq!(postcard::from_bytes::<Entry>(&sample).unwrap(), add_branch(10, Kind::Xa));
 }
 
 #[test]

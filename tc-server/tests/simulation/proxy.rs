@@ -4,9 +4,9 @@
 mod enlistment;
 mod local;
 mod open_branch;
+mod outbox;
 mod phase_two;
 mod primaries;
-mod relay;
 mod xa;
 
 use crate::bugs::Bug;
@@ -113,7 +113,7 @@ impl Proxy {
         me.run(async move { sweeper.sweep().await });
         for database in 0..databases.len() {
             if env.mix.targets {
-                me.run(Arc::clone(&me).relay(database));
+                me.run(Arc::clone(&me).run_outbox(database));
                 me.run(Arc::clone(&me).watch_waiting(database));
             }
             if env.mix.xa {

@@ -320,8 +320,8 @@ mod tests {
         };
         let forms = [Some(Form::Plain)];
         let derived = derived(&all, &forms, &[described("id", Some(0)), described("sum", None)]);
-        let told = derived.iter().map(|index| (index.name.as_str(), index.condition.is_some()));
-        assert_eq!(told.collect::<Vec<_>>(), [("lower", false), ("partial", true), ("generated", false)]);
+        let summary = derived.iter().map(|index| (index.name.as_str(), index.condition.is_some()));
+        assert_eq!(summary.collect::<Vec<_>>(), [("lower", false), ("partial", true), ("generated", false)]);
     }
 
     #[test]

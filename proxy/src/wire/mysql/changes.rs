@@ -42,9 +42,9 @@ pub fn transaction(payload: &[u8], ok: &OkPacket) -> Option<[u8; 8]> {
 /// The OK packet with its changes replaced.
 pub fn replaced(payload: &[u8], ok: &OkPacket, changes: &[Change]) -> Vec<u8> {
     let fixed = ok.status_at + 4;
-    let mut told = payload[..after_info(payload, ok)].to_vec();
+    let mut rewritten = payload[..after_info(payload, ok)].to_vec();
     if ok.info.is_empty() {
-        told.truncate(fixed);
+        rewritten.truncate(fixed);
     }
     let mut status = ok.status & !STATE_CHANGED;
     if !changes.is_empty() {
@@ -54,15 +54,15 @@ pub fn replaced(payload: &[u8], ok: &OkPacket, changes: &[Change]) -> Vec<u8> {
             put_lenenc(&mut all, data.len() as u64);
             all.extend(data);
         }
-        if told.len() == fixed {
-            told.push(0);
+        if rewritten.len() == fixed {
+            rewritten.push(0);
         }
-        put_lenenc(&mut told, all.len() as u64);
-        told.extend(all);
+        put_lenenc(&mut rewritten, all.len() as u64);
+        rewritten.extend(all);
         status |= STATE_CHANGED;
     }
-    told[ok.status_at..ok.status_at + 2].copy_from_slice(&status.to_le_bytes());
-    told
+    rewritten[ok.status_at..ok.status_at + 2].copy_from_slice(&status.to_le_bytes());
+    rewritten
 }
 
 /// Where the info ends.
@@ -87,11 +87,11 @@ mod tests {
         let ok = OkPacket::read(plain).unwrap();
         assert!(of(plain, &ok).is_empty());
         let state = (TRANSACTION, b"\x08I___W___".to_vec());
-        let told = replaced(plain, &ok, std::slice::from_ref(&state));
-        assert_eq!(told, b"\x00\x01\x00\x02\x40\x00\x00\x00\x0b\x05\x09\x08I___W___");
-        let ok = OkPacket::read(&told).unwrap();
-        assert_eq!((ok.status, of(&told, &ok)), (2 | STATE_CHANGED, vec![state.clone()]));
-        let both = replaced(&told, &ok, &[(COMMIT_NAME, b"x".to_vec()), state]);
+        let rewritten = replaced(plain, &ok, std::slice::from_ref(&state));
+        assert_eq!(rewritten, b"\x00\x01\x00\x02\x40\x00\x00\x00\x0b\x05\x09\x08I___W___");
+        let ok = OkPacket::read(&rewritten).unwrap();
+        assert_eq!((ok.status, of(&rewritten, &ok)), (2 | STATE_CHANGED, vec![state.clone()]));
+        let both = replaced(&rewritten, &ok, &[(COMMIT_NAME, b"x".to_vec()), state]);
         assert_eq!(of(&both, &OkPacket::read(&both).unwrap()).len(), 2);
         assert_eq!(replaced(&both, &OkPacket::read(&both).unwrap(), &[]), plain);
         let info = b"\x00\x01\x00\x02\x00\x00\x00\x02hi".as_slice();

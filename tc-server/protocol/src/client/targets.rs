@@ -11,7 +11,7 @@ pub type OutboxHandler = Box<dyn Fn(OutboxRequest) + Send + Sync>;
 
 impl Client {
     /// Registers a branch without locks: TCC, XA, or one for messages.
-    pub async fn enlist(&self, branch: TargetRequest) -> Result<(), CallError> {
+    pub async fn add_branch(&self, branch: TargetRequest) -> Result<(), CallError> {
         match self.call(Request::Target(branch), TIMEOUT).await? {
             Answer::Registered(_) => Ok(()),
             answer => Err(self.unexpected(&answer)),

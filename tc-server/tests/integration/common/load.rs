@@ -9,10 +9,10 @@ use tokio::task::JoinHandle;
 
 /// The answers about each transaction, in order.
 #[derive(Clone, Default)]
-pub struct Told(BTreeMap<Xid, Vec<&'static str>>);
+pub struct Acknowledged(BTreeMap<Xid, Vec<&'static str>>);
 
 pub struct Load {
-    told: Arc<Mutex<Told>>,
+    acknowledged: Arc<Mutex<Acknowledged>>,
     /// The longest time without an answer.
     stall: Arc<Mutex<(Instant, Duration)>>,
     writers: Vec<JoinHandle<()>>,
@@ -26,13 +26,14 @@ impl Load {
             TaskKind::Resolve => TaskOutcome::Committed,
             _ => TaskOutcome::Done,
         });
-        let told: Arc<Mutex<Told>> = Arc::default();
+        let acknowledged: Arc<Mutex<Acknowledged>> = Arc::default();
         let stall = Arc::new(Mutex::new((Instant::now(), Duration::ZERO)));
         let writer = |writer: u64| {
-            let (client, told, stall) = (client.clone(), Arc::clone(&told), Arc::clone(&stall));
+            let (client, acknowledged, stall) =
+                (client.clone(), Arc::clone(&acknowledged), Arc::clone(&stall));
             tokio::spawn(async move {
                 for n in 0u64.. {
-                    one(&client, writer * 1_000_000 + n, &told).await;
+                    one(&client, writer * 1_000_000 + n, &acknowledged).await;
                     let mut stall = stall.lock().unwrap();
                     *stall = (Instant::now(), stall.1.max(stall.0.elapsed()));
                 }
@@ -47,7 +48,7 @@ impl Load {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         }));
-        Self { told, stall, writers }
+        Self { acknowledged, stall, writers }
     }
 
     /// Waits for this number of answered transactions.
@@ -57,7 +58,7 @@ impl Load {
     }
 
     pub fn count(&self) -> usize {
-        self.told.lock().unwrap().0.len()
+        self.acknowledged.lock().unwrap().0.len()
     }
 
     /// The longest time without an answer since the last call.
@@ -65,15 +66,15 @@ impl Load {
         std::mem::take(&mut self.stall.lock().unwrap().1)
     }
 
-    pub fn end(self) -> Told {
+    pub fn end(self) -> Acknowledged {
         self.writers.iter().for_each(JoinHandle::abort);
-        self.told.lock().unwrap().clone()
+        self.acknowledged.lock().unwrap().clone()
     }
 }
 
-async fn one(client: &Client, n: u64, told: &Mutex<Told>) {
+async fn one(client: &Client, n: u64, acknowledged: &Mutex<Acknowledged>) {
     let (xid, b) = (xid(), branch());
-    let note = |what| told.lock().unwrap().0.entry(xid).or_default().push(what);
+    let note = |what| acknowledged.lock().unwrap().0.entry(xid).or_default().push(what);
     if client.begin(xid, "load", Duration::from_secs(300)).await.is_ok() {
         note("begun");
     }
@@ -88,7 +89,7 @@ async fn one(client: &Client, n: u64, told: &Mutex<Told>) {
     }
 }
 
-impl Told {
+impl Acknowledged {
     /// Checks that this coordinator agrees with every answer.
     pub async fn holds_at(&self, address: &str) {
         for (xid, answers) in &self.0 {

@@ -173,13 +173,13 @@ impl Tokens<'_> {
         let [first, second, rest @ ..] = self.rest else { return false };
         let is = |token: &Token, word| token.is_word(self.sql, word);
         let mut depth = 0_i32;
-        let alone = rest.iter().all(|token| {
+        let single_clause = rest.iter().all(|token| {
             depth += i32::from(token.is_punct(self.sql, b'(')) - i32::from(token.is_punct(self.sql, b')'));
             depth > 0 || !token.is_punct(self.sql, b',')
         });
         let adds = is(first, "ADD") && (is(second, "INDEX") || is(second, "KEY"));
         let keeps = (is(first, "DISABLE") || is(first, "ENABLE")) && is(second, "KEYS");
-        (adds || keeps) && alone
+        (adds || keeps) && single_clause
     }
 }
 

@@ -82,14 +82,14 @@ mod tests {
         let asked = index.expressions();
         assert_eq!(asked.len(), 3);
         assert!(asked[0].starts_with("WEIGHT_STRING(") && asked[1] == "CAST(`n` AS BINARY)", "{asked:?}");
-        let told = |first: Option<&[u8]>| {
+        let derived_key = |first: Option<&[u8]>| {
             let answers = [first, Some(b"7"), Some(b"ada, 7"), Some(b"next")];
             let answers: Vec<_> = answers.into_iter().map(|a| a.map(<[u8]>::to_vec)).collect();
             let mut answers = answers.iter();
             (index.canonical(&mut answers).map(|key| key.shown), answers.len())
         };
-        assert_eq!(told(Some(b"ADA")), (Some("ada, 7".into()), 1));
-        assert_eq!(told(None), (None, 1));
+        assert_eq!(derived_key(Some(b"ADA")), (Some("ada, 7".into()), 1));
+        assert_eq!(derived_key(None), (None, 1));
         assert!(index.follows(&["Email".into()]) && !index.follows(&["name".into()]));
     }
 }

@@ -98,8 +98,9 @@ impl LockingRead<'_> {
     /// which decide which rows belong together.
     pub fn on_rows(&self, found: &[Vec<Option<&Captured>>]) -> Option<String> {
         let locking = self.locking;
-        let told = locking.single || locking.by_matches;
-        let (mut edits, mut conditions) = (Vec::new(), Vec::from_iter(self.filter().filter(|_| !told)));
+        let keys_suffice = locking.single || locking.by_matches;
+        let (mut edits, mut conditions) =
+            (Vec::new(), Vec::from_iter(self.filter().filter(|_| !keys_suffice)));
         for (at, locked) in locking.tables.iter().enumerate().take(self.inner_tables()) {
             let one_of = self.one_of(at, found.iter().filter_map(|row| row[at]))?;
             // With the hinted index the server would scan and lock all rows.
@@ -118,9 +119,9 @@ impl LockingRead<'_> {
             let matches: Option<Vec<_>> = found.iter().map(|row| self.matched(row)).collect();
             conditions.push(matches?.join(" OR "));
         }
-        let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !told));
-        let unlimited =
-            (told && locking.limit.is_some() && locking.nested.is_none()).then(|| ALL_ROWS.to_owned());
+        let behind = locking.order.iter().chain(locking.limit.as_ref().filter(|_| !keys_suffice));
+        let unlimited = (keys_suffice && locking.limit.is_some() && locking.nested.is_none())
+            .then(|| ALL_ROWS.to_owned());
         let text =
             self.text(0, edits, &conditions, behind.map(|range| self.part(range.clone())).chain(unlimited));
         Some(

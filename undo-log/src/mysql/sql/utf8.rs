@@ -113,10 +113,13 @@ mod tests {
 
     #[test]
     fn non_utf8_strings_become_hex() {
-        let told = spelled(b"INSERT INTO t VALUES (1, _binary'\xff\\0\\'''\\%', 'a')", "utf8mb4");
-        assert_eq!(told.as_deref(), Some("INSERT INTO t VALUES (1, _binary x'ff0027275c25', 'a')"));
-        let told = spelled(b"UPDATE t SET a = '\xc3\xa9' WHERE b = \"\xe9\" /* \xe9 */", "latin1");
-        assert_eq!(told.as_deref(), Some("UPDATE t SET a = '\u{e9}' WHERE b = _latin1 x'e9' /* \u{fffd} */"));
+        let rewritten = spelled(b"INSERT INTO t VALUES (1, _binary'\xff\\0\\'''\\%', 'a')", "utf8mb4");
+        assert_eq!(rewritten.as_deref(), Some("INSERT INTO t VALUES (1, _binary x'ff0027275c25', 'a')"));
+        let rewritten = spelled(b"UPDATE t SET a = '\xc3\xa9' WHERE b = \"\xe9\" /* \xe9 */", "latin1");
+        assert_eq!(
+            rewritten.as_deref(),
+            Some("UPDATE t SET a = '\u{e9}' WHERE b = _latin1 x'e9' /* \u{fffd} */")
+        );
         assert_eq!(
             spelled(b"DELETE FROM t WHERE k='\xe9'", "utf8").unwrap(),
             "DELETE FROM t WHERE k=_binary x'e9'"
@@ -127,8 +130,8 @@ mod tests {
 
     #[test]
     fn backslashes_become_hex() {
-        let told = without_escapes(r"concat(lower(`a`),_utf8mb4'\'',_utf8mb4'b')");
-        assert_eq!(told.as_deref(), Some("concat(lower(`a`),_utf8mb4 x'27',_utf8mb4'b')"));
+        let rewritten = without_escapes(r"concat(lower(`a`),_utf8mb4'\'',_utf8mb4'b')");
+        assert_eq!(rewritten.as_deref(), Some("concat(lower(`a`),_utf8mb4 x'27',_utf8mb4'b')"));
         assert_eq!(without_escapes("lower(`a`)").as_deref(), Some("lower(`a`)"));
     }
 

@@ -25,8 +25,8 @@ fn locked_tables_are_reported() {
         ("SELECT COUNT(*) FROM t WHERE a IN (1, 2) FOR UPDATE WAIT 5", "t:t", true),
     ] {
         let Locks::Of(locking) = of(sql) else { panic!("{sql}: {:?}", of(sql)) };
-        let told = locking.tables.iter().map(|t| format!("{}:{}", t.name, &sql[t.reference.clone()]));
-        assert_eq!(told.collect::<Vec<_>>().join(" "), tables, "{sql}");
+        let references = locking.tables.iter().map(|t| format!("{}:{}", t.name, &sql[t.reference.clone()]));
+        assert_eq!(references.collect::<Vec<_>>().join(" "), tables, "{sql}");
         assert_eq!(locking.exclusive, exclusive, "{sql}");
     }
     for sql in ["SELECT 1", "SELECT SUBSTRING('a' FOR 1)", "SELECT 'FOR UPDATE' FROM t -- FOR UPDATE"] {

@@ -11,7 +11,7 @@ use std::{
 const USED_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Activity(Mutex<State>);
+pub(super) struct Usage(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -20,7 +20,7 @@ struct State {
     stale: bool,
 }
 
-impl Activity {
+impl Usage {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! Publishing, and the relay of an outbox. It follows the proxy's `txn::messaging` and `relay` modules.
+//! Publishing, and delivery from an outbox. It follows the proxy's `txn::messaging` and `outbox` modules.
 
 use super::Proxy;
 use crate::bugs::Bug;
@@ -54,7 +54,7 @@ impl Proxy {
     }
 
     /// Delivers a database's messages, forever.
-    pub(super) async fn relay(self: Arc<Self>, database: usize) {
+    pub(super) async fn run_outbox(self: Arc<Self>, database: usize) {
         let in_order = !self.env.has(Bug::AnyMessageOrder);
         loop {
             sleep(POLL_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! Delivers the messages in a database's outbox, at least once, and removes old barrier rows.
 //!
-//! Every proxy of the database runs a relay. A relay claims a message in the database, and has the coordinator call the
+//! Every proxy of the database delivers. A proxy claims a message in the database, and has the coordinator call the
 //! target. Only the oldest message of a key can be claimed, which keeps that key in order. Each target has its own
 //! slots, so a dead one holds up no other.
 
