@@ -1,18 +1,22 @@
 //! Connection pools of the service account for one PostgreSQL server.
 //!
 //! Only idle connections are reused. One that is dropped during a query or transaction is closed, and the
-//! server rolls back.
+//! server rolls back. `deadpool` limits the size and queues the requests.
 
 use super::{
     BackendError, CONNECT_TIMEOUT, Connector, IdentityQuery, PoolLimits, folding::FoldCache,
     index_values::IndexValueCache,
 };
+use deadpool::{
+    Runtime,
+    managed::{self, Metrics, Object, PoolError, QueueMode, RecycleError, RecycleResult},
+};
 use std::{
     ops::Deref,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OnceCell;
 use tokio_postgres::{
     Client, Row, Statement,
     types::{ToSql, Type},
@@ -30,20 +34,43 @@ pub struct Pools {
 }
 
 #[derive(Clone)]
-pub struct Pool(Arc<Inner>);
+pub struct Pool(managed::Pool<Manager>);
 
-struct Inner {
+struct Manager {
     name: String,
     connector: Connector,
     /// Each new connection checks its server's identity against this.
     primary: Arc<str>,
     identity_query: IdentityQuery,
-    /// The idle connections, and since when. The last is reused first, so that the others can expire.
-    free: Mutex<Vec<(Arc<Connection>, Instant)>>,
     idle_timeout: Duration,
     fold_cache: FoldCache,
     answers: IndexValueCache,
-    places: Arc<Semaphore>,
+}
+
+/// What the pool stores.
+struct Slot {
+    connection: Arc<Connection>,
+    /// `deadpool` records when a connection was last taken, but not when it was returned.
+    idle_since: Instant,
+}
+
+impl managed::Manager for Manager {
+    type Type = Slot;
+    type Error = BackendError;
+
+    async fn create(&self) -> Result<Slot, BackendError> {
+        let client = self.connector.connect().await?;
+        let here = self.identity_query.identify(&client).await;
+        if here.map_err(|error| BackendError::database(&self.name, error))?.name != self.primary {
+            return Err(BackendError::ServerChanged(self.name.clone()));
+        }
+        let connection = Arc::new(Connection { client, catalog: OnceCell::new(), version: OnceCell::new() });
+        Ok(Slot { connection, idle_since: Instant::now() })
+    }
+
+    async fn recycle(&self, slot: &mut Slot, _: &Metrics) -> RecycleResult<BackendError> {
+        if slot.connection.is_closed() { Err(RecycleError::message("closed")) } else { Ok(()) }
+    }
 }
 
 /// A connection and its prepared statements.
@@ -71,7 +98,8 @@ pub(super) struct Session {
     busy: bool,
     /// A transaction is open.
     open: bool,
-    _place: OwnedSemaphorePermit,
+    /// `None` only during the drop.
+    slot: Option<Object<Manager>>,
 }
 
 /// A parameter and its type.
@@ -86,17 +114,22 @@ impl Pools {
     ) -> Self {
         let (fold_cache, answers) = (FoldCache::default(), IndexValueCache::default());
         let pool = |size: usize| {
-            Pool(Arc::new(Inner {
+            let manager = Manager {
                 fold_cache: fold_cache.clone(),
                 answers: answers.clone(),
                 name: name.to_owned(),
                 connector: connector.clone(),
                 primary: primary.clone(),
                 identity_query,
-                free: Mutex::default(),
                 idle_timeout: limits.idle,
-                places: Arc::new(Semaphore::new(size)),
-            }))
+            };
+            let builder = managed::Pool::builder(manager)
+                .max_size(size)
+                // The last connection is reused first, so that the others can expire.
+                .queue_mode(QueueMode::Lifo)
+                .wait_timeout(Some(CONNECT_TIMEOUT))
+                .runtime(Runtime::Tokio1);
+            Pool(builder.build().expect("the timeout has a runtime"))
         };
         Self {
             transactions: pool(limits.transactions),
@@ -107,48 +140,36 @@ impl Pools {
 }
 
 impl Pool {
-    fn free(&self) -> MutexGuard<'_, Vec<(Arc<Connection>, Instant)>> {
-        // A panic elsewhere cannot leave the list inconsistent.
-        self.0.free.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Gets a connection, with a timeout.
     pub(super) async fn get(&self) -> Result<Session, BackendError> {
-        let timeout = || BackendError::Timeout(self.0.name.clone());
-        let place = tokio::time::timeout(CONNECT_TIMEOUT, self.0.places.clone().acquire_owned());
-        // An error means that the pool was closed.
-        let place = place.await.map_err(|_| timeout())?.map_err(|_| timeout())?;
-        let session =
-            |client| Session { client, pool: self.clone(), busy: false, open: false, _place: place };
-        loop {
-            let Some((client, _)) = self.free().pop() else { break };
-            if !client.is_closed() {
-                return Ok(session(client));
-            }
-        }
-        let client = self.0.connector.connect().await?;
-        let here = self.0.identity_query.identify(&client).await;
-        if here.map_err(|error| BackendError::database(&self.0.name, error))?.name != self.0.primary {
-            return Err(BackendError::ServerChanged(self.0.name.clone()));
-        }
-        Ok(session(Arc::new(Connection { client, catalog: OnceCell::new(), version: OnceCell::new() })))
+        let slot = self.0.get().await.map_err(|error| match error {
+            PoolError::Backend(error) => error,
+            // The wait timed out, or the pool was closed.
+            _ => BackendError::Timeout(self.0.manager().name.clone()),
+        })?;
+        let client = slot.connection.clone();
+        Ok(Session { client, pool: self.clone(), busy: false, open: false, slot: Some(slot) })
     }
 
     pub fn close_idle(&self) {
-        self.free().retain(|(_, since)| since.elapsed() < self.0.idle_timeout);
+        self.0.retain(|slot, _| slot.idle_since.elapsed() < self.0.manager().idle_timeout);
     }
 
     /// Closes the idle connections and refuses new requests.
     pub fn close(&self) {
-        self.0.places.close();
-        self.free().clear();
+        self.0.close();
+        // `close` keeps a connection that was just returned for a waiting request.
+        self.0.retain(|_, _| false);
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        if !self.busy && !self.open && !self.client.is_closed() && !self.pool.0.places.is_closed() {
-            self.pool.free().push((self.client.clone(), Instant::now()));
+        let Some(mut slot) = self.slot.take() else { return };
+        slot.idle_since = Instant::now();
+        // `recycle` would be too late: an open transaction would keep its locks until the next request.
+        if self.busy || self.open || self.client.is_closed() {
+            drop(Object::take(slot));
         }
     }
 }
@@ -161,17 +182,17 @@ impl Session {
     }
 
     pub fn fold_cache(&self) -> FoldCache {
-        self.pool.0.fold_cache.clone()
+        self.pool.0.manager().fold_cache.clone()
     }
 
     pub fn answers(&self) -> IndexValueCache {
-        self.pool.0.answers.clone()
+        self.pool.0.manager().answers.clone()
     }
 
     /// Marks the connection idle.
     pub fn finish<T>(&mut self, answer: Result<T, tokio_postgres::Error>) -> Result<T, BackendError> {
         self.busy = false;
-        answer.map_err(|error| BackendError::database(&self.pool.0.name, error))
+        answer.map_err(|error| BackendError::database(&self.pool.0.manager().name, error))
     }
 
     /// Whether a transaction is open, which an error would abort.
