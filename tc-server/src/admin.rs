@@ -11,10 +11,12 @@ mod filter;
 mod forward;
 mod health;
 mod metrics;
+mod openapi;
 mod primaries;
 mod show;
 mod transactions;
 
+use crate::api;
 use crate::audit::Audit;
 use crate::cluster::Cluster;
 use crate::drain::Spawner;
@@ -26,10 +28,9 @@ use axum::extract::{Request, State as Shared};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 pub(crate) use forward::serve as serve_forwarded;
-use serde_json::{Value, json};
+use openapi::Route;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -75,11 +76,17 @@ impl AdminState {
 }
 
 /// An HTTP error response.
-struct ApiError(StatusCode, Value);
+struct ApiError(StatusCode, api::Error);
 
 impl ApiError {
     fn new(code: StatusCode, error: impl std::fmt::Display) -> Self {
-        Self(code, json!({ "error": error.to_string() }))
+        Self(code, api::Error { error: error.to_string(), status: None, untried: None })
+    }
+
+    /// The transaction's status does not allow the request.
+    fn conflict(error: String, status: Option<TxStatus>) -> Self {
+        let status = Some(status.map(|status| status.as_str().to_owned()));
+        Self(StatusCode::CONFLICT, api::Error { error, status, untried: None })
     }
 
     fn bad(error: impl std::fmt::Display) -> Self {
@@ -99,7 +106,7 @@ impl ApiError {
 
     /// Marks the request as not attempted, so that the client may send it to another node.
     fn untried(mut self) -> Response {
-        self.1["untried"] = true.into();
+        self.1.untried = Some(true);
         self.into_response()
     }
 }
@@ -119,8 +126,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
                 Refusal::Finished { status, .. } => Some(*status),
                 _ => status,
             };
-            let status = status.map(TxStatus::as_str);
-            ApiError(StatusCode::CONFLICT, json!({ "error": refusal.to_string(), "status": status }))
+            ApiError::conflict(refusal.to_string(), status)
         }
         Answer::Refused(refusal) => ApiError::bad(refusal),
         Answer::Unavailable(why) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why),
@@ -140,40 +146,100 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
     }
 }
 
+/// The routes that only the leader serves. Other nodes redirect.
+fn leader_routes() -> Vec<Route> {
+    vec![
+        Route::get("/v1/transactions", "list_transactions", transactions::list)
+            .query(&filter::PARAMETERS)
+            .reply::<api::Transactions>(&[200]),
+        Route::post("/v1/transactions", "begin_transaction", transactions::begin)
+            .body::<api::BeginBody>()
+            .reply::<api::Begun>(&[201]),
+        Route::get("/v1/transactions/{xid}", "show_transaction", transactions::show)
+            .reply::<api::Retained>(&[200]),
+        Route::post("/v1/transactions/{xid}/commit", "commit_transaction", transactions::commit)
+            .body::<api::DecideBody>()
+            .reply::<api::Outcome>(&[200]),
+        Route::post("/v1/transactions/{xid}/rollback", "roll_back_transaction", transactions::rollback)
+            .body::<api::DecideBody>()
+            .reply::<api::Outcome>(&[200]),
+        Route::get("/v1/transactions/{xid}/branches/{branch}/rows", "list_branch_rows", branches::rows)
+            .query(branches::ROWS_QUERY)
+            .reply::<api::BranchRows>(&[200]),
+        Route::post("/v1/transactions/{xid}/branches/{branch}/resolve", "resolve_branch", branches::resolve)
+            .body::<api::ResolveBody>()
+            .reply::<api::Resolved>(&[200]),
+        Route::post("/v1/transactions/{xid}/branches", "register_tcc_branch", callbacks::tcc)
+            .body::<api::BranchBody>()
+            .reply::<api::TccBranch>(&[201]),
+        Route::post("/v1/sagas", "start_saga", callbacks::saga)
+            .body::<api::SagaBody>()
+            .reply::<api::Outcome>(&[200, 202, 409]),
+        Route::get("/v1/messages", "list_messages", callbacks::messages)
+            .query(callbacks::MESSAGES_QUERY)
+            .reply::<api::Messages>(&[200]),
+        Route::post("/v1/messages/retry", "retry_messages", callbacks::retry)
+            .body::<api::RetryBody>()
+            .reply::<api::Messages>(&[200]),
+        Route::get("/v1/locks", "list_locks", transactions::locks)
+            .query(transactions::LOCKS_QUERY)
+            .reply::<api::Locks>(&[200]),
+        Route::get("/v1/waits", "list_waits", activity::waits)
+            .query(activity::WAITS_QUERY)
+            .reply::<api::Waits>(&[200]),
+        Route::get("/v1/sessions", "list_sessions", activity::sessions)
+            .query(activity::SESSIONS_QUERY)
+            .reply::<api::Sessions>(&[200]),
+        Route::post("/v1/sessions/{resource}/{connection}/kill", "kill_session", activity::kill)
+            .body::<api::DecideBody>()
+            .reply::<api::Killed>(&[200]),
+        Route::post("/v1/resources/{resource}/primary", "set_primary", primaries::set)
+            .body::<api::PrimaryBody>()
+            .reply::<api::Primary>(&[200]),
+        Route::get("/v1/overview", "show_overview", activity::overview).reply::<api::Overview>(&[200]),
+        Route::post("/v1/cluster/nodes", "add_node", cluster::add)
+            .body::<api::NodesBody>()
+            .reply::<api::NodeAdded>(&[200]),
+        Route::post("/v1/cluster/nodes/{node}/remove", "remove_node", cluster::remove)
+            .body::<api::LeaderBody>()
+            .reply::<api::NodeRemoved>(&[200]),
+        Route::post("/v1/cluster/leader", "transfer_leadership", cluster::transfer)
+            .body::<api::LeaderBody>()
+            .reply::<api::Leader>(&[200]),
+    ]
+}
+
+/// The routes that every node serves.
+fn node_routes() -> Vec<Route> {
+    vec![
+        Route::get("/v1/whoami", "show_token", access::whoami).reply::<api::Whoami>(&[200]),
+        Route::get("/v1/health", "check_readiness", health::health).reply::<api::Health>(&[200, 503]),
+        Route::get("/v1/health/alive", "check_liveness", health::alive).reply::<api::Alive>(&[200]),
+        Route::get("/v1/cluster", "show_cluster", cluster::show).reply::<api::Cluster>(&[200]),
+        Route::post("/v1/cluster/init", "create_cluster", cluster::init)
+            .body::<api::NodesBody>()
+            .reply::<api::ClusterCreated>(&[200]),
+        Route::get("/v1/audit", "list_audit_events", audit::list)
+            .query(audit::AUDIT_QUERY)
+            .reply::<api::AuditLog>(&[200]),
+        Route::get("/v1/openapi.json", "show_openapi_document", async || Json(openapi_document()))
+            .reply::<serde_json::Value>(&[200]),
+        Route::get("/metrics", "show_metrics", metrics::render),
+    ]
+}
+
+/// The OpenAPI document of all routes.
+pub fn openapi_document() -> serde_json::Value {
+    openapi::document(&leader_routes(), &node_routes())
+}
+
 /// All routes, behind the access check.
 pub(crate) fn router(admin: Arc<AdminState>, security: &Security) -> Router {
-    // Routes that only the leader serves. Other nodes redirect.
-    let led = Router::new()
-        .route("/v1/transactions", get(transactions::list).post(transactions::begin))
-        .route("/v1/transactions/{xid}", get(transactions::show))
-        .route("/v1/transactions/{xid}/commit", post(transactions::commit))
-        .route("/v1/transactions/{xid}/rollback", post(transactions::rollback))
-        .route("/v1/transactions/{xid}/branches/{branch}/rows", get(branches::rows))
-        .route("/v1/transactions/{xid}/branches/{branch}/resolve", post(branches::resolve))
-        .route("/v1/transactions/{xid}/branches", post(callbacks::tcc))
-        .route("/v1/sagas", post(callbacks::saga))
-        .route("/v1/messages", get(callbacks::messages))
-        .route("/v1/messages/retry", post(callbacks::retry))
-        .route("/v1/locks", get(transactions::locks))
-        .route("/v1/waits", get(activity::waits))
-        .route("/v1/sessions", get(activity::sessions))
-        .route("/v1/sessions/{resource}/{connection}/kill", post(activity::kill))
-        .route("/v1/resources/{resource}/primary", post(primaries::set))
-        .route("/v1/overview", get(activity::overview))
-        .route("/v1/cluster/nodes", post(cluster::add))
-        .route("/v1/cluster/nodes/{node}/remove", post(cluster::remove))
-        .route("/v1/cluster/leader", post(cluster::transfer))
+    let led = openapi::router(leader_routes())
         .route_layer(from_fn_with_state(Arc::clone(&admin), redirect_to_leader));
-    Router::new()
+    openapi::router(node_routes())
         .merge(led)
         .merge(console::routes())
-        .route("/v1/whoami", get(access::whoami))
-        .route("/v1/health", get(health::health))
-        .route("/v1/health/alive", get(health::alive))
-        .route("/v1/cluster", get(cluster::show))
-        .route("/v1/cluster/init", post(cluster::init))
-        .route("/v1/audit", get(audit::list))
-        .route("/metrics", get(metrics::render))
         .fallback(|| async { ApiError::new(StatusCode::NOT_FOUND, "not found; the API is under /v1") })
         .method_not_allowed_fallback(|| async {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")

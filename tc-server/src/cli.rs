@@ -14,8 +14,9 @@ mod token;
 mod top;
 mod trust;
 
+use crate::api;
+use crate::state::Resolution;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -271,18 +272,21 @@ struct How {
 }
 
 impl How {
-    fn word(&self) -> &'static str {
+    fn resolution(&self) -> Resolution {
         match (self.retry, self.restore, self.gone || self.give_up) {
-            (true, ..) => "retry",
-            (false, true, _) => "restore",
-            (false, false, true) => "gone",
-            (false, false, false) => "keep-current",
+            (true, ..) => Resolution::Retry,
+            (false, true, _) => Resolution::Restore,
+            (false, false, true) => Resolution::Gone,
+            (false, false, false) => Resolution::KeepCurrent,
         }
     }
 }
 
-/// An API response and the function that formats it.
-type Shown = (Value, fn(&Value) -> String);
+/// An API response in both output formats.
+struct Shown {
+    json: serde_json::Value,
+    text: String,
+}
 
 /// The path of an action on a transaction.
 fn path(xid: &str, page: &str) -> String {
@@ -336,21 +340,23 @@ pub fn run(arguments: &Arguments) -> Result<Output, CommandError> {
 
 fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallError> {
     let server = http::Server::new(&arguments.server, &arguments.trust)?;
-    let (answer, show): Shown = match command {
+    let mut blocked = false;
+    let Shown { json, text } = match command {
         Command::Cluster(command) => command.run(&server)?,
         Command::Health => {
             let mut answer = server.get("/v1/health", &[])?;
             // Unlike the health page, this needs a token.
-            if let Ok(mut cluster) = server.get("/v1/cluster", &[]) {
-                answer["nodes"] = cluster["nodes"].take();
+            let mut cluster = server.get::<api::Cluster>("/v1/cluster", &[]).ok();
+            if let Some(cluster) = &mut cluster {
+                answer.json["nodes"] = cluster.json["nodes"].take();
             }
-            (answer, table::health)
+            answer.show(|health| table::health(health, cluster.as_ref().map(|cluster| &cluster.body)))
         }
         Command::Top { interval, once } => {
             if !once && !arguments.json && std::io::stdout().is_terminal() {
                 return top::watch(&server, *interval).map(|()| Output::default());
             }
-            (server.get("/v1/overview", &[])?, top::screen)
+            server.get("/v1/overview", &[])?.show(top::screen)
         }
         Command::Tx(Tx::List { status, name, account, older_than, newer_than, limit }) => {
             let limit = limit.to_string();
@@ -364,52 +370,47 @@ fn ask(arguments: &Arguments, command: &Command) -> Result<Output, http::CallErr
                 ("newer_than_ms", newer.as_deref()),
                 ("limit", Some(limit.as_str())),
             ];
-            (server.get("/v1/transactions", &query)?, table::transactions)
+            server.get("/v1/transactions", &query)?.show(table::transactions)
         }
         Command::Audit { xid, forced, limit } => {
             let limit = limit.to_string();
             let forced = forced.then_some("true");
             let query = [("xid", xid.as_deref()), ("forced", forced), ("limit", Some(limit.as_str()))];
-            (server.get("/v1/audit", &query)?, table::audit)
+            server.get("/v1/audit", &query)?.show(table::audit)
         }
         Command::Tx(Tx::Show { xid, rows, all }) => {
             let mut answer = server.get(&format!("/v1/transactions/{}", http::segment(xid)), &[])?;
-            rows::add(&server, &mut answer, *rows, *all);
-            (answer, table::transaction)
+            let rows = rows::fetch(&server, &mut answer, *rows, *all);
+            answer.show(|details| table::transaction(details, &rows))
         }
         Command::Tx(Tx::Begin { name, timeout_ms, tenant, who }) => {
-            let mut body = json!({ "by": who.name() });
-            if let Some(name) = name {
-                body["name"] = json!(name);
-            }
-            if let Some(timeout_ms) = timeout_ms {
-                body["timeout_ms"] = json!(timeout_ms);
-            }
-            if let Some(tenant) = tenant {
-                body["tenant"] = json!(tenant);
-            }
-            (server.post("/v1/transactions", &body)?, table::begun)
+            let [name, tenant] = [name, tenant].map(|text| text.clone().unwrap_or_default());
+            let body = api::BeginBody { name, timeout_ms: *timeout_ms, tenant, by: who.name() };
+            server.post("/v1/transactions", &body)?.show(table::begun)
         }
         Command::Tx(Tx::Commit { xid, who }) => {
-            (server.post(&path(xid, "commit"), &json!({ "by": who.name() }))?, table::decided)
+            let body = api::DecideBody { reason: String::new(), by: who.name() };
+            server.post(&path(xid, "commit"), &body)?.show(table::decided)
         }
         Command::Tx(Tx::Rollback { xid, reason, who }) => {
-            let reason = reason.as_deref().unwrap_or_default();
-            let body = json!({ "reason": reason, "by": who.name() });
-            (server.post(&path(xid, "rollback"), &body)?, table::decided)
+            let reason = reason.clone().unwrap_or_default();
+            let body = api::DecideBody { reason, by: who.name() };
+            let answer = server.post::<api::Outcome>(&path(xid, "rollback"), &body)?;
+            blocked = answer.body.status == "blocked";
+            answer.show(table::decided)
         }
         Command::Tx(Tx::Resolve { xid, branch, how, reason, who }) => {
-            let body = json!({ "how": how.word(), "reason": reason, "by": who.name() });
+            let body =
+                api::ResolveBody { how: Some(how.resolution()), reason: reason.clone(), by: who.name() };
             let page = path(xid, &format!("branches/{}/resolve", http::segment(branch)));
-            (server.post(&page, &body)?, table::resolved)
+            server.post(&page, &body)?.show(table::resolved)
         }
         Command::Messages(command) => command.run(&server)?,
         Command::Primary(command) => command.run(&server)?,
         Command::Locks(command) => command.run(&server)?,
         Command::Sessions(command) => command.run(&server)?,
     };
-    let blocked = matches!(command, Command::Tx(Tx::Rollback { .. })) && answer["status"] == "blocked";
-    Ok(Output { text: if arguments.json { format!("{answer:#}\n") } else { show(&answer) }, blocked })
+    Ok(Output { text: if arguments.json { format!("{json:#}\n") } else { text }, blocked })
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ fn count_blocked(mut http: SocketAddr, tls: bool) -> Option<u64> {
     let agent = agent.timeout_global(Some(HEALTH_TIMEOUT)).build().new_agent();
     let scheme = if tls { "https" } else { "http" };
     let mut response = agent.get(format!("{scheme}://{http}/v1/health")).call().ok()?;
-    response.body_mut().read_json::<serde_json::Value>().ok()?["blocked"].as_u64()
+    response.body_mut().read_json::<crate::api::Health>().ok()?.blocked.map(|count| count as u64)
 }
 
 /// Checks that an address is free, or in use by the running coordinator.

@@ -12,6 +12,7 @@
 //! The coordinator never sees row images.
 
 mod admin;
+mod api;
 mod audit;
 pub mod cli;
 mod clock;
@@ -31,9 +32,10 @@ mod targets;
 mod tokens;
 mod traces;
 
-/// Internals for the cluster simulation (`tests/simulation`). Not a stable API.
+/// Internals for the cluster simulation (`tests/simulation`) and the API tests. Not a stable API.
 #[doc(hidden)]
 pub mod parts {
+    pub use crate::admin::openapi_document;
     pub use crate::clock::Clock;
     pub use crate::cluster::{Addresses, Cluster};
     pub use crate::drain::{Drain, Spawner, drain};

@@ -236,6 +236,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "leader",
             "raft",
             "metrics security audit targets",
+            "api",
             "state listener tokens drain config clock",
         ],
     ),

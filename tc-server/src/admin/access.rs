@@ -2,6 +2,7 @@
 //! any client is allowed except cross-site requests from a browser.
 
 use super::ApiError;
+use crate::api;
 use crate::listener::RemoteAddr;
 use crate::tokens::{Holder, Role, Tokens, TokensError};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State as Shared};
@@ -53,13 +54,13 @@ impl<S: Sync> FromRequestParts<S> for Principal {
 }
 
 /// The client's token name and role, so that the console offers only what it may do.
-pub(super) async fn whoami(principal: Principal) -> axum::Json<serde_json::Value> {
+pub(super) async fn whoami(principal: Principal) -> axum::Json<api::Whoami> {
     let name = principal.holder.map(|holder| holder.name);
-    axum::Json(serde_json::json!({ "name": name, "role": principal.role.map(Role::as_str) }))
+    axum::Json(api::Whoami { name, role: principal.role.map(|role| role.as_str().to_owned()) })
 }
 
 /// The role a request needs. Changing anything, or reading database rows, needs `operate`.
-fn needed(method: &Method, path: &str) -> Option<Role> {
+pub(super) fn needed(method: &Method, path: &str) -> Option<Role> {
     match *method {
         Method::GET | Method::HEAD if matches!(path, "/v1/health" | "/v1/health/alive") => None,
         Method::GET | Method::HEAD if super::console::is_file(path) => None,

@@ -2,8 +2,9 @@
 
 use super::access::Principal;
 use super::audit::{audited, event};
-use super::transactions::{DecideBody, JsonResult, body, xid};
+use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, limit, parameters, show};
+use crate::api::{self, DecideBody};
 use crate::audit::time;
 use crate::leader::{Actor, Sample, Sessions, Wait};
 use atone_protocol::activity::SessionInfo;
@@ -11,33 +12,40 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
-use serde_json::{Map, Value, json};
 
 /// The length of the overview's lists.
 const TOP: usize = 10;
 /// The overview's rates are means over this many seconds.
 const RATE_WINDOW: usize = 5;
 
-pub(super) async fn waits(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) const WAITS_QUERY: &[&str] = &["limit"];
+
+pub(super) async fn waits(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Waits> {
     let leader = admin.leader()?;
-    let limit = limit(&parameters(query, &["limit"])?, 1_000)?;
+    let limit = limit(&parameters(query, WAITS_QUERY)?, 1_000)?;
     let mut waits = leader.waits();
     waits.truncate(limit);
     let now = leader.now();
-    let transactions: Map<String, Value> = leader.read_origins(|state, origins| {
+    let transactions = leader.read_origins(|state, origins| {
         let actors = waits.iter().flat_map(|wait| wait.blockers.iter().chain([&wait.waiter]));
         let xids: std::collections::BTreeSet<_> = actors.filter_map(|actor| actor.xid).collect();
         let summary = |xid| Some(show::summary(xid, state.transaction(xid)?, origins.of(xid), now));
         xids.into_iter().filter_map(|xid| Some((xid.to_string(), summary(xid)?))).collect()
     });
-    Ok(Json(
-        json!({ "waits": waits.iter().map(show::wait).collect::<Vec<_>>(), "transactions": transactions }),
-    ))
+    Ok(Json(api::Waits { waits: waits.iter().map(show::wait).collect(), transactions }))
 }
 
-pub(super) async fn sessions(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) const SESSIONS_QUERY: &[&str] = &["database", "account", "xid", "limit"];
+
+pub(super) async fn sessions(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Sessions> {
     let leader = admin.leader()?;
-    let parameters = parameters(query, &["database", "account", "xid", "limit"])?;
+    let parameters = parameters(query, SESSIONS_QUERY)?;
     let limit = limit(&parameters, 1_000)?;
     let bound = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
@@ -49,25 +57,24 @@ pub(super) async fn sessions(Shared(admin): Shared<SharedAdmin>, RawQuery(query)
     });
     let waits = leader.waits();
     let rows: Vec<_> = found.iter().take(limit).map(|one| session(one, &waits)).collect();
-    Ok(Json(json!({ "sessions": rows, "missing_proxies": missing })))
+    Ok(Json(api::Sessions { sessions: rows, missing_proxies: missing }))
 }
 
-fn session(session: &SessionInfo, waits: &[Wait]) -> Value {
+fn session(session: &SessionInfo, waits: &[Wait]) -> api::Session {
     let SessionInfo { resource, origin, xid, state, connected } = session;
     let own = |wait: &&Wait| {
         matches!(wait.waiter, Actor { connection: Some(id), .. } if id == origin.connection)
             && wait.resource == *resource
     };
     let wait = waits.iter().find(own);
-    let mut line = json!({
-        "resource": resource,
-        "xid": xid.map(|xid| xid.to_string()),
-        "state": if wait.is_some() { "waiting" } else { state },
-        "connected_ms": connected.as_millis() as u64,
-        "wait": wait.map(show::wait),
-    });
-    show::add_origin(&mut line, origin);
-    line
+    api::Session {
+        origin: show::origin(origin),
+        resource: resource.clone(),
+        xid: xid.map(|xid| xid.to_string()),
+        state: if wait.is_some() { "waiting" } else { state }.to_owned(),
+        connected_ms: connected.as_millis() as u64,
+        wait: wait.map(show::wait),
+    }
 }
 
 pub(super) async fn kill(
@@ -75,7 +82,7 @@ pub(super) async fn kill(
     principal: Principal,
     Path((resource, connection)): Path<(String, String)>,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Killed> {
     let leader = admin.leader()?;
     let id =
         connection.parse().map_err(|_| ApiError::bad(format!("'{connection}' is not a connection id")))?;
@@ -89,7 +96,9 @@ pub(super) async fn kill(
     let act = async {
         let Sessions { found, missing } = leader.sessions(Some((resource.clone(), id))).await;
         match (found.first(), missing.first()) {
-            (Some(killed), _) => Ok(json!({ "status": "killed", "session": session(killed, &[]) })),
+            (Some(killed), _) => {
+                Ok(api::Killed { status: "killed".to_owned(), session: session(killed, &[]) })
+            }
             (None, Some(proxy)) => {
                 let why = format!("proxy {proxy} did not reply, and no other has session {id} on {resource}");
                 Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))
@@ -103,7 +112,10 @@ pub(super) async fn kill(
     Ok(Json(audited(&admin.audit, event, act, |_| "killed".to_owned()).await?))
 }
 
-pub(super) async fn overview(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn overview(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Overview> {
     let leader = admin.leader()?;
     parameters(query, &[])?;
     let (samples, now) = (leader.samples(), leader.sample());
@@ -118,38 +130,43 @@ pub(super) async fn overview(Shared(admin): Shared<SharedAdmin>, RawQuery(query)
             active.into_iter().take(TOP).map(summary).collect::<Vec<_>>(),
         )
     });
-    let hot = leader.hot_rows(TOP).into_iter().map(|(lock, contention)| {
-        json!({
-            "resource": lock.resource, "table": lock.key.table, "index": lock.key.index, "key": lock.key.shown,
-            "waits": contention.waits, "waited_ms": contention.waited_ms,
-        })
+    let hot = leader.hot_rows(TOP).into_iter().map(|(lock, contention)| api::HotRow {
+        resource: lock.resource,
+        table: lock.key.table,
+        index: lock.key.index,
+        key: lock.key.shown,
+        waits: contention.waits,
+        waited_ms: contention.waited_ms,
     });
-    let mut current = interval(samples.get(samples.len().saturating_sub(RATE_WINDOW)).unwrap_or(&now), &now);
-    current["blocked"] = blocked_count.into();
-    current["proxies"] = leader.counts().proxies.into();
-    Ok(Json(json!({
-        "now": current,
-        "history": samples.windows(2).map(|pair| interval(&pair[0], &pair[1])).collect::<Vec<_>>(),
-        "blocked": blocked,
-        "oldest": oldest,
-        "hot_rows": hot.collect::<Vec<_>>(),
-    })))
+    let start = samples.get(samples.len().saturating_sub(RATE_WINDOW)).unwrap_or(&now);
+    let current = api::Current {
+        interval: interval(start, &now),
+        blocked: blocked_count,
+        proxies: leader.counts().proxies,
+    };
+    Ok(Json(api::Overview {
+        now: current,
+        history: samples.windows(2).map(|pair| interval(&pair[0], &pair[1])).collect(),
+        blocked,
+        oldest,
+        hot_rows: hot.collect(),
+    }))
 }
 
 /// The rates between two samples, and the counts at the second.
-fn interval(from: &Sample, to: &Sample) -> Value {
+fn interval(from: &Sample, to: &Sample) -> api::Interval {
     let seconds = to.at.saturating_sub(from.at).max(1) as f64 / 1000.0;
     let rate =
         |of: fn(&Sample) -> u64| (of(to).saturating_sub(of(from)) as f64 / seconds * 10.0).round() / 10.0;
-    json!({
-        "at": time(to.at),
-        "commits_per_s": rate(|sample| sample.totals.committed),
-        "rollbacks_per_s": rate(|sample| sample.totals.rolled_back),
-        "timeouts_per_s": rate(|sample| sample.totals.timed_out),
-        "branches_per_s": rate(|sample| sample.totals.branches),
-        "waits_per_s": rate(|sample| sample.waits),
-        "active": to.active,
-        "locks": to.locks,
-        "waiters": to.waiters,
-    })
+    api::Interval {
+        at: time(to.at),
+        commits_per_s: rate(|sample| sample.totals.committed),
+        rollbacks_per_s: rate(|sample| sample.totals.rolled_back),
+        timeouts_per_s: rate(|sample| sample.totals.timed_out),
+        branches_per_s: rate(|sample| sample.totals.branches),
+        waits_per_s: rate(|sample| sample.waits),
+        active: to.active,
+        locks: to.locks,
+        waiters: to.waiters,
+    }
 }

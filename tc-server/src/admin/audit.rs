@@ -3,13 +3,13 @@
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
 use super::{ApiError, SharedAdmin, limit, parameters};
+use crate::api;
 use crate::audit::{Audit, AuditEvent};
 use atone_protocol::Xid;
 use axum::extract::{RawQuery, State as Shared};
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use futures_util::future::join_all;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -105,12 +105,14 @@ pub(super) async fn audited<T>(
     let outcome = match &done {
         Ok(done) => outcome(done),
         Err(ApiError(code, body)) => {
-            format!("{}: {}", code.as_u16(), body["error"].as_str().unwrap_or_default())
+            format!("{}: {}", code.as_u16(), body.error)
         }
     };
     let _ = tokio::task::spawn_blocking(move || pending.ended(&outcome)).await;
     done
 }
+
+pub(super) const AUDIT_QUERY: &[&str] = &["xid", "forced", "limit"];
 
 /// Each node has logged what it did as the leader, so this asks them all.
 pub(super) async fn list(
@@ -119,8 +121,8 @@ pub(super) async fn list(
     forwarded: Option<Extension<Forwarded>>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-) -> Result<Json<Value>, ApiError> {
-    let parameters = parameters(query, &["xid", "forced", "limit"])?;
+) -> Result<Json<api::AuditLog>, ApiError> {
+    let parameters = parameters(query, AUDIT_QUERY)?;
     let limit = limit(&parameters, 100)?;
     let xid = parameters.get("xid").map(|text| super::transactions::xid(&admin, text)).transpose()?;
     let xid = xid.map(|xid| xid.to_string());
@@ -129,11 +131,11 @@ pub(super) async fn list(
         Some("true") => true,
         Some(text) => return Err(ApiError::bad(format!("forced '{text}' is neither true nor false"))),
     };
-    let mut events = Vec::new();
+    let mut lines = Vec::new();
     for log in [&admin.audit, &admin.requests].into_iter().take(if forced { 1 } else { 2 }) {
         let (audit, xid) = (Arc::clone(log), xid.clone());
         let read = tokio::task::spawn_blocking(move || audit.latest(xid.as_deref(), limit)).await;
-        events.extend(read.map_err(std::io::Error::other).flatten().map_err(|error| {
+        lines.extend(read.map_err(std::io::Error::other).flatten().map_err(|error| {
             let path = log.path().display();
             ApiError::new(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -142,7 +144,8 @@ pub(super) async fn list(
         })?);
     }
     let me = admin.cluster.identity().map(|me| me.node);
-    events.iter_mut().for_each(|event| event["node"] = json!(me));
+    let entries = lines.into_iter().filter_map(|line| serde_json::from_value(line).ok());
+    let mut events: Vec<_> = entries.map(|entry| api::AuditEntry { node: me, ..entry }).collect();
     let members = admin.cluster.node().filter(|_| forwarded.is_none()).map(|node| node.members());
     let others = members.into_iter().flatten().filter(|member| Some(member.node) != me);
     let of_xid = xid.map(|xid| format!("&xid={xid}")).unwrap_or_default();
@@ -154,12 +157,12 @@ pub(super) async fn list(
     let mut missing = Vec::new();
     for (node, page) in join_all(others.map(ask)).await {
         match page {
-            Ok(page) => events.extend(page["audit"].as_array().into_iter().flatten().cloned()),
-            Err(error) => missing.push(json!({ "node": node, "error": error })),
+            Ok(api::AuditLog { audit, .. }) => events.extend(audit),
+            Err(error) => missing.push(api::MissingNode { node, error }),
         }
     }
     // The timestamps have a fixed width, so they sort as strings.
-    events.sort_by(|one, other| other["at"].as_str().cmp(&one["at"].as_str()));
+    events.sort_by(|one, other| other.at.cmp(&one.at));
     events.truncate(limit);
-    Ok(Json(json!({ "node_id": me, "audit": events, "missing_nodes": missing })))
+    Ok(Json(api::AuditLog { node_id: me, audit: events, missing_nodes: missing }))
 }

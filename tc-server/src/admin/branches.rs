@@ -4,6 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, ROLLBACK_WAIT, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
+use crate::api::{self, ResolveBody};
 use crate::leader::{LeaderRef, Resolved, TaskTarget};
 use crate::state::{Branch, BranchStatus, Resolution, Transaction};
 use atone_protocol::messages::Answer;
@@ -12,21 +13,11 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
 
 /// The default number of rows.
 const ROWS: usize = 20;
 /// The maximum number of rows.
 const MAX_ROWS: usize = 1_000;
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct ResolveBody {
-    how: Option<Resolution>,
-    by: String,
-    reason: String,
-}
 
 fn branch_id(text: &str) -> Result<BranchId, ApiError> {
     text.parse().map_err(ApiError::bad)
@@ -44,14 +35,16 @@ async fn branch(leader: &LeaderRef, (xid, id): (Xid, BranchId)) -> Result<(Trans
     Ok((tx, *branch))
 }
 
+pub(super) const ROWS_QUERY: &[&str] = &["limit", "all"];
+
 pub(super) async fn rows(
     Shared(admin): Shared<SharedAdmin>,
     Path((text, id)): Path<(String, String)>,
     RawQuery(query): RawQuery,
-) -> JsonResult {
+) -> JsonResult<api::BranchRows> {
     let leader = admin.leader()?;
     let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
-    let parameters = parameters(query, &["limit", "all"])?;
+    let parameters = parameters(query, ROWS_QUERY)?;
     let limit = limit(&parameters, ROWS)?.min(MAX_ROWS);
     let all = match parameters.get("all").map(String::as_str) {
         None | Some("false") => false,
@@ -72,50 +65,42 @@ pub(super) async fn rows(
     let limits = (u32::try_from(limit).unwrap_or(u32::MAX), all);
     let inspection = leader.inspect_rows((xid, id), TaskTarget::of(&tx, &branch), limits).await;
     let inspection = inspection.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
-    Ok(Json(page(xid, id, &branch, &inspection)))
+    Ok(Json(page(xid, id, branch, inspection)))
 }
 
-fn page(xid: Xid, id: BranchId, branch: &Branch, inspection: &Inspection) -> Value {
-    json!({
-        "xid": xid.to_string(),
-        "branch": id.to_string(),
-        "resource": branch.resource,
-        "status": branch.status.as_str(),
-        "reason": branch.reason,
-        "record": inspection.record,
-        "in_the_way": inspection.in_the_way,
-        "as_left": inspection.as_left,
-        "as_before": inspection.as_before,
-        "unknown": inspection.unknown,
-        "trouble": inspection.trouble,
-        "rows": inspection.rows.iter().map(row).collect::<Vec<_>>(),
-        "more": inspection.more,
-    })
+fn page(xid: Xid, id: BranchId, branch: Branch, inspection: Inspection) -> api::BranchRows {
+    api::BranchRows {
+        xid: xid.to_string(),
+        branch: id.to_string(),
+        resource: branch.resource,
+        status: branch.status.as_str().to_owned(),
+        reason: branch.reason,
+        record: inspection.record,
+        in_the_way: inspection.in_the_way,
+        as_left: inspection.as_left,
+        as_before: inspection.as_before,
+        unknown: inspection.unknown,
+        trouble: inspection.trouble,
+        rows: inspection.rows.into_iter().map(row).collect(),
+        more: inspection.more,
+    }
 }
 
 /// A column has `before`, `after` and `current` only where that row exists. JSON null is SQL NULL.
-fn row(row: &InspectedRow) -> Value {
-    let column = |column: &InspectedColumn| {
-        let mut line = Map::new();
-        line.insert("column".to_owned(), json!(column.name));
-        for (name, there, value) in [
-            ("before", row.before, &column.before),
-            ("after", row.after, &column.after),
-            ("current", row.current, &column.current),
-        ] {
-            if there {
-                line.insert(name.to_owned(), json!(value));
-            }
-        }
-        line.insert("differs".to_owned(), json!(column.differs));
-        Value::Object(line)
+fn row(row: InspectedRow) -> api::Row {
+    let column = |column: InspectedColumn| api::Column {
+        column: column.name,
+        before: row.before.then_some(column.before),
+        after: row.after.then_some(column.after),
+        current: row.current.then_some(column.current),
+        differs: column.differs,
     };
-    json!({
-        "table": row.table,
-        "key": row.key,
-        "state": row.state,
-        "columns": row.columns.iter().map(column).collect::<Vec<_>>(),
-    })
+    api::Row {
+        table: row.table,
+        key: row.key,
+        state: row.state,
+        columns: row.columns.into_iter().map(column).collect(),
+    }
 }
 
 pub(super) async fn resolve(
@@ -123,7 +108,7 @@ pub(super) async fn resolve(
     principal: Principal,
     Path((text, id)): Path<(String, String)>,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Resolved> {
     let leader = admin.leader()?;
     let (xid, id) = (xid(&admin, &text)?, branch_id(&id)?);
     let ResolveBody { how, by, reason } = body(&bytes)?;
@@ -147,19 +132,17 @@ pub(super) async fn resolve(
             Ok(resolved) => ended(xid, id, how, &resolved),
             Err(Answer::Refused(Refusal::Invalid(why))) => {
                 let status = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
-                Err(ApiError(StatusCode::CONFLICT, json!({ "error": why, "status": status })))
+                Err(ApiError::conflict(why, status))
             }
             Err(answer) => Err(api_error(xid, answer, None)),
         }
     };
-    let done = audited(&admin.audit, event, act, |page| {
-        page["branch_status"].as_str().unwrap_or_default().to_owned()
-    });
+    let done = audited(&admin.audit, event, act, |page| page.branch_status.clone());
     Ok(Json(done.await?))
 }
 
 /// The response to a resolution.
-fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<Value, ApiError> {
+fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result<api::Resolved, ApiError> {
     let Resolved { status, branch, reason } = resolved;
     if *branch == BranchStatus::Blocked {
         let why = format!(
@@ -167,13 +150,13 @@ fn ended(xid: Xid, id: BranchId, how: Resolution, resolved: &Resolved) -> Result
              still blocked: {reason}",
             how.as_str()
         );
-        return Err(ApiError(StatusCode::CONFLICT, json!({ "error": why, "status": status })));
+        return Err(ApiError::conflict(why, Some(*status)));
     }
-    Ok(json!({
-        "xid": xid.to_string(),
-        "branch": id.to_string(),
-        "how": how,
-        "status": status,
-        "branch_status": branch.as_str(),
-    }))
+    Ok(api::Resolved {
+        xid: xid.to_string(),
+        branch: id.to_string(),
+        how: how.as_str().to_owned(),
+        status: status.as_str().to_owned(),
+        branch_status: branch.as_str().to_owned(),
+    })
 }

@@ -4,6 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body, xid};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters};
+use crate::api::{self, BranchBody, RetryBody, SagaBody, StepBody};
 use crate::clock::wall_ms;
 use crate::leader::{LeaderRef, Saga};
 use crate::state::{Callback, DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS};
@@ -15,51 +16,11 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::value::RawValue;
 use std::time::Duration;
 
 /// How long after its timeout a request waits for a saga's compensations.
 const COMPENSATION_WAIT: Duration = Duration::from_secs(10);
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct BranchBody {
-    target: String,
-    confirm: String,
-    cancel: String,
-    payload: Option<Box<RawValue>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct SagaBody {
-    steps: Vec<StepBody>,
-    id: Option<String>,
-    name: Option<String>,
-    timeout_ms: Option<u64>,
-    wait: bool,
-    tenant: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StepBody {
-    target: String,
-    action: String,
-    #[serde(default)]
-    compensate: String,
-    payload: Option<Box<RawValue>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct RetryBody {
-    id: String,
-    target: String,
-    by: String,
-    reason: String,
-}
 
 /// A string is sent as its content. Any other value is sent as written, so that its numbers are not rounded.
 fn payload(value: Option<Box<RawValue>>) -> String {
@@ -72,7 +33,7 @@ pub(super) async fn tcc(
     Shared(admin): Shared<SharedAdmin>,
     Path(text): Path<String>,
     bytes: Bytes,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<(StatusCode, Json<api::TccBranch>), ApiError> {
     let leader = admin.leader()?;
     let (xid, branch) = (xid(&admin, &text)?, BranchId::new(rand::random()));
     let BranchBody { target, confirm, cancel, payload: value } = body(&bytes)?;
@@ -81,7 +42,7 @@ pub(super) async fn tcc(
     match leader.answer_for(&tenant.unwrap_or_default(), Request::Target(request)).await {
         Answer::Registered(_) => {
             let token = Operation::Try.token(xid, branch);
-            let page = json!({ "xid": xid.to_string(), "branch": branch.to_string(), "barrier": token });
+            let page = api::TccBranch { xid: xid.to_string(), branch: branch.to_string(), barrier: token };
             Ok((StatusCode::CREATED, Json(page)))
         }
         answer => Err(api_error(xid, answer, None)),
@@ -92,7 +53,7 @@ pub(super) async fn saga(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<(StatusCode, Json<api::Outcome>), ApiError> {
     let leader = admin.leader()?;
     let SagaBody { steps, id, name, timeout_ms, wait, tenant } = body(&bytes)?;
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
@@ -126,11 +87,23 @@ pub(super) async fn saga(
         TxStatus::Active => StatusCode::ACCEPTED,
         TxStatus::RollingBack | TxStatus::Blocked | TxStatus::RolledBack => StatusCode::CONFLICT,
     };
-    Ok((code, Json(json!({ "xid": xid.to_string(), "status": status, "reason": reason }))))
+    Ok((
+        code,
+        Json(api::Outcome {
+            xid: xid.to_string(),
+            status: status.as_str().to_owned(),
+            reason: Some(Some(reason)),
+        }),
+    ))
 }
 
-pub(super) async fn messages(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
-    let mut parameters = parameters(query, &["target", "limit"])?;
+pub(super) const MESSAGES_QUERY: &[&str] = &["target", "limit"];
+
+pub(super) async fn messages(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Messages> {
+    let mut parameters = parameters(query, MESSAGES_QUERY)?;
     let request =
         OutboxRequest { target: parameters.remove("target").unwrap_or_default(), ..Default::default() };
     Ok(Json(outbox(&admin.leader()?, request, limit(&parameters, 100)?).await))
@@ -140,7 +113,7 @@ pub(super) async fn retry(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Messages> {
     let leader = admin.leader()?;
     let RetryBody { id, target, by, reason } = body(&bytes)?;
     if id.is_empty() && target.is_empty() {
@@ -151,22 +124,31 @@ pub(super) async fn retry(
     let act = async {
         let page =
             outbox(&leader, OutboxRequest { id: 0, target, message: id, retry: true }, usize::MAX).await;
-        match page["messages"] == json!([]) && page["missing"] == json!([]) {
+        match page.messages.is_empty() && page.missing.is_empty() {
             true => Err(ApiError::new(StatusCode::NOT_FOUND, "no such message has been given up")),
             false => Ok(page),
         }
     };
-    let count = |page: &Value| format!("{} messages", page["messages"].as_array().map_or(0, Vec::len));
+    let count = |page: &api::Messages| format!("{} messages", page.messages.len());
     Ok(Json(audited(&admin.audit, event, act, count).await?))
 }
 
-async fn outbox(leader: &LeaderRef, request: OutboxRequest, limit: usize) -> Value {
+async fn outbox(leader: &LeaderRef, request: OutboxRequest, limit: usize) -> api::Messages {
     let list = leader.outboxes(request).await;
-    let line = |OutboxEntry { resource, id, xid, target, key, state, attempts, age_ms, error }| {
-        json!({
-            "id": id, "resource": resource, "xid": Some(xid).filter(|xid| !xid.is_empty()), "target": target,
-            "key": key, "state": state, "attempts": attempts, "age_ms": age_ms, "error": error,
-        })
-    };
-    json!({ "messages": list.entries.into_iter().take(limit).map(line).collect::<Vec<_>>(), "missing": list.missing })
+    let line =
+        |OutboxEntry { resource, id, xid, target, key, state, attempts, age_ms, error }| api::Message {
+            id,
+            resource,
+            xid: Some(xid).filter(|xid| !xid.is_empty()),
+            target,
+            key,
+            state,
+            attempts,
+            age_ms,
+            error,
+        };
+    api::Messages {
+        messages: list.entries.into_iter().take(limit).map(line).collect(),
+        missing: list.missing,
+    }
 }

@@ -4,6 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body};
 use super::{AdminState, ApiError, SharedAdmin, to};
+use crate::api::{self, LeaderBody, NodesBody};
 use crate::leader::LeaderRef;
 use crate::raft::{ChangeError, Description, Identity, Member, PeerError, Role};
 use axum::Json;
@@ -12,8 +13,6 @@ use axum::extract::{Path, State as Shared};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,21 +25,6 @@ const MAX_REELECTIONS: usize = 3;
 const DEPOSED: Duration = Duration::from_millis(500);
 /// The lag up to which a node counts as up. The nodes are asked together but reply at different times.
 const MAX_LAG: u64 = 1_000;
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct NodesBody {
-    /// `host:port` of each.
-    nodes: Vec<String>,
-    by: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct LeaderBody {
-    node: Option<u64>,
-    by: String,
-}
 
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
@@ -68,7 +52,7 @@ fn waiting() -> ApiError {
 }
 
 /// Lists the members that this node knows, with each one's own description.
-pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult {
+pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult<api::Cluster> {
     let me = admin.cluster.identity().ok_or_else(waiting)?;
     let node = admin.cluster.node().ok_or_else(|| {
         let why = format!("node {} is starting: waiting for other nodes of its cluster", me.node);
@@ -86,12 +70,10 @@ pub(super) async fn show(Shared(admin): Shared<SharedAdmin>) -> JsonResult {
         .map(|(member, description)| line(me, member, description, last))
         .collect();
     let leader = members.iter().find(|member| member.leads).map(|member| member.node);
-    Ok(Json(json!({
-        "cluster": me.cluster.to_string(), "node_id": me.node, "leader": leader, "nodes": lines,
-    })))
+    Ok(Json(api::Cluster { cluster: me.cluster.to_string(), node_id: me.node, leader, nodes: lines }))
 }
 
-fn line(me: Identity, member: &Member, description: &Result<Description, PeerError>, last: u64) -> Value {
+fn line(me: Identity, member: &Member, description: &Result<Description, PeerError>, last: u64) -> api::Node {
     let (state, there) = match description {
         Ok(description) if description.member_of != Some((me.cluster, member.node)) => {
             ("lost its data", None)
@@ -104,17 +86,21 @@ fn line(me: Identity, member: &Member, description: &Result<Description, PeerErr
         Ok(description) => ("up", Some(description)),
         Err(_) => ("unreachable", None),
     };
-    json!({
-        "node": member.node,
-        "address": member.address,
-        "http": there.map(|there| &there.http),
-        "role": match member.role { Role::Voter => "voter", Role::Learner => "learner" },
-        "leads": member.leads,
-        "state": state,
-        "applied": there.map(|there| there.applied),
-        "behind": there.map(|there| last.saturating_sub(there.applied)),
-        "release": there.map(|there| &there.release),
-    })
+    api::Node {
+        node: member.node,
+        address: member.address.clone(),
+        http: there.map(|there| there.http.clone()),
+        role: match member.role {
+            Role::Voter => "voter",
+            Role::Learner => "learner",
+        }
+        .to_owned(),
+        leads: member.leads,
+        state: state.to_owned(),
+        applied: there.map(|there| there.applied),
+        behind: there.map(|there| last.saturating_sub(there.applied)),
+        release: there.map(|there| there.release.clone()),
+    }
 }
 
 fn one(nodes: &[String]) -> Result<&str, ApiError> {
@@ -145,7 +131,7 @@ pub(super) async fn add(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::NodeAdded> {
     let leader = admin.leader()?;
     let NodesBody { nodes, by } = body(&bytes)?;
     let address = one(&nodes)?;
@@ -155,7 +141,7 @@ pub(super) async fn add(
     let (adding, at) = (Arc::clone(&leader), address.to_owned());
     let act = admin.run_detached(async move { add_node(&adding, &at).await });
     let node = audited(&admin.audit, event, act, |node| format!("node {node}")).await?;
-    Ok(Json(json!({ "node": node, "address": address })))
+    Ok(Json(api::NodeAdded { node, address: address.to_owned() }))
 }
 
 pub(super) async fn remove(
@@ -179,14 +165,14 @@ pub(super) async fn remove(
     }
     let act = admin.run_detached(async move { Ok(leader.node().remove(node).await?) });
     audited(&admin.audit, event, act, |()| "removed".to_owned()).await?;
-    Ok(Json(json!({ "node": node, "status": "removed" })).into_response())
+    Ok(Json(api::NodeRemoved { node, status: "removed".to_owned() }).into_response())
 }
 
 pub(super) async fn transfer(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Leader> {
     let leader = admin.leader()?;
     let LeaderBody { node, by } = body(&bytes)?;
     let Some(node) = node.or_else(|| leader.node().successor()) else {
@@ -196,7 +182,7 @@ pub(super) async fn transfer(
         event("cluster transfer-leader", String::new(), (&by, &format!("to node {node}")), &principal)?;
     let act = admin.run_detached(async move { Ok(leader.node().transfer_leadership(node).await?) });
     audited(&admin.audit, event, act, |()| "leads".to_owned()).await?;
-    Ok(Json(json!({ "leader": node })))
+    Ok(Json(api::Leader { leader: node }))
 }
 
 /// Creates a cluster on this node and adds the others.
@@ -204,7 +190,7 @@ pub(super) async fn init(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::ClusterCreated> {
     let NodesBody { nodes, by } = body(&bytes)?;
     if !nodes.is_empty() {
         reachable(&admin)?;
@@ -235,7 +221,7 @@ pub(super) async fn init(
     });
     let count = audited(&admin.audit, event, act, |count| format!("{count} nodes")).await?;
     let cluster = admin.cluster.identity().map(|me| me.cluster.to_string());
-    Ok(Json(json!({ "cluster": cluster, "nodes": count })))
+    Ok(Json(api::ClusterCreated { cluster, nodes: count }))
 }
 
 #[cfg(test)]
@@ -253,7 +239,7 @@ mod tests {
             let (http, release, reached) = (String::new(), String::new(), BTreeMap::new());
             let description =
                 Description { member_of: Some((me.cluster, 2)), http, release, applied, reached };
-            line(me, &member, &Ok(description), 5_000)["state"].clone()
+            line(me, &member, &Ok(description), 5_000).state
         };
         assert_eq!(state(0), "catching up");
         assert_eq!(state(4_999 - MAX_LAG), "catching up");

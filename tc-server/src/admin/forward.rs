@@ -3,6 +3,7 @@
 
 use super::access::Principal;
 use super::{AdminState, ApiError};
+use crate::api;
 use crate::listener::RemoteAddr;
 use crate::raft::{ApiRequest, ApiResponse, PeerError};
 use axum::Router;
@@ -11,7 +12,7 @@ use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tower::ServiceExt;
 
@@ -42,22 +43,21 @@ impl Caller<'_> {
     }
 
     /// GETs a page from a node, given by its id and gRPC address.
-    pub async fn get(
+    pub async fn get<T: DeserializeOwned>(
         &self,
         admin: &AdminState,
         node: (u64, &str),
         target: &str,
         limit: Duration,
-    ) -> Result<Value, String> {
+    ) -> Result<T, String> {
         let own = admin.cluster.node().ok_or("this node is starting")?;
         let response = own.forward(node, self.request("GET", target, Vec::new()), limit).await;
         let ApiResponse { status, body } = response.map_err(|error| error.to_string())?;
-        let page: Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         if status == StatusCode::OK {
-            Ok(page)
-        } else {
-            Err(page["error"].as_str().unwrap_or("not ready").to_owned())
+            return serde_json::from_slice(&body).map_err(|error| error.to_string());
         }
+        let api::Error { error, .. } = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        Err(if error.is_empty() { "not ready".to_owned() } else { error })
     }
 }
 

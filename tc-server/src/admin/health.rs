@@ -3,12 +3,12 @@
 use super::SharedAdmin;
 use super::access::Principal;
 use super::forward::{Caller, Forwarded};
+use crate::api;
 use crate::leader::ProxyInfo;
 use axum::extract::State as Shared;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Below the second that load balancers allow for a health check.
@@ -17,8 +17,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
 const MAX_BLOCKED: usize = 20;
 
 /// Liveness: the process responds. [`health`] reports readiness.
-pub(super) async fn alive() -> Json<Value> {
-    Json(json!({ "status": "alive" }))
+pub(super) async fn alive() -> Json<api::Alive> {
+    Json(api::Alive { status: "alive".to_owned() })
 }
 
 /// Readiness: this node is the leader or knows it. A blocked rollback is reported, but must not make a load balancer
@@ -38,44 +38,55 @@ pub(super) async fn health(
         (Some(_), None) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
         (Some(_), Some(_)) => (StatusCode::OK, "ready"),
     };
-    let mut body = json!({
-        "status": status,
-        "node_id": me,
-        "leader": leads.as_ref().map(|(node, _)| node),
-        "blocked": node.as_ref().map(|node| node.read(|state| state.blocked_rollbacks().count())),
-    });
+    let mut body = api::Health {
+        status: status.to_owned(),
+        node_id: me,
+        leader: leads.as_ref().map(|(node, _)| *node),
+        blocked: node.as_ref().map(|node| node.read(|state| state.blocked_rollbacks().count())),
+        ..Default::default()
+    };
     // The health check needs no token, but names do.
     if !principal.may_view() {
         return (code, Json(body)).into_response();
     }
     if let Some(node) = &node {
-        body["blocked_rollbacks"] = node.read(|state| {
+        body.blocked_rollbacks = node.read(|state| {
             let blocked = state.blocked_rollbacks().take(MAX_BLOCKED);
-            blocked.map(|(xid, tx)| json!({ "xid": xid.to_string(), "name": tx.name, "reason": tx.explanation() })).collect()
+            Some(
+                blocked
+                    .map(|(xid, tx)| api::BlockedRollback {
+                        xid: xid.to_string(),
+                        name: tx.name.clone(),
+                        reason: tx.explanation().to_owned(),
+                    })
+                    .collect(),
+            )
         });
     }
-    body["proxies"] = json!([]);
+    body.proxies = Some(Vec::new());
     match (admin.cluster.leader(), leads.filter(|_| forwarded.is_none())) {
         (Some(leader), _) => {
-            body["proxies"] = leader.proxies().iter().map(proxy).collect();
-            body["refused_servers"] = json!(leader.refused_servers());
+            body.proxies = Some(leader.proxies().into_iter().map(proxy).collect());
+            body.refused_servers = Some(leader.refused_servers());
         }
         (None, Some((id, address))) => {
-            match Caller(&principal, &headers).get(&admin, (id, &address), "/v1/health", LEADER_TIMEOUT).await
+            match Caller(&principal, &headers)
+                .get::<api::Health>(&admin, (id, &address), "/v1/health", LEADER_TIMEOUT)
+                .await
             {
-                Ok(page) if page["leader"] == id => {
-                    body["proxies"] = page["proxies"].clone();
-                    body["refused_servers"] = page["refused_servers"].clone();
+                Ok(page) if page.leader == Some(id) => {
+                    body.proxies = page.proxies;
+                    body.refused_servers = page.refused_servers;
                 }
-                Ok(_) => body["proxies_unknown"] = json!("the leader has just changed"),
-                Err(why) => body["proxies_unknown"] = json!(format!("cannot ask the leader: {why}")),
+                Ok(_) => body.proxies_unknown = Some("the leader has just changed".to_owned()),
+                Err(why) => body.proxies_unknown = Some(format!("cannot ask the leader: {why}")),
             }
         }
-        (None, None) => body["proxies_unknown"] = json!("the cluster has no leader"),
+        (None, None) => body.proxies_unknown = Some("the cluster has no leader".to_owned()),
     }
     (code, Json(body)).into_response()
 }
 
-fn proxy(ProxyInfo { name, resources, tenant, protocol, tasks }: &ProxyInfo) -> Value {
-    json!({ "name": name, "resources": resources, "tenant": tenant, "protocol": protocol, "tasks": tasks })
+fn proxy(ProxyInfo { name, resources, tenant, protocol, tasks }: ProxyInfo) -> api::Proxy {
+    api::Proxy { name, resources: resources.into_iter().collect(), tenant, protocol, tasks }
 }

@@ -4,31 +4,22 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::transactions::{JsonResult, body};
 use super::{ApiError, SharedAdmin};
+use crate::api::{self, PrimaryBody};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, State as Shared};
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::json;
 
 /// Maximum bytes of an address or identity.
 const MAX_SERVER: usize = 1024;
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct SetBody {
-    server: String,
-    by: String,
-    reason: String,
-}
 
 pub(super) async fn set(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     Path(resource): Path<String>,
     bytes: Bytes,
-) -> JsonResult {
-    let (leader, SetBody { server, by, reason }) = (admin.leader()?, body(&bytes)?);
+) -> JsonResult<api::Primary> {
+    let (leader, PrimaryBody { server, by, reason }) = (admin.leader()?, body(&bytes)?);
     if !(1..=MAX_SERVER).contains(&server.len()) {
         return Err(ApiError::bad("\"server\" must be an address or identity that atone health shows"));
     }
@@ -38,5 +29,5 @@ pub(super) async fn set(
         leader.set_primary(&resource, &server).await.map_err(|why| ApiError::new(StatusCode::CONFLICT, why))
     };
     let primary = audited(&admin.audit, event, act, String::clone).await?;
-    Ok(Json(json!({ "resource": resource, "primary": primary })))
+    Ok(Json(api::Primary { resource, primary }))
 }

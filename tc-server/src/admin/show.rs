@@ -1,30 +1,36 @@
-//! Transactions and locks as JSON. Times are RFC 3339 in UTC with milliseconds.
+//! Converts transactions, locks and waits to their API types.
 
+use crate::api;
 use crate::audit::time;
 use crate::leader::{Actor, LeaderRef, Record, Wait, WaitKind, Waiting};
-use crate::state::{Kind, LockRow, Millis, Transaction};
-use atone_protocol::Xid;
+use crate::state::{Branch, Kind, LockRow, Millis, Transaction};
 use atone_protocol::activity::Origin;
-use serde_json::{Value, json};
+use atone_protocol::{BranchId, Xid};
 use std::collections::BTreeSet;
 
-/// One row of the transaction list.
-pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> Value {
+fn transaction(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> api::Transaction {
     let accounts = record.origins(tx).map(|origin| &origin.account).filter(|account| !account.is_empty());
-    json!({
-        "xid": xid.to_string(),
-        "name": tx.name,
-        "status": tx.status(),
-        "reason": tx.explanation(),
-        "age_ms": now.saturating_sub(tx.begun_at),
-        "duration_ms": tx.finished_at.unwrap_or(now).saturating_sub(tx.begun_at),
-        "accounts": accounts.collect::<BTreeSet<_>>(),
-        "begun_at": time(tx.begun_at),
-        "deadline_at": time(tx.deadline_at),
-        "branches": tx.branches.len(),
-        "locks": tx.lock_count(),
-        "tenant": tx.tenant,
-    })
+    api::Transaction {
+        xid: xid.to_string(),
+        name: tx.name.clone(),
+        status: tx.status().as_str().to_owned(),
+        reason: tx.explanation().to_owned(),
+        age_ms: now.saturating_sub(tx.begun_at),
+        duration_ms: tx.finished_at.unwrap_or(now).saturating_sub(tx.begun_at),
+        accounts: accounts.collect::<BTreeSet<_>>().into_iter().cloned().collect(),
+        begun_at: time(tx.begun_at),
+        deadline_at: time(tx.deadline_at),
+        tenant: tx.tenant.clone(),
+    }
+}
+
+/// One row of the transaction list.
+pub(super) fn summary(xid: Xid, tx: &Transaction, record: &Record, now: Millis) -> api::TransactionSummary {
+    api::TransactionSummary {
+        transaction: transaction(xid, tx, record, now),
+        branches: tx.branches.len(),
+        locks: tx.lock_count(),
+    }
 }
 
 /// The full details of a transaction.
@@ -34,154 +40,138 @@ pub(super) fn details(
     locks: &[LockRow<'_>],
     record: &Record,
     now: Millis,
-) -> Value {
+) -> api::TransactionDetails {
     let mut branches: Vec<_> = tx.branches.iter().collect();
     branches.sort_by_key(|(id, branch)| (branch.sequence, **id));
-    let branches: Vec<_> = branches
-        .into_iter()
-        .map(|(id, branch)| {
-            let mut line = json!({
-                "branch": id.to_string(),
-                "kind": branch.kind.as_str(),
-                "resource": branch.resource,
-                "sequence": branch.sequence,
-                "status": branch.status.as_str(),
-                "reason": branch.reason,
-                "keys": branch.registered_keys,
-                "registered_at": time(branch.registered_at),
-            });
-            if let Some(run) = record.run(*id) {
-                line["started_at"] = json!(time(run.started_at));
-            }
-            if let Some(origin) = record.origin(*id, branch) {
-                add_origin(&mut line, origin);
-            }
-            match &branch.kind {
-                Kind::Tcc(callback) => {
-                    (line["confirm"], line["cancel"]) = (json!(callback.forward), json!(callback.backward))
-                }
-                Kind::Saga { callback, acted } => {
-                    (line["action"], line["compensate"]) =
-                        (json!(callback.forward), json!(callback.backward));
-                    line["acted"] = json!(acted);
-                }
-                Kind::At | Kind::Messages | Kind::Xa => {}
-            }
-            if let Some(attempts) = record.calls.get(id) {
-                line["operation"] = json!(attempts.operation.as_str());
-                (line["attempts"], line["last_error"]) = (json!(attempts.count), json!(attempts.error));
-            }
-            if let Some(lineage) = branch.lineage {
-                line["lineage"] = json!(lineage.to_string());
-            }
-            line
-        })
-        .collect();
-    let locks: Vec<_> = locks
-        .iter()
-        .map(|lock| {
-            json!({
-                "resource": lock.resource,
-                "table": lock.key.table(),
-                "index": lock.key.index(),
-                "key": lock.key.shown(),
-                "mode": mode(lock),
-            })
-        })
-        .collect();
-    let timeline: Vec<_> = tx
-        .timeline
-        .iter()
-        .map(|event| {
-            let mut line =
-                json!({ "at": time(event.at), "event": event.kind.as_str(), "detail": event.detail });
-            if let Some(branch) = event.branch {
-                line["branch"] = json!(branch.to_string());
-            }
-            line
-        })
-        .collect();
-    let waits = record.waits.iter().map(|wait| {
-        json!({
-            "resource": wait.resource, "table": wait.table, "key": wait.key,
-            "at": time(wait.started_at), "waited_ms": wait.ended_at.saturating_sub(wait.started_at),
-        })
+    let timeline = tx.timeline.iter().map(|event| api::Event {
+        at: time(event.at),
+        event: event.kind.as_str().to_owned(),
+        detail: event.detail.clone(),
+        branch: event.branch.map(|branch| branch.to_string()),
     });
-    let mut page = summary(xid, tx, record, now);
-    (page["branches"], page["locks"], page["timeline"]) = (branches.into(), locks.into(), timeline.into());
-    page["waits"] = waits.collect();
-    if let Some(origin) = &record.begun_by {
-        add_origin(&mut page["begun_by"], origin);
+    let waits = record.waits.iter().map(|wait| api::PastWait {
+        resource: wait.resource.clone(),
+        table: wait.table.clone(),
+        key: wait.key.clone(),
+        at: time(wait.started_at),
+        waited_ms: wait.ended_at.saturating_sub(wait.started_at),
+    });
+    api::TransactionDetails {
+        transaction: transaction(xid, tx, record, now),
+        branches: branches.into_iter().map(|(id, one)| branch(*id, one, record)).collect(),
+        locks: locks.iter().map(lock).collect(),
+        timeline: timeline.collect(),
+        waits: waits.collect(),
+        begun_by: record.begun_by.as_deref().map(origin),
+        open_branches: None,
     }
-    page
 }
 
-/// Adds the fields that describe a session.
-pub(super) fn add_origin(line: &mut Value, origin: &Origin) {
-    let Origin { account, client, proxy, connection, statements, statement_count, traceparent } = origin;
-    (line["account"], line["client"], line["proxy"]) = (json!(account), json!(client), json!(proxy));
-    line["connection"] = json!(Some(connection).filter(|id| **id != 0));
-    (line["statements"], line["statement_count"]) = (json!(statements), json!(statement_count));
-    line["traceparent"] = json!(Some(traceparent).filter(|text| !text.is_empty()));
+fn branch(id: BranchId, branch: &Branch, record: &Record) -> api::Branch {
+    let calls = record.calls.get(&id);
+    let common = api::Branch {
+        branch: id.to_string(),
+        kind: branch.kind.as_str().to_owned(),
+        resource: branch.resource.clone(),
+        sequence: branch.sequence,
+        status: branch.status.as_str().to_owned(),
+        reason: branch.reason.clone(),
+        keys: branch.registered_keys,
+        registered_at: time(branch.registered_at),
+        started_at: record.run(id).map(|run| time(run.started_at)),
+        lineage: branch.lineage.map(|lineage| lineage.to_string()),
+        origin: record.origin(id, branch).map(origin),
+        operation: calls.map(|calls| calls.operation.as_str().to_owned()),
+        attempts: calls.map(|calls| calls.count),
+        last_error: calls.map(|calls| calls.error.clone()),
+        ..Default::default()
+    };
+    match &branch.kind {
+        Kind::Tcc(callback) => api::Branch {
+            confirm: Some(callback.forward.clone()),
+            cancel: Some(callback.backward.clone()),
+            ..common
+        },
+        Kind::Saga { callback, acted } => api::Branch {
+            action: Some(callback.forward.clone()),
+            compensate: Some(callback.backward.clone()),
+            acted: Some(*acted),
+            ..common
+        },
+        Kind::At | Kind::Messages | Kind::Xa => common,
+    }
 }
 
-fn actor(actor: &Actor) -> Value {
-    json!({ "xid": actor.xid.map(|xid| xid.to_string()), "connection": actor.connection })
+/// The fields that describe a session.
+pub(super) fn origin(origin: &Origin) -> api::Origin {
+    let Origin { account, client, proxy, connection, statements, statement_count, traceparent } =
+        origin.clone();
+    let connection = Some(connection).filter(|id| *id != 0);
+    let traceparent = Some(traceparent).filter(|text| !text.is_empty());
+    api::Origin { account, client, proxy, connection, statements, statement_count, traceparent }
 }
 
-fn waiter(wait: &Wait) -> Value {
-    let mut line = actor(&wait.waiter);
-    line["waited_ms"] = json!(wait.waited.as_millis() as u64);
-    line["kind"] = json!(match wait.kind {
+fn actor(actor: &Actor) -> api::Actor {
+    api::Actor { xid: actor.xid.map(|xid| xid.to_string()), connection: actor.connection }
+}
+
+fn waiter(wait: &Wait) -> api::Waiter {
+    let kind = match wait.kind {
         WaitKind::Lock => "lock",
         WaitKind::Check => "check",
         WaitKind::Read => "read",
         WaitKind::RowLock => "row_lock",
-    });
-    line
+    };
+    api::Waiter {
+        actor: actor(&wait.waiter),
+        waited_ms: wait.waited.as_millis() as u64,
+        kind: kind.to_owned(),
+    }
 }
 
 /// A current wait.
-pub(super) fn wait(wait: &Wait) -> Value {
-    let (mut line, key) = (waiter(wait), wait.lock.as_ref().map(|lock| &lock.key));
-    line["resource"] = json!(wait.resource);
-    line["table"] = json!(key.map(|key| &key.table));
-    line["index"] = json!(key.map(|key| &key.index));
-    line["key"] = json!(key.map(|key| &key.shown));
-    line["blocked_by"] = wait.blockers.iter().map(actor).collect();
-    line
+pub(super) fn wait(wait: &Wait) -> api::Wait {
+    let key = wait.lock.as_ref().map(|lock| &lock.key);
+    api::Wait {
+        waiter: waiter(wait),
+        resource: wait.resource.clone(),
+        table: key.map(|key| key.table.clone()),
+        index: key.map(|key| key.index.clone()),
+        key: key.map(|key| key.shown.clone()),
+        blocked_by: wait.blockers.iter().map(actor).collect(),
+    }
 }
 
 /// Adds the reason why a branch's phase two is delayed. It comes from the leader's memory, not from the
 /// replicated state.
-pub(super) fn add_delay_reasons(body: &mut Value, leader: &LeaderRef, xid: Xid) {
-    let Some(branches) = body["branches"].as_array_mut() else { return };
+pub(super) fn add_delay_reasons(branches: &mut [api::Branch], leader: &LeaderRef, xid: Xid) {
     let pending = ["registered", "restoring", "keeping"];
-    for branch in branches.iter_mut().filter(|b| pending.iter().any(|status| b["status"] == *status)) {
-        let id = branch["branch"].as_str().and_then(|id| id.parse().ok());
-        if let Some(why) = id.and_then(|id| leader.delay_reason(xid, id)) {
-            branch["reason"] = json!(why);
+    for branch in branches.iter_mut().filter(|branch| pending.contains(&branch.status.as_str())) {
+        if let Some(why) = branch.branch.parse().ok().and_then(|id| leader.delay_reason(xid, id)) {
+            branch.reason = why;
         }
     }
 }
 
-fn mode(row: &LockRow<'_>) -> &'static str {
-    if row.shared { "shared" } else { "exclusive" }
+fn lock(row: &LockRow<'_>) -> api::Lock {
+    api::Lock {
+        resource: row.resource.to_owned(),
+        table: row.key.table().to_owned(),
+        index: row.key.index().to_owned(),
+        key: row.key.shown().to_owned(),
+        mode: if row.shared { "shared" } else { "exclusive" }.to_owned(),
+    }
 }
 
-/// A held lock.
-pub(super) fn lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait]) -> Value {
+/// A lock with its holder and waiters.
+pub(super) fn held_lock(row: &LockRow<'_>, waiting: &Waiting<'_>, waits: &[Wait]) -> api::HeldLock {
     let waiters = waits.iter().filter(|wait| wait.blockers.iter().any(|by| by.xid == Some(row.xid)));
-    json!({
-        "resource": row.resource,
-        "table": row.key.table(),
-        "index": row.key.index(),
-        "key": row.key.shown(),
-        "mode": mode(row),
-        "xid": row.xid.to_string(),
-        "branch": row.branch.to_string(),
-        "since": time(row.since),
-        "waiting": waiting.of(row.resource, &row.key.to_lock_key()),
-        "waiters": waiters.map(waiter).collect::<Vec<_>>(),
-    })
+    api::HeldLock {
+        lock: lock(row),
+        xid: row.xid.to_string(),
+        branch: row.branch.to_string(),
+        since: time(row.since),
+        waiting: waiting.of(row.resource, &row.key.to_lock_key()),
+        waiters: waiters.map(waiter).collect(),
+    }
 }

@@ -4,6 +4,7 @@ use super::access::Principal;
 use super::audit::{audited, event};
 use super::filter::{self, Filter};
 use super::{ApiError, SharedAdmin, api_error, limit, parameters, show, status};
+use crate::api::{self, BeginBody, DecideBody};
 use crate::clock::wall_ms;
 use crate::state::{DEFAULT_TIMEOUT_MS, Key, LockRow, MAX_TIMEOUT_MS, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
@@ -13,9 +14,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,23 +24,7 @@ pub(super) const ROLLBACK_WAIT: Duration = Duration::from_secs(10);
 /// How many transactions a list examines while it holds the state's lock.
 const SCAN_STEP: usize = 1_000;
 
-pub(super) type JsonResult = Result<Json<Value>, ApiError>;
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct BeginBody {
-    name: String,
-    timeout_ms: Option<u64>,
-    tenant: String,
-    by: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct DecideBody {
-    pub reason: String,
-    pub by: String,
-}
+pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
 pub(super) fn body<T: DeserializeOwned + Default>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.trim_ascii().is_empty() {
@@ -68,7 +51,7 @@ pub(super) async fn begin(
     Shared(admin): Shared<SharedAdmin>,
     principal: Principal,
     bytes: Bytes,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<(StatusCode, Json<api::Begun>), ApiError> {
     let leader = admin.leader()?;
     let BeginBody { name, timeout_ms, tenant, by } = body(&bytes)?;
     let timeout_ms = timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS);
@@ -83,28 +66,32 @@ pub(super) async fn begin(
         match leader.answer_for(&tenant, request).await {
             Answer::Done => {
                 admin.begun.add(xid, &principal);
-                Ok(json!({
-                    "xid": xid.to_string(),
-                    "status": TxStatus::Active,
-                    "name": name,
-                    "timeout_ms": timeout_ms,
-                }))
+                Ok(api::Begun {
+                    xid: xid.to_string(),
+                    status: TxStatus::Active.as_str().to_owned(),
+                    name,
+                    timeout_ms,
+                })
             }
             answer => Err(api_error(xid, answer, None)),
         }
     };
     let page =
-        audited(&admin.requests, event("begin", xid.to_string(), (&by, ""), &principal)?, act, outcome)
-            .await?;
+        audited(&admin.requests, event("begin", xid.to_string(), (&by, ""), &principal)?, act, |page| {
+            page.status.clone()
+        })
+        .await?;
     Ok((StatusCode::CREATED, Json(page)))
 }
 
-/// The outcome to record in the audit log.
-fn outcome(page: &Value) -> String {
-    page["status"].as_str().unwrap_or_default().to_owned()
+fn outcome(xid: Xid, status: TxStatus) -> api::Outcome {
+    api::Outcome { xid: xid.to_string(), status: status.as_str().to_owned(), reason: None }
 }
 
-pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) async fn list(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Transactions> {
     let leader = admin.leader()?;
     let parameters = parameters(query, &filter::PARAMETERS)?;
     let now = leader.now();
@@ -131,7 +118,7 @@ pub(super) async fn list(Shared(admin): Shared<SharedAdmin>, RawQuery(query): Ra
             last
         });
         if before.is_none() {
-            return Ok(Json(json!({ "transactions": rows })));
+            return Ok(Json(api::Transactions { transactions: rows }));
         }
         tokio::task::yield_now().await;
     }
@@ -165,22 +152,29 @@ fn newest(
     }
 }
 
-pub(super) async fn show(Shared(admin): Shared<SharedAdmin>, Path(text): Path<String>) -> JsonResult {
+pub(super) async fn show(
+    Shared(admin): Shared<SharedAdmin>,
+    Path(text): Path<String>,
+) -> JsonResult<api::Retained> {
     let leader = admin.leader()?;
     let xid = xid(&admin, &text)?;
     leader.node().linearize().await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let now = leader.now();
     let page = leader.read_origins(|state, origins| {
         match state.transaction(xid) {
-            Some(tx) => Some(show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now)),
+            Some(tx) => {
+                let details = show::details(xid, tx, &state.locks_of(xid), origins.of(xid), now);
+                Some(api::Retained::Details(Box::new(details)))
+            }
             // Only its outcome may be retained.
-            None => state.status(xid).map(|(status, _)| json!({ "xid": xid.to_string(), "status": status })),
+            None => state.status(xid).map(|(status, _)| api::Retained::Outcome(outcome(xid, status))),
         }
     });
     let mut page = page.ok_or_else(|| ApiError::unknown(xid))?;
-    show::add_delay_reasons(&mut page, &leader, xid);
-    if page["status"] == "active" {
-        page["open_branches"] = json!(leader.open_branches(xid));
+    if let api::Retained::Details(details) = &mut page {
+        show::add_delay_reasons(&mut details.branches, &leader, xid);
+        let active = details.transaction.status == TxStatus::Active.as_str();
+        details.open_branches = active.then(|| leader.open_branches(xid));
     }
     Ok(Json(page))
 }
@@ -190,7 +184,7 @@ pub(super) async fn commit(
     principal: Principal,
     Path(text): Path<String>,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Outcome> {
     let leader = admin.leader()?;
     let xid = xid(&admin, &text)?;
     let DecideBody { reason, by } = body(&bytes)?;
@@ -200,14 +194,14 @@ pub(super) async fn commit(
     let by = event.who.clone();
     let act = async {
         match leader.answer(Request::Commit { xid, by }).await {
-            Answer::Status(status, _) => Ok(json!({ "xid": xid.to_string(), "status": status })),
+            Answer::Status(status, _) => Ok(outcome(xid, status)),
             answer => {
                 let now = leader.node().read(|state| state.transaction(xid).map(Transaction::status));
                 Err(api_error(xid, answer, now))
             }
         }
     };
-    let page = audited(log, event, act, outcome).await?;
+    let page = audited(log, event, act, |page| page.status.clone()).await?;
     admin.begun.forget(xid);
     Ok(Json(page))
 }
@@ -217,7 +211,7 @@ pub(super) async fn rollback(
     principal: Principal,
     Path(text): Path<String>,
     bytes: Bytes,
-) -> JsonResult {
+) -> JsonResult<api::Outcome> {
     let leader = admin.leader()?;
     let xid = xid(&admin, &text)?;
     let DecideBody { reason, by } = body(&bytes)?;
@@ -234,20 +228,25 @@ pub(super) async fn rollback(
             Answer::Status(status @ TxStatus::Blocked, _) => {
                 let reason =
                     leader.node().read(|state| Some(state.transaction(xid)?.explanation().to_owned()));
-                Ok(json!({ "xid": xid.to_string(), "status": status, "reason": reason }))
+                Ok(api::Outcome { reason: Some(reason), ..outcome(xid, status) })
             }
-            Answer::Status(status, _) => Ok(json!({ "xid": xid.to_string(), "status": status })),
+            Answer::Status(status, _) => Ok(outcome(xid, status)),
             answer => Err(api_error(xid, answer, None)),
         }
     };
-    let page = audited(log, event, act, outcome).await?;
+    let page = audited(log, event, act, |page| page.status.clone()).await?;
     admin.begun.forget(xid);
     Ok(Json(page))
 }
 
-pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): RawQuery) -> JsonResult {
+pub(super) const LOCKS_QUERY: &[&str] = &["database", "table", "key", "xid", "limit"];
+
+pub(super) async fn locks(
+    Shared(admin): Shared<SharedAdmin>,
+    RawQuery(query): RawQuery,
+) -> JsonResult<api::Locks> {
     let leader = admin.leader()?;
-    let parameters = parameters(query, &["database", "table", "key", "xid", "limit"])?;
+    let parameters = parameters(query, LOCKS_QUERY)?;
     let limit = limit(&parameters, 1_000)?;
     let holder = parameters.get("xid").map(|text| xid(&admin, text)).transpose()?;
     let is = |name: &str, value: &str| parameters.get(name).is_none_or(|wanted| wanted == value);
@@ -271,8 +270,10 @@ pub(super) async fn locks(Shared(admin): Shared<SharedAdmin>, RawQuery(query): R
             None => Box::new(state.lock_rows(wanted)),
         };
         rows.take(limit)
-            .map(|row| show::lock(&row, &waiting, waiters.get(&Some(row.lock())).map_or(&[], Vec::as_slice)))
+            .map(|row| {
+                show::held_lock(&row, &waiting, waiters.get(&Some(row.lock())).map_or(&[], Vec::as_slice))
+            })
             .collect()
     });
-    Ok(Json(json!({ "locks": rows })))
+    Ok(Json(api::Locks { locks: rows }))
 }

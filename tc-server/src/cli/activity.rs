@@ -1,10 +1,10 @@
 //! `atone locks` and `atone sessions`: who holds what, and who waits.
 
 use super::http::{CallError, Server, segment};
-use super::table::{cell, duration, items, table};
+use super::table::{cell, duration, table};
 use super::{Shown, Who};
+use crate::api;
 use clap::Subcommand;
-use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 #[derive(Debug, Subcommand)]
@@ -34,7 +34,7 @@ pub(super) enum Locks {
 impl Locks {
     pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
         let Self::List { database, table, key, xid, limit } = self else {
-            return Ok((server.get("/v1/waits", &[])?, tree));
+            return Ok(server.get("/v1/waits", &[])?.show(tree));
         };
         let limit = limit.to_string();
         let query = [
@@ -44,7 +44,7 @@ impl Locks {
             ("xid", xid.as_deref()),
             ("limit", Some(limit.as_str())),
         ];
-        Ok((server.get("/v1/locks", &query)?, locks))
+        Ok(server.get("/v1/locks", &query)?.show(locks))
     }
 }
 
@@ -92,63 +92,81 @@ impl Sessions {
                     ("xid", xid.as_deref()),
                     ("limit", Some(limit.as_str())),
                 ];
-                Ok((server.get("/v1/sessions", &query)?, sessions))
+                Ok(server.get("/v1/sessions", &query)?.show(sessions))
             }
             Self::Kill { database, connection, reason, who } => {
-                let body = json!({ "reason": reason.as_deref().unwrap_or_default(), "by": who.name() });
-                Ok((
-                    server.post(&format!("/v1/sessions/{}/{connection}/kill", segment(database)), &body)?,
-                    killed,
-                ))
+                let body = api::DecideBody { reason: reason.clone().unwrap_or_default(), by: who.name() };
+                Ok(server
+                    .post(&format!("/v1/sessions/{}/{connection}/kill", segment(database)), &body)?
+                    .show(killed))
             }
         }
     }
 }
 
 /// Names a waiter or a blocker: its global transaction, or else its connection.
-fn name(actor: &Value, resource: &Value) -> String {
-    match (&actor["xid"], &actor["connection"]) {
-        (Value::Null, Value::Null) => format!("a session of {}", cell(resource)),
-        (Value::Null, connection) => format!("connection {connection} of {}", cell(resource)),
+fn name(actor: &api::Actor, resource: &str) -> String {
+    match (&actor.xid, &actor.connection) {
+        (None, None) => format!("a session of {}", cell(resource)),
+        (None, Some(connection)) => format!("connection {connection} of {}", cell(resource)),
         (xid, _) => cell(xid),
     }
 }
 
-fn locks(answer: &Value) -> String {
-    let mut rows = answer["locks"].clone();
-    for lock in rows.as_array_mut().into_iter().flatten() {
-        let waiter =
-            |one: &Value| format!("{} ({})", name(one, &lock["resource"]), duration(&one["waited_ms"]));
-        lock["waiters"] = items(&lock["waiters"]).iter().map(waiter).collect();
-    }
-    let columns =
-        ["resource", "table", "index", "key", "mode", "xid", "branch", "since", "waiting", "waiters"];
-    table(&rows, &columns, "no locks")
+fn locks(answer: &api::Locks) -> String {
+    let waiters = |held: &api::HeldLock| {
+        let waiter = |one: &api::Waiter| {
+            format!("{} ({})", name(&one.actor, &held.lock.resource), duration(one.waited_ms))
+        };
+        held.waiters.iter().map(waiter).collect::<Vec<_>>().join(", ")
+    };
+    table(
+        &answer.locks,
+        "no locks",
+        &[
+            ("resource", |held| cell(&held.lock.resource)),
+            ("table", |held| cell(&held.lock.table)),
+            ("index", |held| cell(&held.lock.index)),
+            ("key", |held| cell(&held.lock.key)),
+            ("mode", |held| cell(&held.lock.mode)),
+            ("xid", |held| cell(&held.xid)),
+            ("branch", |held| cell(&held.branch)),
+            ("since", |held| cell(&held.since)),
+            ("waiting", |held| cell(&held.waiting)),
+            ("waiters", waiters),
+        ],
+    )
 }
 
-fn awaited(wait: &Value) -> String {
-    match &wait["table"] {
-        Value::Null => format!("a row lock in {}", cell(&wait["resource"])),
-        table => format!("{} {} ({})", cell(&wait["resource"]), cell(table), cell(&wait["key"])),
+fn awaited(wait: &api::Wait) -> String {
+    match &wait.table {
+        None => format!("a row lock in {}", cell(&wait.resource)),
+        table => format!("{} {} ({})", cell(&wait.resource), cell(table), cell(&wait.key)),
     }
 }
 
 /// The wait-for graph as trees. Their roots wait for nothing, or are part of a cycle.
 struct Tree<'a> {
-    answer: &'a Value,
+    answer: &'a api::Waits,
     /// The names of blocker and waiter, and the wait.
-    edges: Vec<(String, String, &'a Value)>,
+    edges: Vec<(String, String, &'a api::Wait)>,
     expanded: BTreeSet<String>,
     text: String,
 }
 
 impl Tree<'_> {
     fn label(&self, name: &str) -> String {
-        let tx = &self.answer["transactions"][name];
-        let facts = [cell(&tx["name"]), cell(&tx["status"]), cell(&tx["accounts"])].into_iter();
-        let age = (!tx.is_null()).then(|| format!("{} old", duration(&tx["age_ms"])));
-        let facts: Vec<_> = facts.chain(age).filter(|fact| !fact.is_empty()).collect();
-        if facts.is_empty() { name.to_owned() } else { format!("{name} ({})", facts.join(", ")) }
+        let Some(api::TransactionSummary { transaction: tx, .. }) = self.answer.transactions.get(name) else {
+            return name.to_owned();
+        };
+        let mut facts = vec![
+            cell(&tx.name),
+            cell(&tx.status),
+            cell(&tx.accounts),
+            format!("{} old", duration(tx.age_ms)),
+        ];
+        facts.retain(|fact| !fact.is_empty());
+        format!("{name} ({})", facts.join(", "))
     }
 
     fn expand(&mut self, blocker: &str, indent: &str) {
@@ -157,7 +175,7 @@ impl Tree<'_> {
             let (branch, below) =
                 if at + 1 == edges.len() { ("└─ ", "   ") } else { ("├─ ", "│  ") };
             let first = self.expanded.insert(waiter.clone());
-            let (who, time, what) = (self.label(waiter), duration(&wait["waited_ms"]), awaited(wait));
+            let (who, time, what) = (self.label(waiter), duration(wait.waiter.waited_ms), awaited(wait));
             let again = if first { "" } else { " (also listed above)" };
             self.text += &format!("{indent}{branch}{who} has waited {time} for {what}{again}\n");
             if first {
@@ -167,10 +185,10 @@ impl Tree<'_> {
     }
 }
 
-fn tree(answer: &Value) -> String {
-    let edges = items(&answer["waits"]).iter().flat_map(|wait| {
-        let resource = &wait["resource"];
-        items(&wait["blocked_by"]).iter().map(move |by| (name(by, resource), name(wait, resource), wait))
+fn tree(answer: &api::Waits) -> String {
+    let edges = answer.waits.iter().flat_map(|wait| {
+        let resource = &wait.resource;
+        wait.blocked_by.iter().map(move |by| (name(by, resource), name(&wait.waiter.actor, resource), wait))
     });
     let mut tree = Tree { answer, edges: edges.collect(), expanded: BTreeSet::new(), text: String::new() };
     let waiters: BTreeSet<_> = tree.edges.iter().map(|(_, waiter, _)| waiter.clone()).collect();
@@ -185,26 +203,35 @@ fn tree(answer: &Value) -> String {
     if tree.text.is_empty() { "no session waits for a lock\n".to_owned() } else { tree.text }
 }
 
-fn sessions(answer: &Value) -> String {
-    let mut rows = answer["sessions"].clone();
-    for session in rows.as_array_mut().into_iter().flatten() {
-        session["statement"] = items(&session["statements"]).last().cloned().unwrap_or_default();
-        if let wait @ Value::Object(_) = &session["wait"] {
-            session["state"] =
-                format!("waiting {} for {}", duration(&wait["waited_ms"]), awaited(wait)).into();
-        }
-    }
-    let columns =
-        ["resource", "connection", "account", "client", "proxy", "connected_ms", "xid", "state", "statement"];
-    let missing = items(&answer["missing_proxies"]).iter();
+fn sessions(answer: &api::Sessions) -> String {
+    let state = |session: &api::Session| match &session.wait {
+        Some(wait) => format!("waiting {} for {}", duration(wait.waiter.waited_ms), awaited(wait)),
+        None => cell(&session.state),
+    };
+    let text = table(
+        &answer.sessions,
+        "no sessions",
+        &[
+            ("resource", |session| cell(&session.resource)),
+            ("connection", |session| cell(&session.origin.connection)),
+            ("account", |session| cell(&session.origin.account)),
+            ("client", |session| cell(&session.origin.client)),
+            ("proxy", |session| cell(&session.origin.proxy)),
+            ("connected", |session| duration(session.connected_ms)),
+            ("xid", |session| cell(&session.xid)),
+            ("state", state),
+            ("statement", |session| cell(&session.origin.statements.last().cloned())),
+        ],
+    );
+    let missing = answer.missing_proxies.iter();
     let missing = missing
         .map(|proxy| format!("incomplete: proxy {} did not reply, or runs an older release\n", cell(proxy)));
-    table(&rows, &columns, "no sessions") + &missing.collect::<String>()
+    text + &missing.collect::<String>()
 }
 
-fn killed(answer: &Value) -> String {
-    let [resource, connection, xid] =
-        ["resource", "connection", "xid"].map(|field| cell(&answer["session"][field]));
+fn killed(answer: &api::Killed) -> String {
+    let api::Session { resource, origin, xid, .. } = &answer.session;
+    let (resource, connection, xid) = (cell(resource), cell(&origin.connection), cell(xid));
     let mut text = format!("session {connection} on {resource} killed\n");
     if !xid.is_empty() {
         text +=
@@ -216,6 +243,7 @@ fn killed(answer: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
     fn the_tree_shows_chains_and_survives_a_cycle() {
@@ -241,9 +269,7 @@ mod tests {
             "└─ X has waited 1.5s for db s.t (1)",
             "   └─ Y has waited 1.5s for db s.t (1) (also listed above)",
         ];
-        assert_eq!(
-            tree(&json!({ "waits": waits, "transactions": known })).lines().collect::<Vec<_>>(),
-            expected
-        );
+        let answer = serde_json::from_value(json!({ "waits": waits, "transactions": known })).unwrap();
+        assert_eq!(tree(&answer).lines().collect::<Vec<_>>(), expected);
     }
 }

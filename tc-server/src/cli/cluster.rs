@@ -1,10 +1,10 @@
 //! `atone cluster`: status, membership and leadership of the coordinator cluster.
 
 use super::http::{CallError, Server};
-use super::table::{cell, lines};
+use super::table::{cell, grid};
 use super::{Shown, Who};
+use crate::api;
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -51,54 +51,58 @@ pub(super) enum Cluster {
 impl Cluster {
     pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
         match self {
-            Self::Status => Ok((server.get("/v1/cluster", &[])?, status)),
+            Self::Status => Ok(server.get("/v1/cluster", &[])?.show(status)),
             Self::Init { nodes, who } => {
-                let body = json!({ "nodes": nodes, "by": who.name() });
-                Ok((server.post_to_first("/v1/cluster/init", &body)?, begun))
+                let body = api::NodesBody { nodes: nodes.clone(), by: who.name() };
+                Ok(server.post_to_first("/v1/cluster/init", &body)?.show(begun))
             }
             Self::Add { address, who } => {
-                let body = json!({ "nodes": [address], "by": who.name() });
-                Ok((server.post("/v1/cluster/nodes", &body)?, added))
+                let body = api::NodesBody { nodes: vec![address.clone()], by: who.name() };
+                Ok(server.post("/v1/cluster/nodes", &body)?.show(added))
             }
             Self::Remove { node, who } => {
                 let page = format!("/v1/cluster/nodes/{node}/remove");
-                Ok((server.post(&page, &json!({ "by": who.name() }))?, removed))
+                Ok(server.post(&page, &api::LeaderBody { node: None, by: who.name() })?.show(removed))
             }
             Self::TransferLeader { node, who } => {
-                let body = json!({ "node": node, "by": who.name() });
-                Ok((server.post("/v1/cluster/leader", &body)?, transferred))
+                let body = api::LeaderBody { node: *node, by: who.name() };
+                Ok(server.post("/v1/cluster/leader", &body)?.show(transferred))
             }
         }
     }
 }
 
-fn status(answer: &Value) -> String {
-    let columns = ["node", "address", "http", "role", "state", "applied", "behind", "release"];
-    let nodes = answer["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let row = |node: &Value| {
-        let mut row: Vec<String> = columns.iter().map(|column| cell(&node[*column])).collect();
-        if node["leads"] == json!(true) {
-            row[3] = "leader".to_owned();
-        }
-        row
-    };
-    let header = columns.iter().map(|column| column.to_uppercase()).collect();
-    let leaderless = if answer["leader"].is_null() { "; NO LEADER" } else { "" };
-    format!("cluster {}{leaderless}\n\n{}", cell(&answer["cluster"]), lines(header, nodes.iter().map(row)))
+fn status(answer: &api::Cluster) -> String {
+    let role = |node: &api::Node| if node.leads { "leader".to_owned() } else { cell(&node.role) };
+    let nodes = grid(
+        &answer.nodes,
+        &[
+            ("node", |node| cell(&node.node)),
+            ("address", |node| cell(&node.address)),
+            ("http", |node| cell(&node.http)),
+            ("role", role),
+            ("state", |node| cell(&node.state)),
+            ("applied", |node| cell(&node.applied)),
+            ("behind", |node| cell(&node.behind)),
+            ("release", |node| cell(&node.release)),
+        ],
+    );
+    let leaderless = if answer.leader.is_none() { "; NO LEADER" } else { "" };
+    format!("cluster {}{leaderless}\n\n{nodes}", cell(&answer.cluster))
 }
 
-fn begun(answer: &Value) -> String {
-    format!("cluster {} created with {} nodes\n", cell(&answer["cluster"]), cell(&answer["nodes"]))
+fn begun(answer: &api::ClusterCreated) -> String {
+    format!("cluster {} created with {} nodes\n", cell(&answer.cluster), cell(&answer.nodes))
 }
 
-fn added(answer: &Value) -> String {
-    format!("{} added as node {}\n", cell(&answer["address"]), cell(&answer["node"]))
+fn added(answer: &api::NodeAdded) -> String {
+    format!("{} added as node {}\n", cell(&answer.address), cell(&answer.node))
 }
 
-fn removed(answer: &Value) -> String {
-    format!("node {} removed; its data directory cannot be used again\n", cell(&answer["node"]))
+fn removed(answer: &api::NodeRemoved) -> String {
+    format!("node {} removed; its data directory cannot be used again\n", cell(&answer.node))
 }
 
-fn transferred(answer: &Value) -> String {
-    format!("node {} is the leader\n", cell(&answer["leader"]))
+fn transferred(answer: &api::Leader) -> String {
+    format!("node {} is the leader\n", cell(&answer.leader))
 }

@@ -1,7 +1,10 @@
 //! The CLI's HTTP client. It follows redirects to the leader and fails over between nodes.
 
+use super::Shown;
 use super::trust::{Trust, is_private};
+use crate::api;
 use atone_protocol::tls::explain;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::io;
 use std::path::PathBuf;
@@ -81,6 +84,19 @@ pub(super) struct Server {
     insecure: bool,
 }
 
+/// A successful response.
+pub(super) struct Reply<T> {
+    pub body: T,
+    /// The body as it was sent, so that `--json` prints exactly the fields of the coordinator's release.
+    pub json: Value,
+}
+
+impl<T> Reply<T> {
+    pub(super) fn show(self, format: impl FnOnce(&T) -> String) -> Shown {
+        Shown { text: format(&self.body), json: self.json }
+    }
+}
+
 /// Maximum redirects.
 const MAX_REDIRECTS: usize = 4;
 
@@ -112,24 +128,40 @@ impl Server {
         Ok(Self { agent: config.into(), bases, bearer, insecure: trust.insecure })
     }
 
-    pub(super) fn get(&self, path: &str, query: &[(&str, Option<&str>)]) -> Result<Value, CallError> {
+    pub(super) fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, Option<&str>)],
+    ) -> Result<Reply<T>, CallError> {
         let pairs = query.iter().filter_map(|(name, value)| Some((*name, (*value)?)));
         let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", segment(value))).collect();
         let path = if pairs.is_empty() { path.to_owned() } else { format!("{path}?{}", pairs.join("&")) };
-        self.ask(&path, None)
+        self.ask(&path, None::<&()>)
     }
 
-    pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, CallError> {
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Reply<T>, CallError> {
         self.ask(path, Some(body))
     }
 
     /// Posts to the first server only, without failover.
-    pub(super) fn post_to_first(&self, path: &str, body: &Value) -> Result<Value, CallError> {
+    pub(super) fn post_to_first<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Reply<T>, CallError> {
         let base = self.bases.first().map(String::as_str).unwrap_or_default();
         self.follow(format!("{base}{path}"), Some(body))
     }
 
-    fn ask(&self, path: &str, body: Option<&Value>) -> Result<Value, CallError> {
+    fn ask<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Option<&impl Serialize>,
+    ) -> Result<Reply<T>, CallError> {
         let mut silent = None;
         for base in &self.bases {
             match self.follow(format!("{base}{path}"), body) {
@@ -153,7 +185,11 @@ impl Server {
         }
     }
 
-    fn follow(&self, mut url: String, body: Option<&Value>) -> Result<Value, CallError> {
+    fn follow<T: DeserializeOwned>(
+        &self,
+        mut url: String,
+        body: Option<&impl Serialize>,
+    ) -> Result<Reply<T>, CallError> {
         for _ in 0..MAX_REDIRECTS {
             // Checked for redirect targets too.
             if self.bearer.is_some() && !self.insecure && !is_private(&url) {
@@ -206,17 +242,22 @@ fn not_sent(error: &CallError) -> bool {
     ) || matches!(&**source, ureq::Error::Io(error) if UNREACHED.contains(&error.kind()))
 }
 
-fn read(url: &str, mut answer: ureq::http::Response<ureq::Body>) -> Result<Value, CallError> {
+fn read<T: DeserializeOwned>(
+    url: &str,
+    mut answer: ureq::http::Response<ureq::Body>,
+) -> Result<Reply<T>, CallError> {
     let status = answer.status();
     let unexpected = || CallError::UnexpectedResponse { url: url.to_owned(), status: status.as_u16() };
-    let body: Value = answer.body_mut().read_json().map_err(|_| unexpected())?;
+    let json: Value = answer.body_mut().read_json().map_err(|_| unexpected())?;
     if status.is_success() {
-        return Ok(body);
+        return Ok(Reply { body: T::deserialize(&json).map_err(|_| unexpected())?, json });
     }
-    match (body["error"].as_str(), body["status"].as_str()) {
-        (Some(error), _) if body["untried"] == true => Err(CallError::Untried(error.to_owned())),
-        (Some(error), _) if status.as_u16() == 503 => Err(CallError::Unavailable(error.to_owned())),
-        (Some(error), _) => Err(CallError::Refused(error.to_owned())),
+    // A node that is not ready replies to a health check with a status and no error.
+    let body = api::Error::deserialize(&json).map_err(|_| unexpected())?;
+    match (Some(body.error).filter(|error| !error.is_empty()), body.status.flatten()) {
+        (Some(error), _) if body.untried == Some(true) => Err(CallError::Untried(error)),
+        (Some(error), _) if status.as_u16() == 503 => Err(CallError::Unavailable(error)),
+        (Some(error), _) => Err(CallError::Refused(error)),
         (None, Some(state)) => Err(CallError::Refused(format!("the coordinator at {url} is {state}"))),
         (None, None) => Err(unexpected()),
     }

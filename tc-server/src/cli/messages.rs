@@ -1,10 +1,10 @@
 //! `atone messages`: what waits in the databases' outboxes.
 
 use super::http::{CallError, Server};
-use super::table::{cell, duration, items, table};
+use super::table::{cell, duration, table};
 use super::{Shown, Who};
+use crate::api;
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Messages {
@@ -38,34 +38,41 @@ impl Messages {
         match self {
             Self::List { target, limit } => {
                 let limit = limit.to_string();
-                Ok((
-                    server.get("/v1/messages", &[("target", target.as_deref()), ("limit", Some(&limit))])?,
-                    list,
-                ))
+                Ok(server
+                    .get("/v1/messages", &[("target", target.as_deref()), ("limit", Some(&limit))])?
+                    .show(list))
             }
             Self::Retry { id, target, reason, who } => {
-                let [id, target, reason] =
-                    [id, target, reason].map(|text| text.as_deref().unwrap_or_default());
-                let body = json!({ "id": id, "target": target, "reason": reason, "by": who.name() });
-                Ok((server.post("/v1/messages/retry", &body)?, retried))
+                let [id, target, reason] = [id, target, reason].map(|text| text.clone().unwrap_or_default());
+                let body = api::RetryBody { id, target, reason, by: who.name() };
+                Ok(server.post("/v1/messages/retry", &body)?.show(retried))
             }
         }
     }
 }
 
-fn list(answer: &Value) -> String {
-    let mut rows = answer["messages"].clone();
-    for message in rows.as_array_mut().into_iter().flatten() {
-        message["age"] = duration(&message["age_ms"]).into();
-    }
-    let columns = ["id", "resource", "target", "key", "state", "attempts", "age", "xid", "error"];
-    table(&rows, &columns, "no undelivered messages") + &missing(answer)
+fn list(answer: &api::Messages) -> String {
+    table(
+        &answer.messages,
+        "no undelivered messages",
+        &[
+            ("id", |message| cell(&message.id)),
+            ("resource", |message| cell(&message.resource)),
+            ("target", |message| cell(&message.target)),
+            ("key", |message| cell(&message.key)),
+            ("state", |message| cell(&message.state)),
+            ("attempts", |message| cell(&message.attempts)),
+            ("age", |message| duration(message.age_ms)),
+            ("xid", |message| cell(&message.xid)),
+            ("error", |message| cell(&message.error)),
+        ],
+    ) + &missing(answer)
 }
 
-fn retried(answer: &Value) -> String {
-    format!("messages to be delivered again: {}\n{}", items(&answer["messages"]).len(), missing(answer))
+fn retried(answer: &api::Messages) -> String {
+    format!("messages to be delivered again: {}\n{}", answer.messages.len(), missing(answer))
 }
 
-fn missing(answer: &Value) -> String {
-    items(&answer["missing"]).iter().map(|why| format!("incomplete: {}\n", cell(why))).collect()
+fn missing(answer: &api::Messages) -> String {
+    answer.missing.iter().map(|why| format!("incomplete: {}\n", cell(why))).collect()
 }

@@ -3,8 +3,8 @@
 use super::http::{CallError, Server, segment};
 use super::table::cell;
 use super::{Shown, Who};
+use crate::api;
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Primary {
@@ -28,12 +28,15 @@ pub(super) enum Primary {
 impl Primary {
     pub(super) fn run(&self, server: &Server) -> Result<Shown, CallError> {
         let Self::Set { resource, address, reason, who } = self;
-        let body =
-            json!({ "server": address, "reason": reason.as_deref().unwrap_or_default(), "by": who.name() });
-        Ok((server.post(&format!("/v1/resources/{}/primary", segment(resource)), &body)?, show))
+        let body = api::PrimaryBody {
+            server: address.clone(),
+            reason: reason.clone().unwrap_or_default(),
+            by: who.name(),
+        };
+        Ok(server.post(&format!("/v1/resources/{}/primary", segment(resource)), &body)?.show(show))
     }
 }
 
-fn show(answer: &Value) -> String {
-    format!("the primary of {} is {}\n", cell(&answer["resource"]), cell(&answer["primary"]))
+fn show(answer: &api::Primary) -> String {
+    format!("the primary of {} is {}\n", cell(&answer.resource), cell(&answer.primary))
 }

@@ -1,48 +1,47 @@
 //! Formats API responses as tables. Control characters are stripped, so that a transaction's name cannot
 //! inject terminal escape sequences.
 
+use super::rows;
+use crate::api;
 use comfy_table::{Table, presets};
+use serde::Serialize;
 use serde_json::Value;
 
 const ADVICE: &str = "see the rows with atone tx show, then use atone tx resolve";
 
-pub(super) fn cell(value: &Value) -> String {
-    let text = match value {
+/// Formats a field: nothing for `None`, and a list with commas.
+pub(super) fn cell(field: &(impl Serialize + ?Sized)) -> String {
+    let text = match serde_json::to_value(field).unwrap_or_default() {
         Value::Null => return String::new(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text,
         Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     };
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-/// The items of a list, or none.
-pub(super) fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
 /// Formats a number of milliseconds.
-pub(super) fn duration(milliseconds: &Value) -> String {
-    match milliseconds.as_u64() {
-        None => String::new(),
-        Some(ms @ ..1_000) => format!("{ms}ms"),
-        Some(ms @ ..60_000) => format!("{}.{}s", ms / 1_000, ms % 1_000 / 100),
-        Some(ms @ ..3_600_000) => format!("{}m{:02}s", ms / 60_000, ms / 1_000 % 60),
-        Some(ms) => format!("{}h{:02}m", ms / 3_600_000, ms / 60_000 % 60),
+pub(super) fn duration(milliseconds: u64) -> String {
+    match milliseconds {
+        ms @ ..1_000 => format!("{ms}ms"),
+        ms @ ..60_000 => format!("{}.{}s", ms / 1_000, ms % 1_000 / 100),
+        ms @ ..3_600_000 => format!("{}m{:02}s", ms / 60_000, ms / 1_000 % 60),
+        ms => format!("{}h{:02}m", ms / 3_600_000, ms / 60_000 % 60),
     }
 }
 
-/// A table of these fields. One that ends in `_ms` is shown as a duration.
-pub(super) fn table(rows: &Value, columns: &[&str], none: &str) -> String {
-    let rows = items(rows);
-    if rows.is_empty() {
-        return format!("{none}\n");
-    }
-    let header = columns.iter().map(|column| column.trim_end_matches("_ms").to_uppercase()).collect();
-    let shown = |row: &Value, column: &str| {
-        if column.ends_with("_ms") { duration(&row[column]) } else { cell(&row[column]) }
-    };
-    lines(header, rows.iter().map(|row| columns.iter().map(|column| shown(row, column)).collect()))
+/// A column's heading, and the function that formats its cell.
+type Column<T> = (&'static str, fn(&T) -> String);
+
+/// A table, or the text `none` if there are no rows.
+pub(super) fn table<T>(rows: &[T], none: &str, columns: &[Column<T>]) -> String {
+    if rows.is_empty() { format!("{none}\n") } else { grid(rows, columns) }
+}
+
+/// A table that has its headings even without rows.
+pub(super) fn grid<T>(rows: &[T], columns: &[Column<T>]) -> String {
+    let header = columns.iter().map(|(heading, _)| heading.to_uppercase()).collect();
+    lines(header, rows.iter().map(|row| columns.iter().map(|(_, format)| format(row)).collect()))
 }
 
 /// Aligns cells in columns.
@@ -56,97 +55,190 @@ pub(super) fn lines(header: Vec<String>, rows: impl Iterator<Item = Vec<String>>
     lines.lines().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
-pub(super) fn transactions(answer: &Value) -> String {
-    let columns = [
-        "xid",
-        "status",
-        "name",
-        "branches",
-        "locks",
-        "begun_at",
-        "deadline_at",
-        "age_ms",
-        "accounts",
-        "reason",
-    ];
-    table(&answer["transactions"], &columns, "no transactions")
+pub(super) fn transactions(answer: &api::Transactions) -> String {
+    table(
+        &answer.transactions,
+        "no transactions",
+        &[
+            ("xid", |tx| cell(&tx.transaction.xid)),
+            ("status", |tx| cell(&tx.transaction.status)),
+            ("name", |tx| cell(&tx.transaction.name)),
+            ("branches", |tx| cell(&tx.branches)),
+            ("locks", |tx| cell(&tx.locks)),
+            ("begun_at", |tx| cell(&tx.transaction.begun_at)),
+            ("deadline_at", |tx| cell(&tx.transaction.deadline_at)),
+            ("age", |tx| duration(tx.transaction.age_ms)),
+            ("accounts", |tx| cell(&tx.transaction.accounts)),
+            ("reason", |tx| cell(&tx.transaction.reason)),
+        ],
+    )
 }
 
-pub(super) fn transaction(answer: &Value) -> String {
-    let mut text = String::new();
-    for field in ["xid", "name", "tenant", "status", "reason", "begun_at", "deadline_at"] {
-        let value = cell(&answer[field]);
-        if !value.is_empty() {
-            text.push_str(&format!("{field:<12} {value}\n"));
+pub(super) fn transaction(answer: &api::TransactionDetails, fetched: &rows::Fetched) -> String {
+    let (mut text, tx) = (String::new(), &answer.transaction);
+    let fields = [
+        ("xid", &tx.xid),
+        ("name", &tx.name),
+        ("tenant", &tx.tenant),
+        ("status", &tx.status),
+        ("reason", &tx.reason),
+        ("begun_at", &tx.begun_at),
+        ("deadline_at", &tx.deadline_at),
+    ];
+    for (field, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
+        text += &format!("{field:<12} {}\n", cell(value));
+    }
+    if let Some(origin) = &answer.begun_by {
+        text += &format!("{:<12} {}\n", "begun_by", session(origin));
+    }
+    text += "\nbranches\n";
+    text += &table(
+        &answer.branches,
+        "none",
+        &[
+            ("branch", |branch| cell(&branch.branch)),
+            ("resource", |branch| cell(&branch.resource)),
+            ("sequence", |branch| cell(&branch.sequence)),
+            ("status", |branch| cell(&branch.status)),
+            ("keys", |branch| cell(&branch.keys)),
+            ("kind", |branch| cell(&branch.kind)),
+            ("reason", |branch| cell(&branch.reason)),
+        ],
+    );
+    text.extend(answer.branches.iter().map(|one| branch(one, fetched)));
+    if let Some(open) = answer.open_branches.as_ref().filter(|open| !open.is_empty()) {
+        text += "\nopen branches\n";
+        text += &table(
+            open,
+            "none",
+            &[
+                ("resource", |open| cell(&open.resource)),
+                ("connection", |open| cell(&open.connection)),
+                ("proxy", |open| cell(&open.proxy)),
+                ("awaited", |open| cell(&open.awaited)),
+            ],
+        );
+    }
+    text += "\nlocks\n";
+    text += &table(
+        &answer.locks,
+        "none",
+        &[
+            ("resource", |lock| cell(&lock.resource)),
+            ("table", |lock| cell(&lock.table)),
+            ("index", |lock| cell(&lock.index)),
+            ("key", |lock| cell(&lock.key)),
+            ("mode", |lock| cell(&lock.mode)),
+        ],
+    );
+    if !answer.waits.is_empty() {
+        text += "\nlock waits\n";
+        text += &table(
+            &answer.waits,
+            "none",
+            &[
+                ("at", |wait| cell(&wait.at)),
+                ("waited", |wait| duration(wait.waited_ms)),
+                ("resource", |wait| cell(&wait.resource)),
+                ("table", |wait| cell(&wait.table)),
+                ("key", |wait| cell(&wait.key)),
+            ],
+        );
+    }
+    text += "\ntimeline\n";
+    text += &table(
+        &answer.timeline,
+        "none",
+        &[
+            ("at", |event| cell(&event.at)),
+            ("event", |event| cell(&event.event)),
+            ("branch", |event| cell(&event.branch)),
+            ("detail", |event| cell(&event.detail)),
+        ],
+    );
+    text
+}
+
+/// Describes a branch's session, calls and rows, as far as it has them.
+fn branch(branch: &api::Branch, fetched: &rows::Fetched) -> String {
+    let (mut text, id) = (String::new(), cell(&branch.branch));
+    if let Some(origin) = &branch.origin {
+        text += &format!("\nbranch {id}: {}\n", session(origin));
+        text.extend(origin.statements.iter().map(|statement| format!("  {}\n", cell(statement))));
+        if origin.statement_count > origin.statements.len() as u64 {
+            text += &format!("  ({} statements in all)\n", origin.statement_count);
         }
     }
-    if !answer["begun_by"].is_null() {
-        text.push_str(&format!("{:<12} {}\n", "begun_by", session(&answer["begun_by"])));
+    if let Some(operation) = &branch.operation {
+        let path = match operation.as_str() {
+            "confirm" => &branch.confirm,
+            "cancel" => &branch.cancel,
+            "action" => &branch.action,
+            "compensate" => &branch.compensate,
+            _ => &None,
+        };
+        let (path, attempts) = (cell(path), cell(&branch.attempts));
+        let error = Some(cell(&branch.last_error)).filter(|error| !error.is_empty());
+        let error = error.map(|error| format!(", last error: {error}")).unwrap_or_default();
+        text += &format!("\nbranch {id}: {operation} {path}, attempts: {attempts}{error}\n");
     }
-    let branches = ["branch", "resource", "sequence", "status", "keys", "kind", "reason"];
-    text.push_str(&format!("\nbranches\n{}", table(&answer["branches"], &branches, "none")));
-    for branch in answer["branches"].as_array().into_iter().flatten() {
-        if !branch["proxy"].is_null() {
-            text.push_str(&format!("\nbranch {}: {}\n", cell(&branch["branch"]), session(branch)));
-            let statements = items(&branch["statements"]);
-            text.extend(statements.iter().map(|statement| format!("  {}\n", cell(statement))));
-            if branch["statement_count"].as_u64() > Some(statements.len() as u64) {
-                text.push_str(&format!("  ({} statements in all)\n", branch["statement_count"]));
-            }
-        }
-        if let Some(operation) = branch["operation"].as_str() {
-            let (id, path, attempts) =
-                (cell(&branch["branch"]), cell(&branch[operation]), &branch["attempts"]);
-            let error = Some(cell(&branch["last_error"])).filter(|error| !error.is_empty());
-            let error = error.map(|error| format!(", last error: {error}")).unwrap_or_default();
-            text.push_str(&format!("\nbranch {id}: {operation} {path}, attempts: {attempts}{error}\n"));
-        }
-        if !branch["rows"].is_null() {
-            text.push_str(&format!("\n{}", super::rows::shown(branch)));
-        }
+    if let Some(rows) = fetched.get(&branch.branch) {
+        text += &format!("\n{}", rows::shown(branch, rows));
     }
-    if !items(&answer["open_branches"]).is_empty() {
-        let columns = ["resource", "connection", "proxy", "awaited"];
-        text.push_str(&format!("\nopen branches\n{}", table(&answer["open_branches"], &columns, "none")));
-    }
-    let locks = ["resource", "table", "index", "key", "mode"];
-    text.push_str(&format!("\nlocks\n{}", table(&answer["locks"], &locks, "none")));
-    if !items(&answer["waits"]).is_empty() {
-        let waits = ["at", "waited_ms", "resource", "table", "key"];
-        text.push_str(&format!("\nlock waits\n{}", table(&answer["waits"], &waits, "none")));
-    }
-    let timeline = ["at", "event", "branch", "detail"];
-    text.push_str(&format!("\ntimeline\n{}", table(&answer["timeline"], &timeline, "none")));
     text
 }
 
 /// Describes the session of a branch or a begin.
-fn session(origin: &Value) -> String {
-    let facts = ["account", "client", "proxy", "connection"].map(|field| (field, cell(&origin[field])));
+fn session(origin: &api::Origin) -> String {
+    let facts = [
+        ("account", cell(&origin.account)),
+        ("client", cell(&origin.client)),
+        ("proxy", cell(&origin.proxy)),
+        ("connection", cell(&origin.connection)),
+    ];
     let known = facts.iter().filter(|(_, value)| !value.is_empty());
     known.map(|(field, value)| format!("{field} {value}")).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn audit(answer: &Value) -> String {
-    let columns = ["at", "action", "xid", "branch", "who", "peer", "node", "outcome", "why"];
-    let missing = items(&answer["missing_nodes"]).iter();
-    let missing = missing.map(|one| format!("incomplete: node {}: {}\n", one["node"], cell(&one["error"])));
-    table(&answer["audit"], &columns, "no audit events") + &missing.collect::<String>()
+pub(super) fn audit(answer: &api::AuditLog) -> String {
+    let text = table(
+        &answer.audit,
+        "no audit events",
+        &[
+            ("at", |event| cell(&event.at)),
+            ("action", |event| cell(&event.action)),
+            ("xid", |event| cell(&event.xid)),
+            ("branch", |event| cell(&event.branch)),
+            ("who", |event| cell(&event.who)),
+            ("peer", |event| cell(&event.peer)),
+            ("node", |event| cell(&event.node)),
+            ("outcome", |event| cell(&event.outcome)),
+            ("why", |event| cell(&event.why)),
+        ],
+    );
+    let missing = answer.missing_nodes.iter();
+    let missing = missing.map(|one| format!("incomplete: node {}: {}\n", one.node, cell(&one.error)));
+    text + &missing.collect::<String>()
 }
 
-pub(super) fn resolved(answer: &Value) -> String {
-    let [xid, status, branch, now, how] =
-        ["xid", "status", "branch", "branch_status", "how"].map(|field| cell(&answer[field]));
+pub(super) fn resolved(answer: &api::Resolved) -> String {
+    let [xid, status, branch, now, how] = [
+        cell(&answer.xid),
+        cell(&answer.status),
+        cell(&answer.branch),
+        cell(&answer.branch_status),
+        cell(&answer.how),
+    ];
     let still = if now == "done" { "" } else { "; still in progress, see atone tx show" };
     format!("{xid} {status}: branch {branch} is {now} ({how}){still}\n")
 }
 
-pub(super) fn begun(answer: &Value) -> String {
-    format!("{}\n", cell(&answer["xid"]))
+pub(super) fn begun(answer: &api::Begun) -> String {
+    format!("{}\n", cell(&answer.xid))
 }
 
-pub(super) fn decided(answer: &Value) -> String {
-    let [xid, status, reason] = ["xid", "status", "reason"].map(|field| cell(&answer[field]));
+pub(super) fn decided(answer: &api::Outcome) -> String {
+    let [xid, status, reason] = [cell(&answer.xid), cell(&answer.status), cell(&answer.reason)];
     if reason.is_empty() {
         format!("{xid} {status}\n")
     } else {
@@ -154,35 +246,42 @@ pub(super) fn decided(answer: &Value) -> String {
     }
 }
 
-pub(super) fn health(answer: &Value) -> String {
-    let [status, node, leader] = ["status", "node_id", "leader"].map(|field| cell(&answer[field]));
+pub(super) fn health(answer: &api::Health, cluster: Option<&api::Cluster>) -> String {
+    let [status, node, leader] = [cell(&answer.status), cell(&answer.node_id), cell(&answer.leader)];
     let mut text = format!("{status} (node {node}, leader {leader})\n");
-    if let Some(count @ 1..) = answer["blocked"].as_u64() {
+    if let Some(count @ 1..) = answer.blocked {
         text += &format!("\nBLOCKED rollbacks: {count}; {ADVICE}\n");
         text += &table(
-            &answer["blocked_rollbacks"],
-            &["xid", "name", "reason"],
+            answer.blocked_rollbacks.as_deref().unwrap_or_default(),
             "a token is needed to list them",
+            &[("xid", |tx| cell(&tx.xid)), ("name", |tx| cell(&tx.name)), ("reason", |tx| cell(&tx.reason))],
         );
     }
-    for refused in items(&answer["refused_servers"]) {
-        text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused["proxy"]), cell(&refused["reason"]));
+    for refused in answer.refused_servers.iter().flatten() {
+        text += &format!("\nREFUSED for proxy {}: {}\n", cell(&refused.proxy), cell(&refused.reason));
     }
-    if answer["nodes"].is_array() {
-        text += &format!(
-            "\nnodes\n{}",
-            table(&answer["nodes"], &["node", "address", "state", "release"], "none")
+    if let Some(cluster) = cluster {
+        text += "\nnodes\n";
+        text += &table(
+            &cluster.nodes,
+            "none",
+            &[
+                ("node", |node| cell(&node.node)),
+                ("address", |node| cell(&node.address)),
+                ("state", |node| cell(&node.state)),
+                ("release", |node| cell(&node.release)),
+            ],
         );
     }
     // Absent if the coordinator requires a token and none was sent.
-    let Some(proxies) = answer["proxies"].as_array() else { return text };
+    let Some(proxies) = &answer.proxies else { return text };
     text.push_str("\nproxies\n");
     for proxy in proxies {
-        text.push_str(&format!("{}  {}\n", cell(&proxy["name"]), cell(&proxy["resources"])));
+        text.push_str(&format!("{}  {}\n", cell(&proxy.name), cell(&proxy.resources)));
     }
-    match &answer["proxies_unknown"] {
-        Value::Null if proxies.is_empty() => text + "none\n",
-        Value::Null => text,
+    match &answer.proxies_unknown {
+        None if proxies.is_empty() => text + "none\n",
+        None => text,
         why => text + &format!("unknown: {}\n", cell(why)),
     }
 }
@@ -193,9 +292,20 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn replies_of_other_releases_are_read() {
+        // 0.2.0 has no `refused_servers` and no `open_branches`.
+        let old = json!({ "status": "ready", "node_id": 1, "leader": 1, "blocked": 0, "proxies": [] });
+        let text = health(&serde_json::from_value(old).unwrap(), None);
+        assert_eq!(text, "ready (node 1, leader 1)\n\nproxies\nnone\n");
+        let other = json!({ "xid": "X", "status": "new", "new": 1, "branches": [{ "branch": "B" }] });
+        let text = transaction(&serde_json::from_value(other).unwrap(), &rows::Fetched::new());
+        assert!(text.contains("status       new") && !text.contains("branch B:"), "{text}");
+    }
+
+    #[test]
     fn a_name_cannot_drive_the_terminal() {
         let answer = json!({ "transactions": [{ "xid": "X", "name": "a\u{1b}[2Jb\nc" }] });
-        let text = transactions(&answer);
+        let text = transactions(&serde_json::from_value(answer).unwrap());
         assert!(!text.contains('\u{1b}') && text.lines().count() == 2, "{text:?}");
     }
 }

@@ -1,8 +1,8 @@
 //! `atone top`: the overview, redrawn in place.
 
 use super::http::{CallError, Server};
-use super::table::{cell, items, table};
-use serde_json::Value;
+use super::table::{cell, duration, table};
+use crate::api;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const WIDTH: usize = 50;
 /// Redraws until the process is interrupted or its output is closed. Only the first request may fail: later ones ride
 /// out a failover.
 pub(super) fn watch(server: &Server, interval: Duration) -> Result<(), CallError> {
-    let mut text = screen(&server.get("/v1/overview", &[])?);
+    let mut text = screen(&server.get("/v1/overview", &[])?.body);
     let mut start = "\x1b[2J";
     loop {
         // Each frame restores line wrapping, so that an interrupt leaves the terminal as it was.
@@ -26,37 +26,68 @@ pub(super) fn watch(server: &Server, interval: Duration) -> Result<(), CallError
         start = "";
         std::thread::sleep(interval);
         text = match server.get("/v1/overview", &[]) {
-            Ok(answer) => screen(&answer),
-            Err(error) => format!("{}\n", cell(&error.to_string().into())),
+            Ok(answer) => screen(&answer.body),
+            Err(error) => format!("{}\n", cell(&error.to_string())),
         };
     }
 }
 
-pub(super) fn screen(answer: &Value) -> String {
-    let now = &answer["now"];
-    let [at, active, locks, waiters, blocked, proxies] =
-        ["at", "active", "locks", "waiters", "blocked", "proxies"].map(|field| cell(&now[field]));
+pub(super) fn screen(answer: &api::Overview) -> String {
+    let api::Current { interval: now, blocked, proxies } = &answer.now;
+    let api::Interval { at, active, locks, waiters, .. } = now;
+    let at = cell(at);
     let mut text = format!(
         "{at}  active {active}  locks {locks}  waiting {waiters}  blocked {blocked}  proxies {proxies}\n\n"
     );
-    for (label, field) in
-        [("commits", "commits_per_s"), ("rollbacks", "rollbacks_per_s"), ("lock waits", "waits_per_s")]
-    {
-        let history: Vec<f64> =
-            items(&answer["history"]).iter().filter_map(|one| one[field].as_f64()).collect();
+    let mut chart = |label: &str, rate: fn(&api::Interval) -> f64| {
+        let history: Vec<f64> = answer.history.iter().map(rate).collect();
         let line = sparkline(&history[history.len().saturating_sub(WIDTH)..]);
-        text += &format!("{label:<10} {:>9.1}/s  {line}\n", now[field].as_f64().unwrap_or_default());
-    }
-    let lists: [(&str, &str, &[&str]); 3] = [
-        ("blocked rollbacks", "blocked", &["xid", "age_ms", "name", "reason"]),
-        ("oldest active transactions", "oldest", &["xid", "age_ms", "name", "accounts", "branches", "locks"]),
-        ("hottest rows", "hot_rows", &["resource", "table", "key", "waits", "waited_ms"]),
-    ];
-    for (title, field, columns) in lists {
-        let rows = items(&answer[field]).iter().take(ROWS).cloned().collect();
-        text += &format!("\n{title}\n{}", table(&rows, columns, " none"));
-    }
+        text += &format!("{label:<10} {:>9.1}/s  {line}\n", rate(now));
+    };
+    chart("commits", |interval| interval.commits_per_s);
+    chart("rollbacks", |interval| interval.rollbacks_per_s);
+    chart("lock waits", |interval| interval.waits_per_s);
+    text += "\nblocked rollbacks\n";
+    text += &table(
+        first(&answer.blocked),
+        " none",
+        &[
+            ("xid", |tx| cell(&tx.transaction.xid)),
+            ("age", |tx| duration(tx.transaction.age_ms)),
+            ("name", |tx| cell(&tx.transaction.name)),
+            ("reason", |tx| cell(&tx.transaction.reason)),
+        ],
+    );
+    text += "\noldest active transactions\n";
+    text += &table(
+        first(&answer.oldest),
+        " none",
+        &[
+            ("xid", |tx| cell(&tx.transaction.xid)),
+            ("age", |tx| duration(tx.transaction.age_ms)),
+            ("name", |tx| cell(&tx.transaction.name)),
+            ("accounts", |tx| cell(&tx.transaction.accounts)),
+            ("branches", |tx| cell(&tx.branches)),
+            ("locks", |tx| cell(&tx.locks)),
+        ],
+    );
+    text += "\nhottest rows\n";
+    text += &table(
+        first(&answer.hot_rows),
+        " none",
+        &[
+            ("resource", |row| cell(&row.resource)),
+            ("table", |row| cell(&row.table)),
+            ("key", |row| cell(&row.key)),
+            ("waits", |row| cell(&row.waits)),
+            ("waited", |row| duration(row.waited_ms)),
+        ],
+    );
     text
+}
+
+fn first<T>(rows: &[T]) -> &[T] {
+    &rows[..rows.len().min(ROWS)]
 }
 
 fn sparkline(values: &[f64]) -> String {

@@ -3,6 +3,7 @@
 use super::Leader;
 use super::open_branches::LATE_BEGIN;
 use super::proxies::SessionId;
+use crate::api;
 use crate::state::{Entry, Reporter, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::open_branches::{OpenBranches, OpenKey};
@@ -13,21 +14,11 @@ use std::time::Duration;
 /// How often lost and idle proxies are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// An open branch, for operators.
-#[derive(serde::Serialize)]
-pub struct OpenBranchInfo {
-    resource: String,
-    connection: u64,
-    proxy: String,
-    /// Its rollback would fail the transaction.
-    awaited: bool,
-}
-
 impl Leader {
     /// The open branches of a transaction.
-    pub fn open_branches(&self, xid: Xid) -> Vec<OpenBranchInfo> {
+    pub fn open_branches(&self, xid: Xid) -> Vec<api::OpenBranch> {
         let memory = self.memory();
-        let all = memory.open.of(xid).map(|(open, proxy)| OpenBranchInfo {
+        let all = memory.open.of(xid).map(|(open, proxy)| api::OpenBranch {
             resource: open.branch.resource.clone(),
             connection: open.branch.session,
             proxy: proxy.name.clone(),

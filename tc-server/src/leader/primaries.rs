@@ -2,6 +2,7 @@
 
 use super::succession::ROUND;
 use super::{Leader, SessionId};
+use crate::api;
 use crate::state::{Entry, TOPOLOGY_FORMAT, TopologyChange};
 use atone_protocol::messages::Answer;
 use atone_protocol::primaries::Standing;
@@ -21,17 +22,6 @@ pub(super) struct Signals {
     pub reported: Notify,
     /// Signalled when a round may have ended.
     decided: watch::Sender<()>,
-}
-
-/// A server that a connected proxy reaches, and that is not its database's primary.
-#[derive(serde::Serialize)]
-pub struct RefusedServer {
-    resource: String,
-    proxy: String,
-    address: String,
-    server: String,
-    primary: String,
-    reason: String,
 }
 
 impl Leader {
@@ -129,14 +119,14 @@ impl Leader {
     }
 
     /// The replicas and copies that connected proxies reach.
-    pub fn refused_servers(&self) -> Vec<RefusedServer> {
+    pub fn refused_servers(&self) -> Vec<api::RefusedServer> {
         let (proxies, mut refused) = (&self.memory().proxies, Vec::new());
         for database in proxies.databases.values() {
             for (id, view) in &database.views {
                 if let (Standing::Refused(reason), Some(proxy)) =
                     (database.standing(view), proxies.sessions.get(id))
                 {
-                    refused.push(RefusedServer {
+                    refused.push(api::RefusedServer {
                         resource: database.name.clone(),
                         proxy: proxy.name.clone(),
                         address: view.address.clone(),

@@ -261,7 +261,7 @@ pub enum Entry {
 }
 
 /// How an operator ends a branch that cannot finish by itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Resolution {
     /// Tries the normal undo again.

@@ -160,3 +160,43 @@ async fn metrics_are_prometheus_text() {
     }
     running.stop().await;
 }
+
+/// [`http`] checks each reply against the document, here and in all other tests.
+#[tokio::test]
+async fn the_openapi_document_has_every_route_of_the_manual() {
+    let directory = tempfile::tempdir().unwrap();
+    let running = start(directory.path()).await;
+    let (code, document) = get(&running, "/v1/openapi.json").await;
+    assert_eq!((code, &document), (200, &*openapi::DOCUMENT));
+    let manual = include_str!("../../../docs/http-api.md").split('`').filter_map(|code| code.split_once(' '));
+    let mut manual: Vec<_> = manual.filter(|(method, _)| ["GET", "POST"].contains(method)).collect();
+    for (template, route) in document["paths"].as_object().unwrap() {
+        for method in keys(route) {
+            let same = |(verb, path): &mut (&str, &str)| {
+                verb.eq_ignore_ascii_case(method) && openapi::fits(template, path)
+            };
+            let (method, _) = manual.extract_if(.., same).last().expect(template);
+            let (_, begun) = post(&running, "/v1/transactions", "").await;
+            let path = template.replace("{xid}", begun["xid"].as_str().unwrap());
+            let parts: Vec<_> =
+                path.split('/').map(|part| if part.starts_with('{') { "9" } else { part }).collect();
+            let (code, reply) =
+                http(method, format!("http://{}{}", running.http, parts.join("/")), None).await;
+            let needs_input = method == "POST" || path.contains('{');
+            assert!(code < 300 || needs_input && [400, 404, 409].contains(&code), "{path}: {code} {reply}");
+        }
+    }
+    assert!(manual.is_empty(), "not in the document: {manual:?}");
+    running.stop().await;
+}
+
+#[test]
+fn a_schema_tells_null_from_absent() {
+    let valid =
+        |name: &str, reply| openapi::is_valid(&openapi::DOCUMENT["components"]["schemas"][name], &reply);
+    assert!(valid("Whoami", json!({ "name": null, "role": "view" })));
+    assert!(!valid("Whoami", json!({ "role": "view" })));
+    assert!(!valid("Whoami", json!({ "name": 1, "role": "view" })));
+    assert!(valid("Error", json!({ "error": "" })));
+    assert!(!valid("Error", json!({ "error": "", "other": 1 })));
+}

@@ -2,6 +2,7 @@
 
 pub mod certs;
 pub mod load;
+pub mod openapi;
 pub mod process;
 
 use atone_protocol::tls::Tls;
@@ -155,7 +156,7 @@ pub async fn begin(client: &Client) -> Xid {
     xid
 }
 
-/// Calls the HTTP API, and returns status and body.
+/// Calls the HTTP API, and returns status and body. A JSON body must match the OpenAPI document.
 pub async fn http(method: &'static str, url: String, body: Option<String>) -> (u16, String) {
     let ask = move || {
         let agent: ureq::Agent = ureq::Agent::config_builder()
@@ -167,7 +168,11 @@ pub async fn http(method: &'static str, url: String, body: Option<String>) -> (u
             "GET" => agent.get(&url).call().unwrap(),
             _ => agent.post(&url).send(body.unwrap_or_default()).unwrap(),
         };
-        (answer.status().as_u16(), answer.body_mut().read_to_string().unwrap())
+        let (status, body) = (answer.status().as_u16(), answer.body_mut().read_to_string().unwrap());
+        if let Ok(reply) = serde_json::from_str(&body) {
+            openapi::check(method, url.parse::<ureq::http::Uri>().unwrap().path(), status, &reply);
+        }
+        (status, body)
     };
     tokio::task::spawn_blocking(ask).await.unwrap()
 }

@@ -1,0 +1,9 @@
+//! The JSON bodies of the HTTP API. The handlers, the CLI and the OpenAPI document share them.
+//!
+//! Field names are released. The doc comments become the document's descriptions.
+
+mod requests;
+mod responses;
+
+pub use requests::*;
+pub use responses::*;

@@ -1,0 +1,610 @@
+//! Response bodies. Times are RFC 3339 in UTC with milliseconds.
+//!
+//! During a rolling upgrade, the CLI and the nodes read the replies of another release. So missing fields have
+//! defaults, unknown fields are ignored, and states are strings.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::BTreeMap;
+
+/// Reads null as `Some(None)`, so that it differs from an absent field.
+fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(field).map(Some)
+}
+
+/// A transaction, or only its outcome if no more is retained.
+#[derive(Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum Retained {
+    Details(Box<TransactionDetails>),
+    Outcome(Outcome),
+}
+
+/// A failed request.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Error {
+    pub error: String,
+    /// With 409, the status of the transaction.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub status: Option<Option<String>>,
+    /// Nothing was attempted, so another node may be tried.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub untried: Option<bool>,
+}
+
+/// A new global transaction.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Begun {
+    pub xid: String,
+    pub status: String,
+    pub name: String,
+    pub timeout_ms: u64,
+}
+
+/// The status of a transaction after a request.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Outcome {
+    pub xid: String,
+    /// `active`, `committed`, `rolling_back`, `blocked` or `rolled_back`.
+    pub status: String,
+    /// Present for a saga and for a blocked rollback.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub reason: Option<Option<String>>,
+}
+
+/// The fields that a transaction's summary and details share.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Transaction {
+    pub xid: String,
+    pub name: String,
+    /// `active`, `committed`, `rolling_back`, `blocked` or `rolled_back`.
+    pub status: String,
+    /// Why it is blocked, or else why it is rolled back.
+    pub reason: String,
+    pub age_ms: u64,
+    pub duration_ms: u64,
+    pub accounts: Vec<String>,
+    pub begun_at: String,
+    pub deadline_at: String,
+    pub tenant: String,
+}
+
+/// A transaction with the numbers of its branches and locks.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TransactionSummary {
+    #[serde(flatten)]
+    pub transaction: Transaction,
+    pub branches: usize,
+    pub locks: usize,
+}
+
+/// Transactions, newest first.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Transactions {
+    pub transactions: Vec<TransactionSummary>,
+}
+
+/// A transaction with its branches, locks and history.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TransactionDetails {
+    #[serde(flatten)]
+    pub transaction: Transaction,
+    pub branches: Vec<Branch>,
+    pub locks: Vec<Lock>,
+    pub timeline: Vec<Event>,
+    pub waits: Vec<PastWait>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub begun_by: Option<Origin>,
+    /// Present while it is active.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_branches: Option<Vec<OpenBranch>>,
+}
+
+/// A registered branch. The fields of its session are present if they are known.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Branch {
+    pub branch: String,
+    /// `at`, `xa`, `tcc`, `saga` or `messages`.
+    pub kind: String,
+    pub resource: String,
+    pub sequence: u64,
+    /// `registered`, `failed`, `done`, `blocked`, `restoring` or `keeping`.
+    pub status: String,
+    pub reason: String,
+    pub keys: u64,
+    pub registered_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<String>,
+    #[serde(flatten)]
+    pub origin: Option<Origin>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub confirm: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cancel: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compensate: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acted: Option<bool>,
+    /// The last call to the target of a TCC branch or a saga step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub operation: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempts: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+}
+
+/// A local transaction that has written under an xid and is still open.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct OpenBranch {
+    pub resource: String,
+    pub connection: u64,
+    pub proxy: String,
+    /// Its rollback would fail the global transaction.
+    pub awaited: bool,
+}
+
+/// The session that ran a local transaction.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+pub struct Origin {
+    pub account: String,
+    pub client: String,
+    pub proxy: String,
+    /// The database's id of the connection.
+    pub connection: Option<u64>,
+    pub statements: Vec<String>,
+    pub statement_count: u64,
+    pub traceparent: Option<String>,
+}
+
+/// An entry of a transaction's timeline.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Event {
+    pub at: String,
+    pub event: String,
+    pub detail: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub branch: Option<String>,
+}
+
+/// A finished lock wait.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PastWait {
+    pub resource: String,
+    pub table: String,
+    pub key: String,
+    pub at: String,
+    pub waited_ms: u64,
+}
+
+/// The rows of a branch, compared with its images.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BranchRows {
+    pub xid: String,
+    pub branch: String,
+    pub resource: String,
+    pub status: String,
+    pub reason: String,
+    /// The state of the undo record: `normal`, `guard`, `undone` or `none`.
+    pub record: String,
+    /// The number of dirty rows.
+    pub in_the_way: u64,
+    /// The number of rows that match the after image.
+    pub as_left: u64,
+    /// The number of rows that match the before image.
+    pub as_before: u64,
+    /// The number of rows that cannot be compared.
+    pub unknown: u64,
+    /// Why rows cannot be compared.
+    pub trouble: String,
+    pub rows: Vec<Row>,
+    /// The number of rows left out.
+    pub more: u64,
+}
+
+/// A row that a branch wrote.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Row {
+    pub table: String,
+    pub key: String,
+    /// `changed`, `deleted`, `inserted`, `as_left`, `as_before` or `unknown`.
+    pub state: String,
+    pub columns: Vec<Column>,
+}
+
+/// A column's values. A value is null for NULL, and absent if that row does not exist.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Column {
+    pub column: String,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub before: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub after: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub current: Option<Option<String>>,
+    /// The current value differs from the after image.
+    pub differs: bool,
+}
+
+/// The result of resolving a branch.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Resolved {
+    pub xid: String,
+    pub branch: String,
+    pub how: String,
+    pub status: String,
+    pub branch_status: String,
+}
+
+/// A new TCC branch.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TccBranch {
+    pub xid: String,
+    pub branch: String,
+    /// The barrier token for its try.
+    pub barrier: String,
+}
+
+/// Undelivered messages, oldest first.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Messages {
+    pub messages: Vec<Message>,
+    /// The outboxes that could not be read.
+    pub missing: Vec<String>,
+}
+
+/// A message in an outbox.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Message {
+    pub id: String,
+    pub resource: String,
+    pub xid: Option<String>,
+    pub target: String,
+    pub key: String,
+    pub state: String,
+    pub attempts: u64,
+    pub age_ms: u64,
+    pub error: String,
+}
+
+/// A global lock.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Lock {
+    pub resource: String,
+    pub table: String,
+    pub index: String,
+    pub key: String,
+    /// `shared` or `exclusive`.
+    pub mode: String,
+}
+
+/// A global lock with its holder and waiters.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct HeldLock {
+    #[serde(flatten)]
+    pub lock: Lock,
+    pub xid: String,
+    pub branch: String,
+    pub since: String,
+    pub waiting: usize,
+    pub waiters: Vec<Waiter>,
+}
+
+/// Held global locks.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Locks {
+    pub locks: Vec<HeldLock>,
+}
+
+/// A transaction or connection that waits or blocks.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Actor {
+    pub xid: Option<String>,
+    pub connection: Option<u64>,
+}
+
+/// Who waits, and for how long.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Waiter {
+    #[serde(flatten)]
+    pub actor: Actor,
+    pub waited_ms: u64,
+    /// `lock`, `check`, `read` or `row_lock`.
+    pub kind: String,
+}
+
+/// A current wait. For a row lock inside a database, the table, index and key are null.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Wait {
+    #[serde(flatten)]
+    pub waiter: Waiter,
+    pub resource: String,
+    pub table: Option<String>,
+    pub index: Option<String>,
+    pub key: Option<String>,
+    pub blocked_by: Vec<Actor>,
+}
+
+/// Current waits, longest first, and their transactions by xid.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Waits {
+    pub waits: Vec<Wait>,
+    pub transactions: BTreeMap<String, TransactionSummary>,
+}
+
+/// A client session of a proxy.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Session {
+    #[serde(flatten)]
+    pub origin: Origin,
+    pub resource: String,
+    pub xid: Option<String>,
+    /// `active`, `waiting`, `idle` or `idle in transaction`.
+    pub state: String,
+    pub connected_ms: u64,
+    pub wait: Option<Wait>,
+}
+
+/// The sessions of all proxies.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Sessions {
+    pub sessions: Vec<Session>,
+    /// The proxies that did not reply.
+    pub missing_proxies: Vec<String>,
+}
+
+/// A session that was disconnected.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Killed {
+    pub status: String,
+    pub session: Session,
+}
+
+/// The current load.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Overview {
+    pub now: Current,
+    /// One entry a second.
+    pub history: Vec<Interval>,
+    pub blocked: Vec<TransactionSummary>,
+    pub oldest: Vec<TransactionSummary>,
+    pub hot_rows: Vec<HotRow>,
+}
+
+/// The rates in an interval, and the counts at its end.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Interval {
+    pub at: String,
+    pub commits_per_s: f64,
+    pub rollbacks_per_s: f64,
+    pub timeouts_per_s: f64,
+    pub branches_per_s: f64,
+    pub waits_per_s: f64,
+    pub active: usize,
+    pub locks: usize,
+    pub waiters: usize,
+}
+
+/// The rates of the last seconds, and the current counts.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Current {
+    #[serde(flatten)]
+    pub interval: Interval,
+    pub blocked: usize,
+    pub proxies: usize,
+}
+
+/// A key that was recently waited for.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct HotRow {
+    pub resource: String,
+    pub table: String,
+    pub index: String,
+    pub key: String,
+    pub waits: u64,
+    pub waited_ms: u64,
+}
+
+/// The audit events of all nodes, newest first.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct AuditLog {
+    pub node_id: Option<u64>,
+    pub audit: Vec<AuditEntry>,
+    pub missing_nodes: Vec<MissingNode>,
+}
+
+/// A recorded action.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct AuditEntry {
+    pub id: String,
+    pub at: String,
+    pub action: String,
+    pub xid: String,
+    pub branch: String,
+    pub who: String,
+    pub why: String,
+    pub peer: String,
+    /// Null if the action has not ended, or the coordinator stopped during it.
+    pub outcome: Option<String>,
+    pub ended_at: Option<String>,
+    pub node: Option<u64>,
+}
+
+/// A node that did not reply.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct MissingNode {
+    pub node: u64,
+    pub error: String,
+}
+
+/// The members that a node knows.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Cluster {
+    pub cluster: String,
+    pub node_id: u64,
+    pub leader: Option<u64>,
+    pub nodes: Vec<Node>,
+}
+
+/// A member of the cluster.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Node {
+    pub node: u64,
+    pub address: String,
+    pub http: Option<String>,
+    /// `voter` or `learner`.
+    pub role: String,
+    pub leads: bool,
+    /// `up`, `catching up`, `unreachable` or `lost its data`.
+    pub state: String,
+    pub applied: Option<u64>,
+    pub behind: Option<u64>,
+    pub release: Option<String>,
+}
+
+/// A new cluster and its number of nodes.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ClusterCreated {
+    pub cluster: Option<String>,
+    pub nodes: usize,
+}
+
+/// A new member.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeAdded {
+    pub node: u64,
+    pub address: String,
+}
+
+/// A former member.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NodeRemoved {
+    pub node: u64,
+    pub status: String,
+}
+
+/// The new leader.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Leader {
+    pub leader: u64,
+}
+
+/// A database's new primary.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Primary {
+    pub resource: String,
+    pub primary: String,
+}
+
+/// Readiness. The lists need the role `view`.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Health {
+    /// `ready`, `starting` or `waiting for a cluster`.
+    pub status: String,
+    pub node_id: Option<u64>,
+    pub leader: Option<u64>,
+    pub blocked: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_rollbacks: Option<Vec<BlockedRollback>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused_servers: Option<Vec<RefusedServer>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxies: Option<Vec<Proxy>>,
+    /// Why the proxies cannot be listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxies_unknown: Option<String>,
+}
+
+/// A rollback that needs an operator.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BlockedRollback {
+    pub xid: String,
+    pub name: String,
+    pub reason: String,
+}
+
+/// A server that a proxy reaches, but that may not act for the primary.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RefusedServer {
+    pub resource: String,
+    pub proxy: String,
+    pub address: String,
+    pub server: String,
+    pub primary: String,
+    pub reason: String,
+}
+
+/// A connected proxy.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Proxy {
+    pub name: String,
+    pub resources: Vec<String>,
+    pub tenant: String,
+    pub protocol: u32,
+    pub tasks: usize,
+}
+
+/// Liveness.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Alive {
+    pub status: String,
+}
+
+/// The client's token name and role.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Whoami {
+    pub name: Option<String>,
+    pub role: Option<String>,
+}
