@@ -323,7 +323,9 @@ async fn a_late_node_gets_a_snapshot_and_then_takes_its_own() {
     let one = forgetful(first.path(), false).await;
     let proxy = Proxy::new(&one.grpc.to_string(), &["orders"], "p1");
     let client = proxy.client.clone();
-    let xid = begin(&client).await;
+    // On a busy machine, the large registrations outlast the default timeout.
+    let xid = xid();
+    client.begin(xid, "test", std::time::Duration::from_secs(600)).await.unwrap();
     // The first 100 entries exceed the megabyte of log that is kept after a snapshot. Each is small enough for a
     // debug build on a busy machine to replicate within the append timeout.
     let large = |n: u64| {
