@@ -4,7 +4,7 @@
 //! the BEGIN. A killed BEGIN does not end an earlier one's transaction, so it is sent several times and all
 //! would have to be hit.
 
-use super::{Command, Connection, End, QueryResult, relay, relay::Relayed, settings_cache::send_after};
+use super::{Command, Connection, End, QueryResult, relay, relay::Relayed, settings_cache::send_between};
 use crate::{
     net::Packet,
     resource::Resource,
@@ -25,13 +25,13 @@ pub const BEGIN: &str = "START TRANSACTION";
 pub const COMMIT: &str = "COMMIT AND NO CHAIN NO RELEASE";
 
 /// Runs a command in a transaction and relays its reply except for the last packet. The flag is true if
-/// it autocommitted anyway. With `asks`, the settings are queried in the same round trip.
+/// it autocommitted anyway. With `reads_settings`, the settings are queried in the same round trip.
 pub async fn run_in_transaction(
     conn: &mut Connection,
     command: &Command,
-    asks: bool,
+    reads_settings: bool,
 ) -> Result<(Relayed, Packet, bool), End> {
-    let begun = send_after(conn, &BEGINS, asks, command).await?;
+    let begun = send_between(conn, &BEGINS, reads_settings, command, &[]).await?;
     relay_in_transaction(conn, &begun).await
 }
 

@@ -86,13 +86,13 @@ impl DiagnosticsReplies {
 pub enum PendingDiagnostics {
     Known(Diagnostics),
     /// Not fetched yet. Holds the value of ROW_COUNT().
-    Unasked(i64),
+    Unfetched(i64),
 }
 
 impl PendingDiagnostics {
     pub fn of(rows: i64, warned: bool) -> Self {
         match warned {
-            true => Self::Unasked(rows),
+            true => Self::Unfetched(rows),
             false => Self::Known(Diagnostics { rows: Some(rows), ..Diagnostics::default() }),
         }
     }
@@ -105,7 +105,7 @@ impl PendingDiagnostics {
     pub fn known(self) -> Option<Diagnostics> {
         match self {
             Self::Known(diagnostics) => Some(diagnostics),
-            Self::Unasked(_) => None,
+            Self::Unfetched(_) => None,
         }
     }
 
@@ -115,7 +115,7 @@ impl PendingDiagnostics {
         server: &mut ServerConnection,
         queries: &[Q],
     ) -> io::Result<Vec<QueryResult>> {
-        let Self::Unasked(rows) = *self else { return server.query_pipelined(queries).await };
+        let Self::Unfetched(rows) = *self else { return server.query_pipelined(queries).await };
         let mut all = Diagnostics::queries(server);
         all.extend(server.frames_of(queries));
         server.write(&all).await?;
@@ -129,7 +129,7 @@ impl PendingDiagnostics {
         server: &mut ServerConnection,
         sql: &str,
     ) -> io::Result<Vec<QueryResult>> {
-        let Self::Unasked(rows) = *self else { return server.run_together(sql).await };
+        let Self::Unfetched(rows) = *self else { return server.run_together(sql).await };
         let request = Diagnostics::queries(server);
         server.send_payload(&request, &server.query_payload(sql), &[]).await?;
         *self = Self::Known(Diagnostics::results(server).await?.left(rows, true));
@@ -138,9 +138,9 @@ impl PendingDiagnostics {
 }
 
 /// What a client's query wants from the saved diagnostics.
-enum Asked {
+enum DiagnosticsQuery {
     /// An index into [`DIAGNOSTICS`], and a LIMIT.
-    DiagnosticsReplies(usize, Option<usize>),
+    Show(usize, Option<usize>),
     /// Values for these columns, and whether one is a warning or error count. MariaDB keeps the diagnostics
     /// after such a query.
     Values(Vec<(usize, i64)>, bool),
@@ -211,7 +211,7 @@ impl Diagnostics {
     }
 
     /// Parses a client's query for the saved values that it wants.
-    fn asked(&self, text: &[u8], deprecate_eof: bool) -> Option<Asked> {
+    fn parse_query(&self, text: &[u8], deprecate_eof: bool) -> Option<DiagnosticsQuery> {
         let mut tokens = tokens(text, SqlMode::default()).ok()?;
         while tokens.last().is_some_and(|token| token.is_punct(text, b';')) {
             tokens.pop();
@@ -222,12 +222,12 @@ impl Diagnostics {
             let words: Vec<Vec<u8>> = rest.iter().map(|t| t.text(text).to_ascii_uppercase()).collect();
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             return match words.as_slice() {
-                [b"WARNINGS"] => Some(Asked::DiagnosticsReplies(0, None)),
-                [b"ERRORS"] => Some(Asked::DiagnosticsReplies(1, None)),
-                [b"WARNINGS", b"LIMIT", most] => Some(Asked::DiagnosticsReplies(0, Some(number(most)?))),
-                [b"ERRORS", b"LIMIT", most] => Some(Asked::DiagnosticsReplies(1, Some(number(most)?))),
-                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(Asked::DiagnosticsReplies(2, None)),
-                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(Asked::DiagnosticsReplies(3, None)),
+                [b"WARNINGS"] => Some(DiagnosticsQuery::Show(0, None)),
+                [b"ERRORS"] => Some(DiagnosticsQuery::Show(1, None)),
+                [b"WARNINGS", b"LIMIT", most] => Some(DiagnosticsQuery::Show(0, Some(number(most)?))),
+                [b"ERRORS", b"LIMIT", most] => Some(DiagnosticsQuery::Show(1, Some(number(most)?))),
+                [b"COUNT", b"(", b"*", b")", b"WARNINGS"] => Some(DiagnosticsQuery::Show(2, None)),
+                [b"COUNT", b"(", b"*", b")", b"ERRORS"] => Some(DiagnosticsQuery::Show(3, None)),
                 _ => None,
             };
         }
@@ -249,7 +249,7 @@ impl Diagnostics {
         };
         let values: Vec<(usize, i64)> = left.iter().enumerate().filter_map(value).collect();
         let counts = left.iter().any(|left| matches!(left, Left::Warnings | Left::Errors));
-        (!values.is_empty()).then_some(Asked::Values(values, counts))
+        (!values.is_empty()).then_some(DiagnosticsQuery::Values(values, counts))
     }
 }
 
@@ -308,17 +308,17 @@ pub async fn reply_from_diagnostics(
     }
     let deprecate_eof = conn.server.deprecates_eof();
     let text = conn.text_of(&command);
-    match text.and_then(|text| diagnostics.asked(&text, deprecate_eof)) {
+    match text.and_then(|text| diagnostics.parse_query(&text, deprecate_eof)) {
         None => return Ok(Some((command, diagnostics))),
-        Some(Asked::DiagnosticsReplies(..)) if prepared => return Ok(Some((command, diagnostics))),
-        Some(Asked::DiagnosticsReplies(which, most)) => {
+        Some(DiagnosticsQuery::Show(..)) if prepared => return Ok(Some((command, diagnostics))),
+        Some(DiagnosticsQuery::Show(which, most)) => {
             let Some(reply) = &diagnostics.reply else { return Ok(Some((command, diagnostics))) };
             let cut = most.and_then(|most| first_rows(&reply[which], most, deprecate_eof));
             conn.client.write(cut.as_ref().unwrap_or(&reply[which])).await?;
             // The client may ask again.
             conn.diagnostics.saved = Some(Diagnostics { rows: Some(NO_ROWS), ..diagnostics });
         }
-        Some(Asked::Values(values, counts)) => {
+        Some(DiagnosticsQuery::Values(values, counts)) => {
             conn.server.restore_multi_statements(&command.payload).await?;
             conn.server.send(&command.frames).await?;
             let result = buffer_reply(&mut conn.server, Expect::Results).await?;

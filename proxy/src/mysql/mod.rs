@@ -38,6 +38,7 @@ mod tags;
 mod tracking;
 mod transaction_start;
 mod unavailable;
+mod write;
 mod xa;
 
 use connection::{Command, Connection, End, Next, STATEMENT_LIMIT};

@@ -236,10 +236,10 @@ async fn reply_to_unknown(client: &mut Packets, server: &mut ServerConnection) -
 /// Copies both directions until one side closes.
 async fn copy_both_ways(client: &mut Packets, server: &mut ServerConnection) -> End {
     loop {
-        let (waiting, statement_text) = (client.arrived().len(), server.packets.arrived().len());
+        let (from_client, from_server) = (client.arrived().len(), server.packets.arrived().len());
         let passed = async {
-            client.pass_on(waiting, &mut server.packets).await?;
-            server.packets.pass_on(statement_text, client).await?;
+            client.pass_on(from_client, &mut server.packets).await?;
+            server.packets.pass_on(from_server, client).await?;
             tokio::select! {
                 more = client.fill() => more,
                 more = server.packets.fill() => more,

@@ -257,7 +257,7 @@ impl ServerConnection {
             self.packets.packet(PACKET_LIMIT).await?;
             self.server_multi = Some(true);
         }
-        let (mut results, mut asked) = (Vec::new(), false);
+        let (mut results, mut probed) = (Vec::new(), false);
         loop {
             let (result, more) = self.result().await?;
             results.push(result);
@@ -266,9 +266,9 @@ impl ServerConnection {
             }
             // A KILL QUERY between two statements ends the query silently, and the next packet belongs to
             // another command. If none follows, send one that has no side effects.
-            if behind.is_empty() && !asked && self.is_silent().await {
+            if behind.is_empty() && !probed && self.is_silent().await {
                 self.packets.write(&packet::frames(&[command::STATISTICS], 0).0).await?;
-                asked = true;
+                probed = true;
             }
             self.packets.fill_to(packet::HEADER).await?;
             if self.packets.arrived()[packet::HEADER - 1] != self.sequence.wrapping_add(1) {
@@ -276,7 +276,7 @@ impl ServerConnection {
                 break;
             }
         }
-        if asked {
+        if probed {
             self.next().await?;
         }
         Ok(results)
@@ -299,8 +299,8 @@ impl ServerConnection {
             return Ok(());
         }
         let text = payload.strip_suffix(b";").unwrap_or(payload);
-        let has_several = payload.first() == Some(&command::QUERY) && text.contains(&b';');
-        if has_several { self.give_back_multi_statements().await } else { Ok(()) }
+        let is_multi_statement = payload.first() == Some(&command::QUERY) && text.contains(&b';');
+        if is_multi_statement { self.give_back_multi_statements().await } else { Ok(()) }
     }
 
     /// Disables multi-statements if only the proxy enabled them.

@@ -112,27 +112,17 @@ pub fn store_settings(conn: &mut Connection, result: QueryResult) {
     }
 }
 
-/// Pipelines the queries in `before` and then a command. With `asks`, the settings query goes first.
-/// Returns the results of `before`.
-pub async fn send_after(
-    conn: &mut Connection,
-    before: &[&str],
-    asks: bool,
-    command: &Command,
-) -> Result<Vec<QueryResult>, End> {
-    send_between(conn, before, asks, command, &[]).await
-}
-
-/// Like [`send_after`], with queries in `behind` whose results stay unread.
+/// Pipelines the queries in `before` and then a command. With `reads_settings`, the settings query goes first.
+/// Returns the results of `before`. Those of the queries `behind` the command stay unread.
 pub async fn send_between(
     conn: &mut Connection,
     before: &[&str],
-    asks: bool,
+    reads_settings: bool,
     command: &Command,
     behind: &[&str],
 ) -> Result<Vec<QueryResult>, End> {
     conn.server.restore_multi_statements(&command.payload).await?;
-    let query = asks.then(|| settings_query(conn, None));
+    let query = reads_settings.then(|| settings_query(conn, None));
     let mut all: Vec<&str> = query.as_deref().into_iter().chain(before.iter().copied()).collect();
     let mut found = with_found(&mut all, conn.server.found);
     if found.is_none() && conn.server.found.is_none() && !behind.is_empty() {
@@ -148,7 +138,7 @@ pub async fn send_between(
     if let Some(at) = found {
         conn.server.note_found(results.remove(at));
     }
-    if asks {
+    if reads_settings {
         store_settings(conn, results.remove(0));
     }
     Ok(results)

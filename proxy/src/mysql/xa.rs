@@ -12,7 +12,7 @@ use super::{
     server::STOPPED,
     statement::{
         kind,
-        kind::Kind,
+        local_route::{LocalRoute, route_class},
         parts::{may_be_multi_statement, parts},
         read_kind::may_lock,
         route::is_never_captured,
@@ -182,7 +182,10 @@ async fn start_or_end_xa(
         Class::Control(control) => (control.function.carries_data(), false),
         // The session has left its global transaction, so DDL is not refused.
         Class::Unsupported(_) if conn.server.xa.is_some() && !global.binding.is_bound() => {
-            let ends = matches!(kind::kind(text, mode), Kind::Commits { .. } | Kind::Ddl(_) | Kind::Lock);
+            let ends = matches!(
+                route_class(class, text, mode),
+                LocalRoute::Commits { .. } | LocalRoute::Ddl(_) | LocalRoute::Lock
+            );
             (false, ends && may_commit(text, mode) == Some(true))
         }
         Class::Unsupported(_) => (is_never_captured(conn.resource.backend.mode(), class, text, mode), false),

@@ -15,16 +15,16 @@ pub fn resolve(plan: &Plan, table: &Table, results: &TextRow) -> Result<Vec<Key>
     let part = |given: &KeyGiven| match given {
         KeyGiven::Literal(literal) => Ok(Some(literal.clone())),
         KeyGiven::Generated => Ok(None),
-        KeyGiven::Asked(at) => {
-            let Some(asked) = plan.asked.get(*at) else {
+        KeyGiven::Computed(at) => {
+            let Some(expression) = plan.key_expressions.get(*at) else {
                 return Err("the result of a key query is missing".to_owned());
             };
-            let column = &table.columns[asked.column];
+            let column = &table.columns[expression.column];
             match results.get(*at).and_then(Option::as_deref) {
-                None if asked.auto => Ok(None),
+                None if expression.auto => Ok(None),
                 None => Err(format!("the INSERT gives no value for its key column {}", column.name)),
                 Some(value)
-                    if asked.auto && !plan.zero_is_zero && is_zero(&String::from_utf8_lossy(value)) =>
+                    if expression.auto && !plan.zero_is_zero && is_zero(&String::from_utf8_lossy(value)) =>
                 {
                     Ok(None)
                 }

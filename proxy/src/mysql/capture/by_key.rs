@@ -4,15 +4,13 @@
 //! error.
 
 use super::{
+    batch::Batch,
     direct::{before_images, rows_matched},
     write::{Job, Ran},
     write_error::{StatementError, WriteError, altered},
 };
 use crate::{
-    mysql::{
-        Connection, QueryResult, ServerConnection, autocommit::BEGIN, multi_statement::SYNTAX,
-        server::FOUND_ROWS, server_errors::LOCKED,
-    },
+    mysql::{Connection, QueryResult, ServerConnection, multi_statement::SYNTAX, server_errors::LOCKED},
     txn::{AfterImages, BRANCH_BYTES, Branch, ClientError},
     wire::mysql::{capability::MORE_RESULTS, changes, command, reply::OkPacket},
 };
@@ -54,20 +52,12 @@ pub async fn capture_by_key(
     let key =
         plan.named.as_ref().filter(|_| job.autocommit && write.verb == Verb::Update && job.is_repeatable());
     let after = key.and_then(|key| capture::image_of_inserts(description, std::slice::from_ref(key)).pop());
-    let counts = conn.server.found.is_none();
-    let before = [job.autocommit.then_some(BEGIN), counts.then_some(FOUND_ROWS), plan.image.as_deref()];
-    let before: Vec<&str> = before.into_iter().flatten().collect();
-    let (head, text) = job.command.payload.split_at(conn.text_at(job.command).ok_or_else(altered)?);
-    let mut payload = [head, before.join("; ").as_bytes(), b"; ", text].concat();
-    payload.extend(after.iter().flat_map(|after| "\n; ".bytes().chain(after.bytes())));
+    let Some(mut batch) = Batch::new(conn, job) else { return Ok(None) };
+    batch.payload.extend(after.iter().flat_map(|after| "\n; ".bytes().chain(after.bytes())));
 
-    let (mut results, opened) = conn.server.run_counting_opens(&payload, job.autocommit).await?;
-    let mut rest = results.split_off(before.len().min(results.len())).into_iter();
-    let image = results.pop();
-    if counts && results.len() > usize::from(job.autocommit) {
-        conn.server.note_found(results.remove(usize::from(job.autocommit)));
-    }
-    let (rows, ok, payload) = match (image, rest.next()) {
+    let (mut results, opened) = conn.server.run_counting_opens(&batch.payload, job.autocommit).await?;
+    let mut rest = batch.split(conn, &mut results).into_iter();
+    let (rows, ok, payload) = match (results.pop(), rest.next()) {
         (Some(QueryResult::Rows(rows)), Some(QueryResult::Ok(ok, payload))) => (rows, ok, payload),
         // Its message would quote the proxy's query.
         (_, Some(QueryResult::Error(error))) if error.code == SYNTAX => {

@@ -70,7 +70,7 @@ pub async fn keys_are_taken(
     plan: &Plan,
     keys: &[Key],
 ) -> Result<bool, WriteError> {
-    if plan.asked.is_empty() {
+    if plan.key_expressions.is_empty() {
         return Ok(false);
     }
     let known: Vec<Vec<String>> = keys.iter().filter_map(|key| key.iter().cloned().collect()).collect();

@@ -47,13 +47,13 @@ pub async fn capture_directly(
     }
     let queries = Vec::from_iter(plan.key_queries().into_iter().chain(plan.image.clone()));
     let mut results = first_queries(conn, &[&plan.entry], job.autocommit, &queries).await?;
-    let (mut captured, mut computed, mut keys, mut unread) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let (mut captured, mut computed, mut keys, mut image_error) = (Vec::new(), Vec::new(), Vec::new(), None);
     match results.pop_if(|_| plan.image.is_some()) {
         None => keys = resolved_keys(plan, description, results)?,
-        Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => unread = Some(error.message()),
+        Some(QueryResult::Error(error)) if error.code == WRONG_VALUE => image_error = Some(error.message()),
         Some(result) => (captured, computed) = before_images(plan, description, rows_of(result)?)?,
     }
-    branch.locked = (plan.image.is_some() && unread.is_none()).then(Instant::now);
+    branch.locked = (plan.image.is_some() && image_error.is_none()).then(Instant::now);
     let written = |column: usize| {
         write.verb == Verb::Delete
             || write.assigned.iter().any(|name| description.column(name) == Some(column))
@@ -63,11 +63,11 @@ pub async fn capture_directly(
     refuse_too_large(&conn.resource, branch, captured.len() + plan.inserted.len(), bytes)?;
     let moving = plan_move(&mut conn.server, description, plan, &captured, &computed).await?;
     let occupied = keys_are_taken(&mut conn.server, description, plan, &keys).await?;
-    let unstable = !write.stable && plan.image.is_some() && unread.is_none();
+    let unstable = !write.stable && plan.image.is_some() && image_error.is_none();
     let rewritten =
         unstable.then(|| capture::on_captured_rows(description, job.sql, write, &plan.params, &captured));
     let mut ran = run_write(conn, job, rewritten.flatten(), auto_increment::generated(&keys) > 0).await?;
-    if let (Some(why), 1..) = (unread, ran.ok.affected) {
+    if let (Some(why), 1..) = (image_error, ran.ok.affected) {
         return Err(StatementError::Aborted(ClientError::no_before_image(&plan.entry.name, &why)).into());
     }
     let (expected, written) =
@@ -77,7 +77,7 @@ pub async fn capture_directly(
             StatementError::Aborted(ClientError::rows_changed(&plan.entry.name, expected, written)).into()
         );
     }
-    if moving.is_some() || !plan.asked.is_empty() || auto_increment::mixes(&keys) {
+    if moving.is_some() || !plan.key_expressions.is_empty() || auto_increment::mixes(&keys) {
         ran.diagnostics = Some(save_diagnostics(&mut conn.server, &ran).await?);
     }
     branch.relinked |= write.verb == Verb::Update && description.assigns_references(&write.assigned);
@@ -91,7 +91,7 @@ pub async fn capture_directly(
                 job.settings.auto_increment_increment,
             )
             .await?;
-            let there = match plan.asked.is_empty() {
+            let there = match plan.key_expressions.is_empty() {
                 true => None,
                 false => Some(read_inserted(&mut conn.server, description, &keys, occupied).await?),
             };

@@ -1,7 +1,7 @@
 //! Plans how to find the keys that a statement writes: from its literals, by a query for its expressions, or
 //! from generated numbers.
 
-use super::plan::{Asked, Inserted, KeyGiven, NoPlan, Planner};
+use super::plan::{Inserted, KeyExpression, KeyGiven, NoPlan, Planner};
 use crate::wire::mysql::params::Param;
 use atone_undo_log::{
     Unsupported,
@@ -14,7 +14,7 @@ use atone_undo_log::{
 };
 
 /// The key parts of an INSERT's rows, and the expressions to evaluate first.
-pub type Given = (Vec<Inserted>, Vec<Asked>);
+pub type Given = (Vec<Inserted>, Vec<KeyExpression>);
 
 /// A statement with its parameters, both as values and as literals.
 pub struct Text<'a> {
@@ -37,7 +37,7 @@ impl Planner<'_> {
                 (part.column, names.iter().position(|n| n.to_lowercase() == name))
             })
             .collect();
-        let (mut rows, mut asked) = (Vec::with_capacity(text.write.rows.count), Vec::new());
+        let (mut rows, mut expressions) = (Vec::with_capacity(text.write.rows.count), Vec::new());
         for row in text.write.rows.iter(text.sql.as_bytes(), self.settings.mode) {
             if !row.is_empty() && row.len() != names.len() {
                 return Err(Unsupported::new(format!(
@@ -51,11 +51,11 @@ impl Planner<'_> {
             for (column, place) in &places {
                 // `VALUES ()` gives every column its default.
                 let value = place.and_then(|p| row.get(p));
-                keys.push(self.key(table, *column, text, value, &mut asked)?);
+                keys.push(self.key(table, *column, text, value, &mut expressions)?);
             }
             rows.push(keys);
         }
-        Ok((rows, asked))
+        Ok((rows, expressions))
     }
 
     fn key(
@@ -64,7 +64,7 @@ impl Planner<'_> {
         column: usize,
         text: &Text<'_>,
         value: Option<&Value>,
-        asked: &mut Vec<Asked>,
+        expressions: &mut Vec<KeyExpression>,
     ) -> Result<KeyGiven, NoPlan> {
         let (name, kind) = (&table.columns[column].name, &table.columns[column].kind);
         let auto = table.auto_increment == Some(column);
@@ -82,8 +82,8 @@ impl Planner<'_> {
                     let why = format!("the INSERT computes its key column {name}; give a plain value");
                     NoPlan::Table(table.full_name(), why)
                 };
-                asked.push(Asked { expression: expression.ok_or_else(why)?, column, auto });
-                return Ok(KeyGiven::Asked(asked.len() - 1));
+                expressions.push(KeyExpression { expression: expression.ok_or_else(why)?, column, auto });
+                return Ok(KeyGiven::Computed(expressions.len() - 1));
             }
             Some((_, v)) => self.plain(text, v),
         };

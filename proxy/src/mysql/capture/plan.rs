@@ -8,15 +8,15 @@ use super::{
 };
 use crate::{
     backend::{BackendError, Entry, MySql},
-    mysql::{Settings, isolation_level::IsolationLevel},
+    mysql::{Connection, Settings, isolation_level::IsolationLevel},
     wire::mysql::{params, params::Param},
 };
 use atone_undo_log::{
     Unsupported,
     mysql::{
         analyze::{
-            Conflict, Selection, Source, TableName, Verb, Write, assigned_on_conflict, assigns_itself,
-            names_in,
+            Conflict, Selection, Source, TableName, Verb, Write, analyze_write, assigned_on_conflict,
+            assigns_itself, names_in,
         },
         capture,
         capture::KeyChange,
@@ -24,6 +24,7 @@ use atone_undo_log::{
     postgres::IndexValues,
     table::Table,
 };
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// How to capture one write.
@@ -32,6 +33,7 @@ pub struct Plan {
     /// The table written. In a join, the first target.
     pub entry: Arc<Entry>,
     pub write: Arc<Write>,
+    pub scope: Scope,
     pub method: Method,
     /// UPDATE, DELETE: the query that locks and reads the rows.
     pub image: Option<String>,
@@ -48,7 +50,9 @@ pub struct Plan {
     /// INSERT: the key parts of each row.
     pub inserted: Vec<Inserted>,
     /// INSERT: key expressions that are evaluated before it.
-    pub asked: Vec<Asked>,
+    pub key_expressions: Vec<KeyExpression>,
+    /// A local upsert: the queries that find its rows afterwards, and how many rows they must return.
+    pub upserted: Option<(Vec<String>, usize)>,
     /// INSERT: `NO_AUTO_VALUE_ON_ZERO` is set.
     pub zero_is_zero: bool,
     /// The parameters as literals.
@@ -79,9 +83,23 @@ pub struct Target {
 pub const VALUES_PER_QUERY: usize = 500;
 
 impl Plan {
+    /// The table's definition, if it has usable keys.
+    pub fn table(&self) -> Option<&Table> {
+        self.entry.table.as_ref().ok()
+    }
+
+    /// Whether an UPDATE assigns no key, unique, referenced or foreign-key column.
+    pub fn keeps_links(&self) -> bool {
+        let assigned = &self.write.assigned;
+        self.key_change.is_none()
+            && self
+                .table()
+                .is_some_and(|table| !table.assigns_unique(assigned) && !table.assigns_references(assigned))
+    }
+
     /// Whether it is an INSERT that leaves a key to AUTO_INCREMENT.
     pub fn generates_keys(&self) -> bool {
-        let numbered = self.entry.table.as_ref().ok().and_then(|table| table.auto_increment);
+        let numbered = self.table().and_then(|table| table.auto_increment);
         match &self.method {
             Method::Given(given) => numbered.is_some_and(|column| !given.columns.contains(&column)),
             Method::Direct | Method::Matching(_) => {
@@ -92,11 +110,11 @@ impl Plan {
 
     /// The queries that evaluate an INSERT's key expressions. Each returns one row.
     pub fn key_queries(&self) -> Vec<String> {
-        let query = |asked: &[Asked]| {
-            let list: Vec<&str> = asked.iter().map(|a| a.expression.as_str()).collect();
+        let query = |key_expressions: &[KeyExpression]| {
+            let list: Vec<&str> = key_expressions.iter().map(|a| a.expression.as_str()).collect();
             format!("SELECT {} LIMIT 1", list.join(", "))
         };
-        self.asked.chunks(VALUES_PER_QUERY).map(query).collect()
+        self.key_expressions.chunks(VALUES_PER_QUERY).map(query).collect()
     }
 }
 
@@ -110,27 +128,18 @@ pub enum KeyGiven {
     Literal(String),
     /// An AUTO_INCREMENT number.
     Generated,
-    /// An index into [`Plan::asked`].
-    Asked(usize),
+    /// An index into [`Plan::key_expressions`].
+    Computed(usize),
 }
 
 /// A key expression that the server evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
+pub struct KeyExpression {
     pub expression: String,
     /// The column's index.
     pub column: usize,
     /// The column is AUTO_INCREMENT, so NULL or 0 requests a number.
     pub auto: bool,
-}
-
-/// An analysed statement with its parameters.
-pub struct BoundWrite<'a> {
-    pub sql: &'a str,
-    pub write: Arc<Write>,
-    /// Empty unless the statement is prepared.
-    pub params: &'a [Param],
-    pub level: IsolationLevel,
 }
 
 #[derive(Debug)]
@@ -166,22 +175,80 @@ impl From<Unsupported> for NoPlan {
 pub struct Planner<'a> {
     pub mysql: &'a MySql,
     pub settings: &'a Settings,
-    /// Set for local writes, which need keys but no full images.
-    pub keys_only_mode: Option<OnlyKeys>,
+    pub scope: Scope,
 }
 
-/// Options for planning a local write.
-#[derive(Debug, Clone, Copy)]
-pub struct OnlyKeys {
-    /// The most rows to read.
-    pub most: usize,
-    /// Also predict the values that an UPDATE assigns to unique and foreign keys.
-    pub predicts_keys: bool,
+/// What a write's plan captures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Row images, for a branch.
+    Global,
+    /// Only keys, for the lock check. With `predicts_keys`, also the unique and foreign keys that an UPDATE will assign.
+    Local { predicts_keys: bool },
+    /// Row images, for a local write whose keys are known only by comparison.
+    LocalCompared,
 }
 
-impl Planner<'_> {
-    pub async fn plan(&self, statement: BoundWrite<'_>) -> Result<Plan, NoPlan> {
-        let BoundWrite { sql, write, params, level } = statement;
+impl Scope {
+    pub fn keys_only(self) -> bool {
+        matches!(self, Self::Local { .. })
+    }
+}
+
+/// The most keys kept for one local write. With more rows the whole table is checked.
+pub const MAX_KEYS: usize = 10_000;
+
+/// Plans a write, given in UTF-8.
+pub async fn plan_write(
+    conn: &mut Connection,
+    text: &Bytes,
+    params: &[Param],
+    settings: &Arc<Settings>,
+    scope: Scope,
+) -> Result<Plan, NoPlan> {
+    if let Some(what) = &settings.unreadable {
+        return Err(what.clone().into());
+    }
+    let sql = std::str::from_utf8(text)
+        .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
+    let write = conn
+        .frontend
+        .analyses
+        .get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new))?;
+    let most = if scope.keys_only() { MAX_KEYS } else { conn.resource.max_rows };
+    if write.rows.count > most {
+        return Err(NoPlan::TooManyRows(most));
+    }
+    // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
+    if scope.keys_only() && (!write.stable || sql.contains("@@")) {
+        return Err(Unsupported::new("a statement that may match other rows the second time").into());
+    }
+    let (mysql, mut level) = (&conn.frontend.mysql, IsolationLevel::Unknown);
+    if scope == Scope::Global && (write.has_query || write.join.is_some()) {
+        // A broken connection fails the next query too.
+        level = conn
+            .settings
+            .isolation
+            .level(&mut conn.server, settings, mysql.is_mariadb())
+            .await
+            .unwrap_or(level);
+    }
+    Planner { mysql, settings, scope }.plan(sql, write, params, level).await
+}
+
+impl<'a> Planner<'a> {
+    /// A planner with the rules of a global transaction.
+    pub fn new(mysql: &'a MySql, settings: &'a Settings) -> Self {
+        Self { mysql, settings, scope: Scope::Global }
+    }
+
+    async fn plan(
+        &self,
+        sql: &str,
+        write: Arc<Write>,
+        params: &[Param],
+        level: IsolationLevel,
+    ) -> Result<Plan, NoPlan> {
         if params.len() != write.params.len() {
             return Err(Unsupported::new("a statement with unbound parameters").into());
         }
@@ -191,7 +258,7 @@ impl Planner<'_> {
         }
         let literals = params::literals(params, &write.params, write.limit, &self.settings.charset);
         let text = Text { sql, write: &write, params, literals: &literals };
-        let local = self.keys_only_mode.is_some();
+        let local = self.scope.keys_only();
         if local && (write.join.is_some() || write.rows.query.is_some() || write.ignore && !write.is_upsert())
         {
             return Err(NoPlan::Compared);
@@ -208,7 +275,9 @@ impl Planner<'_> {
         let mut plan = Plan {
             entry: entry.clone(),
             write: write.clone(),
+            scope: self.scope,
             method: Method::Direct,
+            upserted: None,
             image: None,
             prediction: Prediction::Locked,
             keep_variables: None,
@@ -216,16 +285,16 @@ impl Planner<'_> {
             predicts_keys: false,
             named: None,
             inserted: Vec::new(),
-            asked: Vec::new(),
+            key_expressions: Vec::new(),
             zero_is_zero: self.settings.no_auto_value_on_zero,
             params: Vec::new(),
         };
         match write.verb {
-            Verb::Insert if local => (plan.inserted, plan.asked) = self.inserted(table, &text)?,
+            Verb::Insert if local => (plan.inserted, plan.key_expressions) = self.inserted(table, &text)?,
             Verb::Insert => {
                 let plain = direct && !write.is_upsert() && write.rows.query.is_none();
                 match plain.then(|| self.inserted(table, &text)) {
-                    Some(Ok(given)) => (plan.inserted, plan.asked) = given,
+                    Some(Ok(given)) => (plan.inserted, plan.key_expressions) = given,
                     Some(Err(_)) | None => {
                         plan.method = Method::Given(self.given(table, &text, level).await?)
                     }
@@ -247,7 +316,7 @@ impl Planner<'_> {
                 let predicted = predicted.flatten();
                 let expressions = plan.key_change.as_ref().map(|change| &change.expressions);
                 let more = expressions.or(predicted.as_ref()).map_or(&[][..], Vec::as_slice);
-                let most = self.keys_only_mode.map(|only| only.most);
+                let most = local.then_some(MAX_KEYS + 1);
                 plan.image = Some(capture::image_of_write(table, sql, &write, &literals, more, most));
                 plan.predicts_keys = predicted.is_some();
                 // At READ COMMITTED the subqueries of an UPDATE read a fresh snapshot, as those of a SELECT do.
@@ -270,6 +339,9 @@ impl Planner<'_> {
             return Err(Unsupported::new(what).into());
         }
         plan.params = literals;
+        if local && write.is_upsert() {
+            plan.upserted = Some(self.upserted(sql, &plan, params).ok_or(NoPlan::Compared)?);
+        }
         Ok(plan)
     }
 
@@ -366,15 +438,14 @@ impl Planner<'_> {
         let Text { sql, write, literals, .. } = *text;
         let gives = write.verb == Verb::Update
             && (table.assigns_unique(&write.assigned) || table.assigns_references(&write.assigned));
-        let wanted = gives && self.keys_only_mode.is_some_and(|only| only.predicts_keys);
+        let wanted = gives && self.scope == Scope::Local { predicts_keys: true };
         wanted.then(|| capture::predicted_keys(table, sql, self.settings.mode, write, literals))?
     }
 
     /// A table's catalog entry, and its definition reduced to key columns. The inner `Err`: it has no usable
     /// key.
     pub async fn keyed(&self, name: &TableName) -> Result<(Arc<Entry>, Result<Table, String>), NoPlan> {
-        let entry =
-            Planner { mysql: self.mysql, settings: self.settings, keys_only_mode: None }.entry(name).await?;
+        let entry = Planner::new(self.mysql, self.settings).entry(name).await?;
         // A locking read needs only the row's own key.
         let keys_only = |table: &Table| Table { derived: Vec::new(), ..table.keys_only() };
         let keys = entry.table.as_ref().map(keys_only).map_err(String::clone);
@@ -400,8 +471,8 @@ impl Planner<'_> {
             );
             return Err(NoPlan::Table(entry.name.clone(), why));
         }
-        Ok(match (&entry.table, self.keys_only_mode) {
-            (Ok(table), Some(_)) => Arc::new(Entry {
+        Ok(match &entry.table {
+            Ok(table) if self.scope.keys_only() => Arc::new(Entry {
                 non_transactional: false,
                 created: String::new(),
                 name: entry.name.clone(),
@@ -430,10 +501,10 @@ impl Planner<'_> {
             return Err(Unsupported::new("a non-ASCII name in a session that does not use UTF-8").into());
         }
         // A possible call of a stored function needs a fresh lookup. For views the cache is enough.
-        let now = self.keys_only_mode.is_none() && !names.called.is_empty();
+        let now = !self.scope.keys_only() && !names.called.is_empty();
         let schema = self.settings.schema.as_ref().map(|s| s.to_lowercase());
         let writers = self.mysql.writers(&names, schema.as_deref(), now).await?;
-        if let (Some(view), None) = (writers.locking(&names, schema.as_deref()), &self.keys_only_mode) {
+        if let Some(view) = writers.locking(&names, schema.as_deref()).filter(|_| !self.scope.keys_only()) {
             return Err(Unsupported::new(format!("view {view}, whose definition locks rows,")).into());
         }
         match writers.mentioned(&names, schema.as_deref()) {

@@ -6,7 +6,7 @@
 
 use super::{
     keys::Text,
-    plan::{KeyGiven, Plan, Planner},
+    plan::{KeyGiven, MAX_KEYS, Plan, Planner},
 };
 use crate::wire::mysql::params::Param;
 use atone_undo_log::{
@@ -55,6 +55,7 @@ impl Planner<'_> {
                 |query: &String| format!("{}LOCK IN SHARE MODE", query.trim_end_matches("FOR UPDATE"));
             queries.extend(capture::image_by(table, key, &rows).iter().map(shared));
         }
-        (expected > 0).then_some((queries, expected))
+        let fit = queries.iter().all(|query| query.len() + 1024 <= self.settings.max_allowed_packet);
+        (fit && (1..=MAX_KEYS).contains(&expected)).then_some((queries, expected))
     }
 }

@@ -1,20 +1,17 @@
-//! Plans a write and runs it by its plan's method, with the steps that the methods share.
+//! Runs a write by its plan's method, with the steps that the methods share.
 
 use super::{
     computed_keys::abort_after_write,
     direct::capture_directly,
     inserted::capture_inserted,
     matching::capture_matching,
-    plan::{BoundWrite, Method, NoPlan, Plan, Planner},
+    plan::{Method, Plan},
     returning::{Given, run_returning, run_returning_instead},
     write_error::{StatementError, WriteError, rows_of},
 };
 use crate::{
     backend::Entry,
-    mysql::{
-        Command, Connection, Diagnostics, QueryResult, ServerConnection, Settings,
-        isolation_level::IsolationLevel,
-    },
+    mysql::{Command, Connection, Diagnostics, QueryResult, ServerConnection, Settings},
     resource::Resource,
     txn::{BRANCH_BYTES, Branch, ClientError},
     wire::{
@@ -23,12 +20,10 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    Unsupported,
-    mysql::{analyze::analyze_write, capture, sql::identifier},
+    mysql::{capture, sql::identifier},
     table::{Captured, Table},
 };
 use bytes::Bytes;
-use std::sync::Arc;
 
 /// How the client sent the statement.
 pub enum Execution {
@@ -59,6 +54,15 @@ pub struct Ran {
     pub diagnostics: Option<Diagnostics>,
 }
 
+/// How one run of a write ended.
+#[derive(PartialEq, Eq)]
+pub enum Attempt {
+    /// The client has its reply.
+    Answered,
+    /// It was rolled back, and must run again.
+    Repeat,
+}
+
 /// A write that has run, and whether all its rows were found.
 pub type Compared = (Ran, Result<(), WriteError>);
 
@@ -66,6 +70,7 @@ pub type Compared = (Ran, Result<(), WriteError>);
 #[derive(Clone, Copy)]
 pub struct Job<'a> {
     pub plan: &'a Plan,
+    pub text: &'a Bytes,
     /// Its text in UTF-8.
     pub sql: &'a str,
     pub command: &'a Command,
@@ -104,39 +109,6 @@ pub async fn run_plan(
         Method::Matching(targets) => Box::pin(capture_matching(conn, branch, job, targets)).await,
         Method::Given(given) => Box::pin(capture_inserted(conn, branch, job, given)).await,
     }
-}
-
-/// Plans a write, given in UTF-8. Only a `global` one is worth a query for the isolation level.
-pub async fn plan_write(
-    conn: &mut Connection,
-    text: &Bytes,
-    params: &[Param],
-    settings: &Arc<Settings>,
-    global: bool,
-) -> Result<Plan, NoPlan> {
-    if let Some(what) = &settings.unreadable {
-        return Err(what.clone().into());
-    }
-    let sql = std::str::from_utf8(text)
-        .map_err(|_| Unsupported::new("a statement with names that are not valid UTF-8"))?;
-    let write = conn
-        .frontend
-        .analyses
-        .get(text, settings.mode, || analyze_write(text, settings.mode).map(Arc::new))?;
-    if write.rows.count > conn.resource.max_rows {
-        return Err(NoPlan::TooManyRows(conn.resource.max_rows));
-    }
-    let (mysql, mut level) = (&conn.frontend.mysql, IsolationLevel::Unknown);
-    if global && (write.has_query || write.join.is_some()) {
-        // A broken connection fails the next query too.
-        level = conn
-            .settings
-            .isolation
-            .level(&mut conn.server, settings, mysql.is_mariadb())
-            .await
-            .unwrap_or(level);
-    }
-    Planner { mysql, settings, keys_only_mode: None }.plan(BoundWrite { sql, write, params, level }).await
 }
 
 /// Runs the first queries of a write. In the same round trip it checks that no temporary table shadows one of

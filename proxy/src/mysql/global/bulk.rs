@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{
     mysql::{
-        Command, Connection, End, QueryResult, Settings, Statement,
+        Command, Connection, End, QueryResult, Statement,
         capture::{
             computed_keys::save_diagnostics,
-            plan::Plan,
-            write::{Job, Ran, capture_and_run, plan_write},
+            plan::{Scope, plan_write},
+            write::{Job, Ran, capture_and_run},
             write_error::{StatementError, WriteError, aborted},
         },
         statement::route::{PREPARED_BEFORE, is_never_captured},
@@ -61,7 +61,7 @@ async fn execute_bulk(
     for payload in rows {
         let params = conn.statements.params(&payload, false).unwrap_or_default();
         let row = Command::new(payload);
-        match plan_write(conn, &utf8, &params, &settings, true).await {
+        match plan_write(conn, &utf8, &params, &settings, Scope::Global).await {
             Ok(plan) if plan.write.returning => {
                 return conn
                     .fail(&refusal("a bulk execution with RETURNING (execute its rows one by one)"))
@@ -74,16 +74,19 @@ async fn execute_bulk(
     let (autocommit, opened_before) = (conn.state.autocommits(), global.branch.is_some());
     let mut branch = global.branch.take().unwrap_or_else(|| Branch::new(crate::ids::branch()));
     let sql = std::str::from_utf8(&utf8).unwrap_or_default();
-    let ran = run_atomically(conn, &mut branch, &planned, sql, &settings, autocommit).await;
+    let (text, settings) = (&text, &*settings);
+    let jobs: Vec<Job> = planned
+        .iter()
+        .map(|(plan, command)| Job { plan, text, sql, command, settings, autocommit: false })
+        .collect();
+    let ran = run_atomically(conn, &mut branch, &jobs, autocommit).await;
     finish_write(conn, global, branch, ran, opened_before, autocommit).await.map(drop)
 }
 
 async fn run_atomically(
     conn: &mut Connection,
     branch: &mut Branch,
-    rows: &[(Plan, Command)],
-    sql: &str,
-    settings: &Settings,
+    rows: &[Job<'_>],
     autocommit: bool,
 ) -> Result<Ran, WriteError> {
     let begin = if autocommit { "BEGIN".to_owned() } else { format!("SAVEPOINT {SAVEPOINT}") };
@@ -91,11 +94,11 @@ async fn run_atomically(
         return Err(StatementError::Server(error).into());
     }
     let (changes, mut replies, mut last) = (branch.changes.len(), Vec::with_capacity(rows.len()), None);
-    for (plan, command) in rows {
-        match capture_and_run(conn, branch, Job { plan, sql, command, settings, autocommit: false }).await {
+    for job in rows {
+        match capture_and_run(conn, branch, *job).await {
             Ok(ran) => {
                 replies.push(ran.ok.clone());
-                last = Some((ran, &plan.write));
+                last = Some((ran, &job.plan.write));
             }
             Err(error @ WriteError::StatementError(_)) if !autocommit && last.is_some() => {
                 // After a deadlock the savepoint is gone, with the whole transaction.
@@ -118,9 +121,8 @@ async fn run_atomically(
         }
     }
     let (mut ran, write) = last.ok_or_else(|| aborted("the bulk execution has no rows"))?;
-    let mut ids =
-        rows.iter().zip(&replies).filter(|((plan, _), ok)| plan.generates_keys() && ok.affected > 0);
-    let generated = ids.find(|((plan, _), ok)| plan.write.conflict != Conflict::Update || ok.affected == 1);
+    let mut ids = rows.iter().zip(&replies).filter(|(job, ok)| job.plan.generates_keys() && ok.affected > 0);
+    let generated = ids.find(|(job, ok)| job.plan.write.conflict != Conflict::Update || ok.affected == 1);
     let generated = generated.map(|(_, ok)| ok.last_insert_id);
     let payload = summed(write, &replies, generated.unwrap_or(ran.ok.last_insert_id));
     ran.ok = OkPacket::read(&payload).ok_or_else(|| aborted("the replies cannot be added up"))?;

@@ -65,7 +65,7 @@ pub async fn lock_ahead(
         (command.code() == STMT_EXECUTE).then(|| conn.statements.params(&command.payload, attributes));
     let values = values.flatten().unwrap_or_default();
     let tail = write.tail.clone().map_or("", |tail| &sql[tail]);
-    let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
+    let planner = Planner::new(&mysql, settings);
     let repeatable = values.len() == write.params.len()
         && !write.assigns_variable
         && Selection::of(sql, settings.mode).unrepeatable_call().is_none()

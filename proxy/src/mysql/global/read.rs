@@ -40,7 +40,7 @@ pub async fn run_read(
     command: Command,
 ) -> Result<(), End> {
     let mysql = conn.frontend.mysql.clone();
-    let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
+    let planner = Planner::new(&mysql, settings);
     match planner.refuse_writers(text).await {
         Ok(()) => global.relay(conn, command).await.map(drop),
         Err(no) => refuse_writing_read(conn, global, text, command, no).await,
@@ -74,7 +74,7 @@ pub async fn run_locking_read(
 ) -> Result<(), End> {
     global.show_statement(text, settings.mode);
     let (text, command) = trimmed(text, command, settings.mode);
-    let planner = Planner { mysql: &conn.frontend.mysql, settings, keys_only_mode: None };
+    let planner = Planner::new(&conn.frontend.mysql, settings);
     match planner.refuse_writers(&text).await {
         Ok(()) => lock_and_read(conn, global, &text, command, execution, settings).await,
         Err(no) => refuse_writing_read(conn, global, &text, command, no).await,

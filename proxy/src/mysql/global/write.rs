@@ -1,4 +1,4 @@
-//! One INSERT, UPDATE or DELETE in a global transaction: plan it, capture its rows for the branch, and reply. In
+//! One INSERT, UPDATE or DELETE in a global transaction: capture its rows for the branch, and reply. In
 //! autocommit, phase one follows at once.
 
 use super::{
@@ -8,13 +8,13 @@ use super::{
 };
 use crate::{
     mysql::{
-        Command, Connection, Diagnostics, End, QueryResult, Settings,
+        Command, Connection, Diagnostics, End, QueryResult,
         autocommit::outside,
         capture::{
             computed_keys::save_diagnostics,
             plan::{NoPlan, Plan},
             returning::{end_of, send_autocommit_reply, send_rows},
-            write::{Execution, Job, Ran, capture_and_run, plan_write},
+            write::{Attempt, Job, Ran, capture_and_run},
             write_error::{StatementError, WriteError, failure},
         },
         diagnostics::NO_ROWS,
@@ -29,46 +29,24 @@ use atone_undo_log::{
     mysql::{analyze, analyze::TableName, sql::identifier},
 };
 use bytes::Bytes;
-use std::sync::Arc;
 
-/// How one run of a write ended.
-#[derive(PartialEq, Eq)]
-pub enum Attempt {
-    /// The client has its reply.
-    Answered,
-    /// It was rolled back, and must run again.
-    Repeat,
-}
-
-pub async fn write_in_branch(
+pub async fn execute_global(
     conn: &mut Connection,
     global: &mut GlobalState,
-    text: Bytes,
-    command: Command,
-    execution: Execution,
-    settings: Arc<Settings>,
+    job: Job<'_>,
 ) -> Result<(), End> {
-    let utf8 = settings.in_utf8(&text);
-    let plan = match plan_write(conn, &utf8, execution.params(), &settings, true).await {
-        Ok(plan) => plan,
-        Err(no) => return refuse_unplanned(conn, global, &text, &command, no).await,
-    };
-    conn.resource.enlist(&plan.entry.name).await;
-    take_turn(conn, global, &plan).await?;
-    let autocommit = conn.state.autocommits();
-    let sql = std::str::from_utf8(&utf8).unwrap_or_default();
-    let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
+    let command = job.command;
     // The server discards long data with the first execution.
     let long = || conn.statements.long_parameters(&command.payload).is_none_or(|long| long.contains(&true));
-    let repeatable = autocommit && job.is_repeatable() && (matches!(execution, Execution::Text) || !long());
+    let repeatable = job.autocommit && job.is_repeatable() && (command.code() == command::QUERY || !long());
     global.binding.retry = Retry::new(repeatable);
-    while attempt_write(conn, global, &text, job).await? == Attempt::Repeat {}
+    while attempt_write(conn, global, job).await? == Attempt::Repeat {}
     global.binding.retry = Retry::default();
     Ok(())
 }
 
 /// Waits for admission, if this is the first statement of its local transaction.
-async fn take_turn(conn: &mut Connection, global: &mut GlobalState, plan: &Plan) -> Result<(), End> {
+pub async fn take_turn(conn: &mut Connection, global: &mut GlobalState, plan: &Plan) -> Result<(), End> {
     let begins = global.branch.is_none() && (conn.state.autocommits() || conn.transaction_start.begins());
     if plan.image.is_none() || !begins {
         return Ok(());
@@ -82,7 +60,6 @@ async fn take_turn(conn: &mut Connection, global: &mut GlobalState, plan: &Plan)
 async fn attempt_write(
     conn: &mut Connection,
     global: &mut GlobalState,
-    text: &Bytes,
     job: Job<'_>,
 ) -> Result<Attempt, End> {
     let (autocommit, opened_before) = (job.autocommit, global.branch.is_some());
@@ -94,7 +71,7 @@ async fn attempt_write(
         if autocommit {
             global.roll_back(conn).await?;
         }
-        return Box::pin(run_uncaptured(conn, global, text, job.command.clone()))
+        return Box::pin(run_uncaptured(conn, global, job.text, job.command.clone()))
             .await
             .map(|()| Attempt::Answered);
     }
@@ -242,10 +219,10 @@ pub async fn refuse(
     what: &Unsupported,
 ) -> Result<(), End> {
     let mode = conn.settings.mode();
-    let has_several = may_be_multi_statement(text);
+    let is_multi_statement = may_be_multi_statement(text);
     if command.code() == command::QUERY
-        && (has_several && !conn.server.multi_statements
-            || !has_several && analyze::may_be_syntax_error(text, mode))
+        && (is_multi_statement && !conn.server.multi_statements
+            || !is_multi_statement && analyze::may_be_syntax_error(text, mode))
         && let Some(error) = syntax_error(&mut conn.server, text).await?
         && code_of(&error) == Some(SYNTAX)
     {

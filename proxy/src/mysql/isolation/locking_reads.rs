@@ -141,7 +141,7 @@ pub async fn run_local_locking_read(
     }
     if autocommit {
         conn.server.found = (!failed).then_some(relayed.rows.cast_signed());
-        finish_relayed(conn, &more, Vec::new(), end.sequence, &end.payload, failed).await?;
+        finish_relayed(conn, more.entries(), Vec::new(), end.sequence, &end.payload, failed).await?;
         return Ok(Next::Done);
     }
     end_read(conn, writes, &relayed, &more, &end).await.map(|()| Next::Done)
@@ -158,7 +158,7 @@ pub async fn end_read(
     if let Some(status) = relayed.outcome.status {
         conn.state.status = status;
     }
-    if let Err(failure) = check_writes(conn, more).await? {
+    if let Err(failure) = check_writes(conn, more.entries()).await? {
         conn.roll_back().await?;
         writes.clear();
         return Ok(conn.client.send(&failure.for_whole_transaction().payload(), end.sequence).await?);
@@ -228,7 +228,7 @@ pub async fn analyze_read<'a>(
     let inner = locking.params.partition_point(|at| *at < locking.clause.end);
     literals.splice(inner.., given[inner..].iter().map(|param| param.literal(&settings.charset)));
     let mysql = conn.frontend.mysql.clone();
-    let planner = Planner { mysql: &mysql, settings, keys_only_mode: None };
+    let planner = Planner::new(&mysql, settings);
     let (mut tables, mut keyless) = (Ok(Vec::new()), BTreeSet::new());
     for locked in &locking.tables {
         match planner.keyed(&locked.name).await {

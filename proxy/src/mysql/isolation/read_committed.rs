@@ -23,7 +23,7 @@ use crate::{
         read_committed::{BUFFER_LIMIT, MAX_READS},
     },
     mysql::{
-        Command, Connection, End, QueryResult, Settings,
+        Command, Connection, End, QueryResult, Settings, Statement,
         autocommit::BEGIN,
         control, relay,
         sql_prepare::executed_text,
@@ -129,6 +129,7 @@ pub async fn classify_read(
     conn: &mut Connection,
     reads: &mut Reads,
     xid: Option<Xid>,
+    statement: &Statement,
     command: &Command,
 ) -> Result<ReadRoute, End> {
     let text = match command.code() {
@@ -173,7 +174,7 @@ pub async fn classify_read(
     let settings = conn.settings().await?;
     if let Err(failure) = wants {
         // With an invalid value the client must still be able to SET it again and to end its transaction.
-        let reads = !matches!(read_kind_of(&text, settings.mode), ReadKind::Other)
+        let reads = !matches!(read_kind_of(statement, settings.mode), ReadKind::Other)
             && !first_word(&text).eq_ignore_ascii_case(b"SET");
         return Ok(if reads { ReadRoute::Refused(failure) } else { ReadRoute::Other });
     }
@@ -192,7 +193,7 @@ pub async fn classify_read(
             None => return uncheckable("a multi-statement query that cannot be split"),
         }
     }
-    let read = match read_kind_of(&text, settings.mode) {
+    let read = match read_kind_of(statement, settings.mode) {
         ReadKind::Other => return Ok(ReadRoute::Other),
         // In a global transaction a locking read takes global locks or is refused.
         ReadKind::Locks if xid.is_some() || only_locks(conn, &text, command, &settings) => {
@@ -201,7 +202,7 @@ pub async fn classify_read(
         ReadKind::Uncheckable(what) => return uncheckable(what),
         ReadKind::Read | ReadKind::Locks => text,
         ReadKind::Executes => match executed_text(conn, &text).cloned() {
-            Some(prepared) => match read_kind_of(&prepared, settings.mode) {
+            Some(prepared) => match read_kind_of(&Statement::new(prepared.clone()), settings.mode) {
                 ReadKind::Read if !calls_writers(conn, &prepared).await? => prepared,
                 ReadKind::Other => return Ok(ReadRoute::Other),
                 ReadKind::Read | ReadKind::Locks | ReadKind::Executes | ReadKind::Uncheckable(_) => {
@@ -327,20 +328,18 @@ pub async fn checked_autocommit_read(
         };
         let failed = relayed.outcome.error.is_some();
         conn.note_counts(&command, failed);
-        let mut asked =
+        let mut checked =
             if failed && reading.locks { Ok(None) } else { check_read(conn, reading, since, true).await? };
-        if let Ok(None) = asked {
-            let mut local_writes = WriteSet::default();
-            if conn.resource.checks_writes && reading.calls {
-                local_writes.add(vec![WriteEntry::Reach(reading.reach.clone())]);
-            }
-            return finish_relayed(conn, &local_writes, held, end.sequence, &end.payload, failed).await;
+        if let Ok(None) = checked {
+            let calls = conn.resource.checks_writes && reading.calls;
+            let written = calls.then(|| WriteEntry::Reach(reading.reach.clone()));
+            return finish_relayed(conn, written.as_slice(), held, end.sequence, &end.payload, failed).await;
         }
         conn.roll_back().await?;
-        if asked.as_ref().is_err_and(is_being_undone) {
-            asked = check_read(conn, reading, since, false).await?;
+        if checked.as_ref().is_err_and(is_being_undone) {
+            checked = check_read(conn, reading, since, false).await?;
         }
-        match asked {
+        match checked {
             Ok(_) if reading.repeats && round < MAX_READS => {}
             Ok(_) => return stop_checked(conn, writes, ClientError::undone(SETTING, true), true).await,
             Err(error) => {

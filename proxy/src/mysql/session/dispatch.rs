@@ -125,7 +125,7 @@ impl Session {
     async fn dispatch_checking_reads(&mut self, statement: &Statement, command: Command) -> Result<(), End> {
         refresh_mark(&self.conn, &mut self.reads, &statement.text).await;
         let xid = self.global.binding.xid();
-        match classify_read(&mut self.conn, &mut self.reads, xid, &command).await? {
+        match classify_read(&mut self.conn, &mut self.reads, xid, statement, &command).await? {
             ReadRoute::Other => self.dispatch_plain(statement, command).await,
             ReadRoute::Refused(failure) => self.conn.fail(&failure).await,
             ReadRoute::MultiStatement(parts) => {

@@ -12,7 +12,7 @@ use crate::{
             commit::commit_local,
             read::{run_locking_read, run_read},
             uncaptured::run_uncaptured,
-            write::{refuse, write_in_branch},
+            write::refuse,
         },
         interrupt::interrupter,
         isolation::read_committed::inspect_settings,
@@ -23,6 +23,7 @@ use crate::{
             parts::sole_statement,
             route::{Route, RouteState, route, route_when_aborted},
         },
+        write::{Writer, plan_and_execute},
     },
     txn::{ClientError, xa::PreparedWait},
     wire::{
@@ -166,7 +167,14 @@ impl Session {
                 self.global.show_statement(text, settings.mode);
                 let (text, command) = trimmed(text, command, settings.mode);
                 self.global.open_branch(&mut self.conn);
-                write_in_branch(&mut self.conn, &mut self.global, text, command, execution, settings).await?;
+                plan_and_execute(
+                    &mut self.conn,
+                    Writer::Global(&mut self.global),
+                    &text,
+                    command,
+                    Some(execution),
+                )
+                .await?;
             }
             Route::Uncaptured => {
                 self.global.open_branch(&mut self.conn);

@@ -129,7 +129,7 @@ async fn writes_excluded_table(conn: &mut Connection, text: &[u8]) -> Result<boo
     let Some(target) = target else { return Ok(false) };
     let Some(schema) = target.schema.as_ref().or(settings.schema.as_ref()) else { return Ok(false) };
     let Ok(Some(entry)) = mysql.table(schema, &target.name).await else { return Ok(false) };
-    let planner = Planner { mysql: &mysql, settings: &settings, keys_only_mode: None };
+    let planner = Planner::new(&mysql, &settings);
     Ok(conn.resource.rules.excludes(&entry.name)
         && entry.triggers.is_empty()
         && entry.cascades.is_empty()

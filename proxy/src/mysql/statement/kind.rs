@@ -1,13 +1,16 @@
-//! Classifies statements outside global transactions by their first words.
+//! Tests on a statement's text. Those on its first word spare most reads the lexer.
 
-use super::parts::{ROUTINES, may_be_multi_statement};
+use super::{
+    local_route::{LocalRoute, route_class},
+    parts::{ROUTINES, may_be_multi_statement},
+};
 use crate::wire::{
     mysql::scan::{first_word, skip_comments},
     text::mentions,
 };
 use atone_undo_log::{
     mysql::{
-        analyze::{Class, Taken, classify, names_in, split, taken},
+        analyze::{classify, names_in, split},
         sql::{SqlMode, content, tokens},
     },
     token::{Kind as TokenKind, Token},
@@ -48,48 +51,8 @@ const QUIET: [&[u8]; 15] = [
     b"HANDLER",
 ];
 
-/// First words of statements that may write without capture.
-const UNREAD: [&str; 19] = [
-    "INSERT", "UPDATE", "DELETE", "REPLACE", "LOAD", "CALL", "EXECUTE", "WITH", "BINLOG", "EXPLAIN", "DESC",
-    "DESCRIBE", "BEGIN", "IF", "CASE", "LOOP", "WHILE", "FOR", "DECLARE",
-];
-
 /// The most words between CREATE and TRIGGER, with a DEFINER clause.
-const DEFINER: usize = 9;
-
-/// How a statement affects the lock check.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Kind {
-    /// It is relayed.
-    Pass,
-    /// A read, which may call a function that writes.
-    Read,
-    /// An INSERT, UPDATE or DELETE whose keys may be captured.
-    Write,
-    /// It may write in ways that the proxy does not analyse.
-    Unparsed,
-    /// It truncates, drops or alters tables, and commits implicitly.
-    Ddl(Taken),
-    /// It may commit the open transaction, which is checked first.
-    Commits {
-        chain: bool,
-    },
-    Rollback,
-    Savepoint(String),
-    /// A SAVEPOINT whose name cannot be compared reliably.
-    UnnamedSavepoint,
-    RollbackTo(String),
-    Release(String),
-    /// LOCK TABLES.
-    Lock,
-    /// It releases table locks and commits the open transaction.
-    Unlock,
-    /// XA PREPARE or XA COMMIT … ONE PHASE, with the XA transaction id.
-    XaCommits(String),
-    XaRollback,
-    /// XA END. No query can run after it, so keys must be read before.
-    XaEnd,
-}
+pub const DEFINER: usize = 9;
 
 /// How closely a statement must be inspected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,7 +100,7 @@ pub fn computes(text: &[u8], mode: SqlMode) -> bool {
 }
 
 /// A quick first pass. `open`: the session has writes, savepoints or table locks.
-pub fn look(text: &[u8], open: bool) -> Inspection {
+pub fn inspection(text: &[u8], open: bool) -> Inspection {
     let word = first_word(text);
     let is = |words: &[&[u8]]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
     if may_be_multi_statement(text) || creates_by_read(text) {
@@ -180,100 +143,13 @@ pub fn goes_on(text: &[u8], mode: SqlMode) -> bool {
     !later.last().is_none_or(ends) || later.iter().any(|part| defines_routine(&text[part.clone()], mode))
 }
 
-/// Whether it is one statement, followed by at most a semicolon.
+/// Whether it is one statement, followed at most by comments and then a semicolon.
 pub fn ends_plainly(text: &[u8], mode: SqlMode) -> bool {
     let parts = split(text, mode).unwrap_or_default();
     let [one] = parts.as_slice() else { return false };
-    let end = &text[one.end..];
-    end.iter().all(|b| *b == b';' || b.is_ascii_whitespace())
-        && end.iter().filter(|b| **b == b';').count() <= 1
-}
-
-/// Classifies one statement.
-pub fn kind(text: &[u8], mode: SqlMode) -> Kind {
-    of_class(&classify(text, mode), text, mode)
-}
-
-/// The kind of a statement whose class is known.
-pub fn of_class(class: &Class, text: &[u8], mode: SqlMode) -> Kind {
-    match class {
-        Class::Empty | Class::Use | Class::Control(_) | Class::Autocommit(false) => Kind::Pass,
-        Class::Read | Class::Set => Kind::Read,
-        Class::Write => Kind::Write,
-        Class::Begin => Kind::Unlock,
-        Class::Commit(completion) => {
-            Kind::Commits { chain: *completion == atone_undo_log::mysql::analyze::Completion::Chain }
-        }
-        Class::Autocommit(true) => Kind::Commits { chain: false },
-        Class::Rollback(_) => Kind::Rollback,
-        Class::Savepoint(name) => Kind::Savepoint(name.clone()),
-        Class::RollbackTo(name) => Kind::RollbackTo(name.clone()),
-        Class::Release(name) => Kind::Release(name.clone()),
-        Class::Unsupported(_) => unsupported(text, mode),
-    }
-}
-
-fn unsupported(text: &[u8], mode: SqlMode) -> Kind {
-    let Ok(all) = tokens(text, mode) else {
-        // The server either rejects it too, or lexes it differently.
-        return Kind::Unparsed;
-    };
-    let word = |at: usize| all.get(at).map(|t| String::from_utf8_lossy(t.text(text)).to_ascii_uppercase());
-    let trimmed = text.trim_ascii_end().len();
-    let (first, second) = (word(0).unwrap_or_default(), word(1).unwrap_or_default());
-    match first.as_str() {
-        "XA" => xa(text, &all, &second),
-        "LOCK" if second.starts_with("TABLE") => Kind::Lock,
-        "FLUSH" if all.iter().any(|t| t.is_word(text, "LOCK") || t.is_word(text, "EXPORT")) => Kind::Lock,
-        "UNLOCK" => Kind::Unlock,
-        "SET" if second == "STATEMENT" => Kind::Unparsed,
-        "ANALYZE" if !["TABLE", "LOCAL", "NO_WRITE_TO_BINLOG"].contains(&second.as_str()) => Kind::Unparsed,
-        "CREATE" | "ALTER" | "DROP" | "RENAME" | "TRUNCATE"
-            if !all.iter().any(|t| t.is_punct(text, b';') && t.end < trimmed) =>
-        {
-            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
-        }
-        // A trigger with a compound body and nothing after it.
-        "CREATE"
-            if ends_with_end(text, &all) && all.iter().take(DEFINER).any(|t| t.is_word(text, "TRIGGER")) =>
-        {
-            taken(text, mode).map_or(Kind::Commits { chain: false }, Kind::Ddl)
-        }
-        "CREATE" | "ALTER" | "DROP" => Kind::Commits { chain: false },
-        // Several statements, or one that does not start with a word.
-        _ if all.iter().any(|t| t.is_punct(text, b';')) => Kind::Unparsed,
-        "SELECT" | "SHOW" | "TABLE" | "VALUES" => Kind::Read,
-        "SAVEPOINT" => Kind::UnnamedSavepoint,
-        "ROLLBACK" | "RELEASE" => Kind::Pass,
-        _ if all.first().is_some_and(|t| t.kind != TokenKind::Word) => Kind::Unparsed,
-        // It may contain whitespace of another character set.
-        other if UNREAD.contains(&other) || !other.is_ascii() => Kind::Unparsed,
-        _ => Kind::Commits { chain: false },
-    }
-}
-
-fn ends_with_end(text: &[u8], all: &[atone_undo_log::token::Token]) -> bool {
-    all.iter().rev().find(|t| !t.is_punct(text, b';')).is_some_and(|t| t.is_word(text, "END"))
-}
-
-fn xa(text: &[u8], all: &[atone_undo_log::token::Token], second: &str) -> Kind {
-    let mut end = all.len();
-    while end > 0 && all[end - 1].is_punct(text, b';') {
-        end -= 1;
-    }
-    let one_phase = end > 4 && all[end - 2].is_word(text, "ONE") && all[end - 1].is_word(text, "PHASE");
-    let until = if one_phase { end - 2 } else { end };
-    let name = || {
-        let span = all.get(2)?.start..all.get(until.checked_sub(1)?)?.end;
-        Some(String::from_utf8_lossy(text.get(span)?).into_owned())
-    };
-    match second {
-        "PREPARE" => Kind::XaCommits(name().unwrap_or_default()),
-        "COMMIT" if one_phase => Kind::XaCommits(name().unwrap_or_default()),
-        "ROLLBACK" => Kind::XaRollback,
-        "END" => Kind::XaEnd,
-        _ => Kind::Pass,
-    }
+    let end = text[one.end..].trim_ascii_end();
+    let end = end.strip_suffix(b";").unwrap_or(end);
+    !end.contains(&b';') && tokens(end, mode).is_ok_and(|rest| rest.is_empty())
 }
 
 /// A prepared statement's name, if the proxy compares it as the server does.
@@ -330,7 +206,7 @@ pub fn executes(text: &[u8], mode: SqlMode) -> Option<String> {
 
 /// Whether it is one read without function calls.
 pub fn only_reads(text: &[u8], mode: SqlMode) -> bool {
-    kind(text, mode) == Kind::Read && !calls(text, mode)
+    route_class(&classify(text, mode), text, mode) == LocalRoute::Read && !calls(text, mode)
 }
 
 /// Whether it calls anything that may not be a built-in function.
@@ -341,10 +217,6 @@ pub fn calls(text: &[u8], mode: SqlMode) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn of(sql: &str) -> Kind {
-        kind(sql.as_bytes(), SqlMode::default())
-    }
 
     #[test]
     fn only_plain_reads_skip_inspection() {
@@ -357,9 +229,9 @@ mod tests {
             "",
             "CREATE TABLE t (id INT)",
         ] {
-            assert_eq!(look(sql.as_bytes(), false), Inspection::None, "{sql}");
+            assert_eq!(inspection(sql.as_bytes(), false), Inspection::None, "{sql}");
         }
-        assert_eq!(look(b"SELECT f(1)", false), Inspection::Calls);
+        assert_eq!(inspection(b"SELECT f(1)", false), Inspection::Calls);
         for sql in [
             "UPDATE t SET v = 1",
             "SELECT 1; DELETE FROM t",
@@ -372,40 +244,9 @@ mod tests {
             "CREATE OR REPLACE TABLE t (id INT)",
             "EXPLAIN ANALYZE UPDATE t SET v = 1",
         ] {
-            assert_eq!(look(sql.as_bytes(), false), Inspection::Full, "{sql}");
+            assert_eq!(inspection(sql.as_bytes(), false), Inspection::Full, "{sql}");
         }
-        assert_eq!(look(b"COMMIT", true), Inspection::Full);
-    }
-
-    #[test]
-    fn statements_are_classified() {
-        let name = |name: &str| name.to_owned();
-        for (sql, kind) in [
-            ("UPDATE t SET v = 1", Kind::Write),
-            ("REPLACE INTO t VALUES (1)", Kind::Write),
-            ("CALL p()", Kind::Unparsed),
-            ("/*!50000 UPDATE t SET v = 1 */", Kind::Unparsed),
-            ("/*!40000 ALTER TABLE t DISABLE KEYS */", Kind::Commits { chain: false }),
-            ("SET STATEMENT max_statement_time = 1 FOR UPDATE t SET v = 1", Kind::Unparsed),
-            ("ANALYZE UPDATE t SET v = 1", Kind::Unparsed),
-            ("ANALYZE TABLE t", Kind::Commits { chain: false }),
-            ("COMMIT AND CHAIN", Kind::Commits { chain: true }),
-            ("START TRANSACTION", Kind::Unlock),
-            ("DROP VIEW t", Kind::Commits { chain: false }),
-            ("DROP TABLE t;", Kind::Ddl(taken(b"DROP TABLE t", SqlMode::default()).unwrap())),
-            ("LOCK TABLES t WRITE", Kind::Lock),
-            ("FLUSH TABLES t FOR EXPORT", Kind::Lock),
-            ("FLUSH STATUS", Kind::Commits { chain: false }),
-            ("XA PREPARE 'a','b'", Kind::XaCommits(name("'a','b'"))),
-            ("XA COMMIT 'a' ONE PHASE;", Kind::XaCommits(name("'a'"))),
-            ("XA COMMIT 'a'", Kind::Pass),
-            ("XA ROLLBACK 'a'", Kind::XaRollback),
-            ("XA END 'a'", Kind::XaEnd),
-            ("SELECT 1", Kind::Read),
-            ("UPDATE t SET v = 'open", Kind::Unparsed),
-        ] {
-            assert_eq!(of(sql), kind, "{sql}");
-        }
+        assert_eq!(inspection(b"COMMIT", true), Inspection::Full);
     }
 
     #[test]

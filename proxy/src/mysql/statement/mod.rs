@@ -1,6 +1,9 @@
 //! A client's statement and its classification. All of it is pure.
+//!
+//! [`Statement::class`] is computed once. The routes, the [`role`] and the [`read_kind`] build on it.
 
 pub mod kind;
+pub mod local_route;
 pub mod parts;
 pub mod read_kind;
 pub mod role;

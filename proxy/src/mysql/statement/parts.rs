@@ -18,7 +18,7 @@ pub const ROUTINES: [&str; 5] = ["PROCEDURE", "FUNCTION", "TRIGGER", "EVENT", "P
 const COMPOUND: [&str; 9] = ["BEGIN", "IF", "CASE", "LOOP", "WHILE", "REPEAT", "FOR", "DECLARE", "LOAD"];
 
 /// The statements of one query.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Parts {
     /// Their byte ranges.
     pub ranges: Vec<Range<usize>>,
@@ -54,8 +54,9 @@ pub fn parts(text: &[u8], mode: SqlMode) -> Option<Parts> {
         let defines = ["CREATE", "ALTER"].iter().any(begins) && ROUTINES.iter().any(has);
         all.first().is_some_and(|t| t.kind == TokenKind::Word) && !compound && !defines
     };
-    let has_several = ranges.len() > 1 || empty;
-    (has_several && apart && ends.len() <= 1 && ranges.iter().all(whole)).then_some(Parts { ranges, empty })
+    let is_multi_statement = ranges.len() > 1 || empty;
+    (is_multi_statement && apart && ends.len() <= 1 && ranges.iter().all(whole))
+        .then_some(Parts { ranges, empty })
 }
 
 /// The text without the semicolon and comments around it, if it is one statement.

@@ -1,6 +1,6 @@
 //! Classifies statements for `read_committed`, and validates the `atone` settings.
 
-use super::kind;
+use super::{Statement, kind};
 use crate::{
     isolation::{lock_wait, read_committed},
     wire::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use atone_undo_log::{
     mysql::{
-        analyze::{Class, Locks, classify, locks, names_in},
+        analyze::{Class, Locks, locks, names_in},
         sql::{SqlMode, tokens},
     },
     token::{Kind as TokenKind, Token},
@@ -35,7 +35,8 @@ pub enum ReadKind {
     Uncheckable(&'static str),
 }
 
-pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
+pub fn read_kind_of(statement: &Statement, mode: SqlMode) -> ReadKind {
+    let text = &statement.text[..];
     let Ok(all) = tokens(text, mode) else {
         return ReadKind::Uncheckable("a statement that the proxy cannot parse");
     };
@@ -54,7 +55,7 @@ pub fn read_kind_of(text: &[u8], mode: SqlMode) -> ReadKind {
         b"SELECT" | b"TABLE" | b"VALUES" | b"WITH" => {
             let locking = may_lock(text) && locks(text, mode) != Locks::None;
             let with = first.is_word(text, "WITH") && says(&["UPDATE", "DELETE"]);
-            match classify(text, mode) {
+            match *statement.class(mode) {
                 Class::Write | Class::Control(_) => ReadKind::Other,
                 _ if with => ReadKind::Other,
                 _ if locking => ReadKind::Locks,
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn reads_are_classified() {
-        let of = |sql: &str| match read_kind_of(sql.as_bytes(), SqlMode::default()) {
+        let of = |sql: &'static str| match read_kind_of(&Statement::new(sql.into()), SqlMode::default()) {
             ReadKind::Other => "other",
             ReadKind::Read => "read",
             ReadKind::Locks => "locks",

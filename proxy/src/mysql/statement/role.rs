@@ -1,6 +1,10 @@
 //! What a statement means for the binding of its local transaction.
 
-use super::{kind, kind::Kind, parts::may_be_multi_statement};
+use super::{
+    kind,
+    local_route::{LocalRoute, route_class},
+    parts::may_be_multi_statement,
+};
 use crate::mysql::Statement;
 use atone_undo_log::mysql::{
     analyze::{Class, split},
@@ -47,11 +51,7 @@ pub fn role_of(statement: &Statement, mode: SqlMode) -> Role {
         Class::Commit(_) => Role::Commit,
         Class::Rollback(_) => Role::Rollback,
         Class::Write => Role::Write,
-        Class::Unsupported(_)
-            if matches!(kind::of_class(&class, text, mode), Kind::Write | Kind::Unparsed) =>
-        {
-            Role::Write
-        }
+        Class::Unsupported(_) if route_class(&class, text, mode) == LocalRoute::Unparsed => Role::Write,
         Class::Unsupported(_) => Role::Other,
         Class::Empty
         | Class::Savepoint(_)

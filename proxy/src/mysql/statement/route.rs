@@ -194,6 +194,9 @@ mod tests {
             ("SELECT atone_xid()", at, "Control"),
             ("CALL p()", at, "Unknown"),
             ("CALL p()", auto, "Uncaptured"),
+            ("CALL p() /*atone_xid='X'*/", xa, "Uncaptured"),
+            ("CALL p() /*atone_xid='X'*/;", auto, "Uncaptured"),
+            ("CALL p() /*!; COMMIT */", xa, "Unknown"),
             ("DROP TABLE t", xa, "Unknown"),
         ] {
             let found = format!("{:?}", route(&Statement::new(sql.into()), state));

@@ -30,9 +30,9 @@ const UNREADABLE_KEYS: [u16; 7] = [1142, 1143, 1267, 1270, 1271, 1525, 3988];
 /// rolled back.
 pub async fn check_writes(
     conn: &mut Connection,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
 ) -> Result<Result<(), ClientError>, End> {
-    check_keeping_diagnostics(conn, local_writes, &mut PendingDiagnostics::none()).await
+    check_keeping_diagnostics(conn, entries, &mut PendingDiagnostics::none()).await
 }
 
 /// Checks the writes so far, before a statement that may commit. After the inner `Err`, they have been
@@ -42,7 +42,7 @@ pub async fn check_so_far(
     writes: &mut WriteSet,
 ) -> Result<Result<(), ClientError>, End> {
     let local_writes = std::mem::take(writes);
-    let Err(failure) = check_writes(conn, &local_writes).await? else { return Ok(Ok(())) };
+    let Err(failure) = check_writes(conn, local_writes.entries()).await? else { return Ok(Ok(())) };
     abandon_writes(conn, writes, local_writes).await?;
     Ok(Err(failure.for_whole_transaction()))
 }
@@ -62,11 +62,11 @@ pub async fn abandon_writes(
 
 async fn check_keeping_diagnostics(
     conn: &mut Connection,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
 ) -> Result<Result<(), ClientError>, End> {
-    if local_writes.entries().iter().any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. })) {
-        let tables = match lock_request(&mut conn.server, local_writes, left, false).await? {
+    if entries.iter().any(|write_entry| matches!(write_entry, WriteEntry::Upserted { .. })) {
+        let tables = match lock_request(&mut conn.server, entries, left, false).await? {
             Ok(wanted) => wanted,
             Err(failure) => return Ok(Err(failure)),
         };
@@ -75,7 +75,7 @@ async fn check_keeping_diagnostics(
             return Ok(checked.map_err(|error| ClientError::lock_check(None, &error)));
         }
     }
-    let wanted = match lock_request(&mut conn.server, local_writes, left, true).await? {
+    let wanted = match lock_request(&mut conn.server, entries, left, true).await? {
         Ok(wanted) => wanted,
         Err(failure) => return Ok(Err(failure)),
     };
@@ -87,9 +87,9 @@ async fn check_keeping_diagnostics(
 }
 
 /// A quick check by table before unknown keys are read. Usually no row of these tables is locked.
-async fn tables_are_free(conn: &mut Connection, local_writes: &WriteSet) -> bool {
+async fn tables_are_free(conn: &mut Connection, entries: &[WriteEntry]) -> bool {
     let mut wanted = LockRequest::default();
-    for write_entry in local_writes.entries() {
+    for write_entry in entries {
         match write_entry {
             WriteEntry::Rows { entry, again: true, .. } | WriteEntry::Inserted { entry, .. } => {
                 wanted.tables.whole(entry);
@@ -115,14 +115,14 @@ pub async fn check_early(conn: &mut Connection, table: &str) -> Result<(), Clien
 /// by table unless `upserted` is set.
 async fn lock_request(
     server: &mut ServerConnection,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
     left: &mut PendingDiagnostics,
     upserted: bool,
 ) -> Result<Result<LockRequest, ClientError>, End> {
     let mut wanted = LockRequest::default();
     let mut queries: Vec<String> = Vec::new();
-    let mut asked = Vec::new();
-    for write_entry in local_writes.entries() {
+    let mut lookups = Vec::new();
+    for write_entry in entries {
         let (entry, more, expected) = match write_entry {
             WriteEntry::Reach(reach) => {
                 wanted.reach(reach);
@@ -152,7 +152,7 @@ async fn lock_request(
         // If the keys cannot be read, check the whole table.
         match more {
             Some(more) if !wanted.tables.written.contains(&entry.name) => {
-                asked.push((entry, more.len(), expected));
+                lookups.push((entry, more.len(), expected));
                 queries.extend(more);
             }
             _ => {
@@ -164,7 +164,7 @@ async fn lock_request(
         return Ok(Ok(wanted));
     }
     let mut results = left.query(server, &queries).await?.into_iter();
-    for (entry, count, (expected, linked, before)) in asked {
+    for (entry, count, (expected, linked, before)) in lookups {
         let mut before: BTreeMap<&[u8], &Captured> =
             before.iter().map(|row| (row.key.bytes.as_slice(), row)).collect();
         let mut found = 0;
@@ -208,7 +208,9 @@ pub async fn resolve_keys(
 ) -> Result<Result<(), ClientError>, End> {
     let local_writes = std::mem::take(writes);
     let wanted =
-        match lock_request(&mut conn.server, &local_writes, &mut PendingDiagnostics::none(), true).await? {
+        match lock_request(&mut conn.server, local_writes.entries(), &mut PendingDiagnostics::none(), true)
+            .await?
+        {
             Ok(wanted) => wanted,
             Err(failure) => {
                 abandon_writes(conn, writes, local_writes).await?;
@@ -220,7 +222,8 @@ pub async fn resolve_keys(
         false => Reach::Tables(wanted.tables),
     };
     if !local_writes.is_clear() {
-        writes.replace(vec![WriteEntry::Keys(wanted.locks), WriteEntry::Reach(reach)]);
+        // The savepoints are gone, so a later ROLLBACK TO keeps everything.
+        writes.add(vec![WriteEntry::Keys(wanted.locks), WriteEntry::Reach(reach)]);
     }
     Ok(Ok(()))
 }
@@ -236,7 +239,7 @@ pub async fn run_committing(
 ) -> Result<(), End> {
     conn.state.last_relayed = false;
     let local_writes = std::mem::take(writes);
-    if let Err(failure) = check_writes(conn, &local_writes).await? {
+    if let Err(failure) = check_writes(conn, local_writes.entries()).await? {
         match &xa {
             None => abandon_writes(conn, writes, local_writes).await?,
             Some(name) => {
@@ -258,12 +261,12 @@ pub async fn run_committing(
 /// its diagnostics.
 pub async fn check_and_commit(
     conn: &mut Connection,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
     reply: Option<(&OkPacket, &Bytes)>,
     mut left: PendingDiagnostics,
 ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
-    if !tables_are_free(conn, local_writes).await
-        && let Err(failure) = check_keeping_diagnostics(conn, local_writes, &mut left).await?
+    if !tables_are_free(conn, entries).await
+        && let Err(failure) = check_keeping_diagnostics(conn, entries, &mut left).await?
     {
         conn.roll_back().await?;
         return Ok(Err(failure.payload()));

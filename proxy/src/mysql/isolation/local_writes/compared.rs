@@ -4,8 +4,9 @@
 //! plan of a global write, so that they wait only for their own rows.
 
 use super::{
-    commit::{abandon_writes, check_and_commit},
+    commit::abandon_writes,
     unparsed::run_unparsed,
+    write::{LocalPlan, finish_local},
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
@@ -18,11 +19,10 @@ use crate::{
         Command, Connection, End,
         capture::{
             images::after_images,
-            plan::{Method, Plan},
-            write::{Execution, Job, Ran, plan_write, run_plan},
+            plan::{Method, Plan, Scope, plan_write},
+            write::{Job, run_plan},
             write_error::{StatementError, WriteError, write_error},
         },
-        diagnostics::PendingDiagnostics,
         isolation::{
             lock_check,
             reach::{reach_by, reach_of},
@@ -30,43 +30,48 @@ use crate::{
         server_errors::{LOCKED, report_failure},
     },
     txn::{Branch, ClientError},
+    wire::{mysql::params::Param, text::mentions},
 };
 use bytes::Bytes;
 use std::time::Duration;
 
 /// Whether the plan runs the client's statement unchanged, and reads nothing from the session's snapshot.
-fn is_transparent(plan: &Plan, sql: &str) -> bool {
+fn is_transparent(plan: &Plan, sql: &[u8]) -> bool {
     let unchanged = match &plan.method {
         Method::Direct => false,
         Method::Matching(_) => true,
         Method::Given(given) => !given.pins(),
     };
-    let queries = crate::wire::text::mentions(sql.as_bytes(), b"SELECT") || plan.write.rows.query.is_some();
+    let queries = mentions(sql, b"SELECT") || plan.write.rows.query.is_some();
     unchanged && !queries && !plan.write.returning && !plan.write.assigns_variable
 }
 
-pub async fn run_compared(
+pub async fn plan_compared(
     conn: &mut Connection,
-    writes: &mut WriteSet,
     text: &Bytes,
-    command: Command,
-    execution: Option<Execution>,
-) -> Result<(), End> {
-    if conn.state.tracked || !meets_locks(conn, text, &command).await? {
-        return run_unparsed(conn, writes, text, command).await;
+    command: &Command,
+    params: &[Param],
+) -> Result<LocalPlan, End> {
+    if !meets_locks(conn, text, command).await? {
+        return Ok(LocalPlan::Tables(None));
     }
     let settings = conn.settings().await?;
-    let (utf8, params) = (settings.in_utf8(text), execution.as_ref().map_or(&[][..], Execution::params));
-    let sql = std::str::from_utf8(&utf8).unwrap_or_default();
+    let sql = settings.in_utf8(text);
+    Ok(match plan_write(conn, &sql, params, &settings, Scope::LocalCompared).await {
+        Ok(plan) if plan.write.stable && is_transparent(&plan, &sql) => {
+            LocalPlan::Rows(Box::new(plan), settings)
+        }
+        Ok(_) | Err(_) => LocalPlan::Tables(None),
+    })
+}
+
+pub async fn run_compared(conn: &mut Connection, writes: &mut WriteSet, job: Job<'_>) -> Result<(), End> {
+    let (text, command, autocommit) = (job.text, job.command.clone(), job.autocommit);
     let reach = reach_of(conn, text, &command).await?;
-    let plan = plan_write(conn, &utf8, params, &settings, false).await.ok();
-    let Some(plan) =
-        plan.filter(|plan| reach != Reach::Everything && plan.write.stable && is_transparent(plan, sql))
-    else {
+    if reach == Reach::Everything {
         return run_unparsed(conn, writes, text, command).await;
-    };
-    let (autocommit, mut branch) = (conn.state.autocommits(), Branch::new(crate::ids::branch()));
-    let job = Job { plan: &plan, sql, command: &command, settings: &settings, autocommit };
+    }
+    let mut branch = Branch::new(crate::ids::branch());
     let (ran, compared) = match run_plan(conn, &mut branch, job).await {
         Ok(ran) => ran,
         Err(WriteError::End(end)) => return Err(end),
@@ -101,7 +106,8 @@ pub async fn run_compared(
         }
         Err(WriteError::StatementError(_)) => WriteEntry::Reach(reach),
     };
-    finish_compared(conn, writes, ran, entry, autocommit).await
+    conn.state.status = ran.ok.status;
+    finish_local(conn, writes, job, ran, vec![entry]).await
 }
 
 /// Whether a table that the statement may reach has a global lock now.
@@ -116,24 +122,4 @@ async fn meets_locks(conn: &mut Connection, text: &Bytes, command: &Command) -> 
         .await
         .as_ref()
         .is_err_and(CheckError::is_refusal))
-}
-
-async fn finish_compared(
-    conn: &mut Connection,
-    writes: &mut WriteSet,
-    ran: Ran,
-    entry: WriteEntry,
-    autocommit: bool,
-) -> Result<(), End> {
-    conn.state.status = ran.ok.status;
-    if !autocommit {
-        writes.add(vec![entry]);
-        conn.diagnostics.saved = ran.diagnostics;
-        return conn.send_reply(&ran.payload).await;
-    }
-    let mut local_writes = WriteSet::default();
-    local_writes.add(vec![entry]);
-    let left = PendingDiagnostics::Known(ran.diagnostics.unwrap_or_default());
-    let reply = check_and_commit(conn, &local_writes, Some((&ran.ok, &ran.payload)), left).await?;
-    conn.send_reply(&reply.unwrap_or_else(|failed| failed)).await
 }

@@ -1,14 +1,17 @@
 //! Derives a local write's write-set entries from the queries around it and from its OK packet.
 
-use super::{
-    trailing::Trailing,
-    write_set::{WriteEntry, described},
-};
+use super::write_set::WriteEntry;
 use crate::{
     isolation::locks::{Locks, lock_key},
     mysql::{
         QueryResult, ServerConnection, Settings,
-        capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
+        capture::{
+            auto_increment,
+            batch::Seen,
+            computed_keys::resolved_keys,
+            plan::{MAX_KEYS, Plan},
+            trailing::Trailing,
+        },
         connection::updated_rows,
     },
     wire::mysql::reply::OkPacket,
@@ -18,19 +21,6 @@ use atone_undo_log::{
     table::{Captured, Table},
 };
 use std::collections::BTreeMap;
-
-/// The most keys kept per statement. With more rows the whole table is checked.
-pub const ROWS: usize = 10_000;
-
-/// The results of the queries around a write.
-pub struct Seen {
-    /// The values of its key expressions.
-    pub key_queries: Vec<QueryResult>,
-    /// The rows that matched before it ran.
-    pub image: Option<QueryResult>,
-    /// The results of the queries after it.
-    pub behind: Option<Trailing>,
-}
 
 /// The entries for one write.
 pub fn write_entries(
@@ -42,30 +32,31 @@ pub fn write_entries(
 ) -> Vec<WriteEntry> {
     let entries = match plan.write.verb {
         Verb::Insert => inserted(plan, settings, ok, seen),
-        Verb::Delete => met(plan, ok.affected, seen),
-        Verb::Update => met(plan, updated_rows(server, ok), seen),
+        Verb::Delete => matched(plan, ok.affected, seen),
+        Verb::Update => matched(plan, updated_rows(server, ok), seen),
     };
     entries.unwrap_or_else(|| vec![WriteEntry::table(&plan.entry, plan.write.verb)])
 }
 
-/// The entries for a write that can match only the row of `write_entry`.
-pub fn entry_of_one_row(
-    server: &ServerConnection,
-    plan: &Plan,
-    ok: &OkPacket,
-    write_entry: WriteEntry,
-) -> Vec<WriteEntry> {
-    let written = if plan.write.verb == Verb::Update { updated_rows(server, ok) } else { ok.affected };
-    match written {
-        0 => Vec::new(),
-        1 => vec![write_entry],
-        _ => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
+/// What a statement that names one row by its key writes, if that row exists. `None`: the row must be read first.
+///
+/// If an UPDATE touches no unique column and no foreign key, only the row's key must be free. A holder of one
+/// of its other values also holds the row, unless the value came from a write that was itself checked.
+pub fn entry_by_key(plan: &Plan) -> Option<WriteEntry> {
+    let (named, table) = (plan.named.as_ref()?, plan.table()?);
+    let mut keys = capture::key_of_numbers(table, named).map(|key| vec![key]);
+    match plan.write.verb {
+        Verb::Update if plan.keeps_links() => {}
+        Verb::Delete => keys.as_mut()?.extend(capture::referenced_by_numbers(table, named)?),
+        Verb::Update | Verb::Insert => return None,
     }
+    let exclusive = keys?.iter().map(|key| lock_key(&plan.entry.name, key)).collect();
+    Some(WriteEntry::Keys(Locks { exclusive, ..Locks::default() }))
 }
 
 /// The entries for an INSERT. `None`: its rows cannot be identified.
 fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Option<Vec<WriteEntry>> {
-    let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
+    let (table, entry) = (plan.table()?, plan.entry.clone());
     let found = seen.behind.and_then(|behind| read_behind(table, behind));
     if let Some(rows) = found.filter(|rows| rows.len() as u64 == ok.affected) {
         return Some(vec![WriteEntry::Rows {
@@ -93,13 +84,16 @@ fn inserted(plan: &Plan, settings: &Settings, ok: &OkPacket, seen: Seen) -> Opti
 }
 
 /// The entries for an UPDATE or DELETE of `written` rows. `None`: they cannot be identified.
-fn met(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
-    let (table, entry) = (described(&plan.entry)?, plan.entry.clone());
+fn matched(plan: &Plan, written: u64, seen: Seen) -> Option<Vec<WriteEntry>> {
+    let (table, entry) = (plan.table()?, plan.entry.clone());
+    if plan.image.is_none() && written <= 1 {
+        return entry_by_key(plan).map(|entry| Vec::from_iter((written == 1).then_some(entry)));
+    }
     let Some(QueryResult::Rows(images)) = seen.image else { return None };
     if written == 0 {
         return Some(Vec::new());
     }
-    if written != images.len() as u64 || images.len() > ROWS {
+    if written != images.len() as u64 || images.len() > MAX_KEYS {
         return None;
     }
     let width = capture::widths_of_keys(table);

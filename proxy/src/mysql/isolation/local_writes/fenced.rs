@@ -32,14 +32,14 @@ pub async fn commits_by_itself(conn: &Connection, text: &Bytes) -> bool {
     if may_be_multi_statement(text) && settings.as_ref().is_some_and(|settings| !settings.readable(text)) {
         return conn.server.multi_statements;
     }
-    let has_several = may_be_multi_statement(text) && !kind::ends_plainly(text, mode);
-    if !has_several && stays_within(conn, text) {
+    let is_multi_statement = may_be_multi_statement(text) && !kind::ends_plainly(text, mode);
+    if !is_multi_statement && stays_within(conn, text) {
         return false;
     }
     let text = executed_text(conn, text).unwrap_or(text);
     let schema = settings.and_then(|settings| Some(settings.schema.as_ref()?.to_lowercase()));
     let Some(names) = names_in(text, mode) else {
-        return has_several || first_word(text).eq_ignore_ascii_case(b"CALL");
+        return is_multi_statement || first_word(text).eq_ignore_ascii_case(b"CALL");
     };
     may_commit(text, mode) == Some(true) || conn.frontend.mysql.calls_commit(&names, schema.as_deref()).await
 }

@@ -90,12 +90,8 @@ pub async fn run_large_checked(
     writes: &mut WriteSet,
     length: usize,
 ) -> Result<(), End> {
-    let mut local_writes = WriteSet::default();
-    local_writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
-    if conn.state.tables_locked {
-        // A check before the statement would have to buffer it in order to refuse it.
-        conn.state.tables_locked = false;
-    }
+    // A check before the statement would have to buffer it in order to refuse it.
+    conn.state.tables_locked = false;
     if !conn.state.autocommits() {
         writes.add(vec![WriteEntry::Reach(Reach::Everything)]);
         return relay_large(conn, length).await;
@@ -105,11 +101,9 @@ pub async fn run_large_checked(
     conn.statements.forget_types();
     conn.server.found = None;
     let (relayed, end, passed) = run_large_in_transaction(conn, length).await?;
-    if passed {
-        local_writes.clear();
-    }
+    let written = (!passed).then_some(WriteEntry::Reach(Reach::Everything));
     let failed = relayed.outcome.error.is_some();
-    finish_relayed(conn, &local_writes, Vec::new(), end.sequence, &end.payload, failed).await
+    finish_relayed(conn, written.as_slice(), Vec::new(), end.sequence, &end.payload, failed).await
 }
 
 /// Streams a large command outside a global transaction.

@@ -6,7 +6,6 @@
 //! Only keys are captured, and nothing is registered. A write that cannot be captured is not refused: every
 //! table that it may reach is checked instead.
 
-mod by_key;
 pub mod commit;
 mod compared;
 mod ddl;
@@ -14,13 +13,10 @@ mod entries;
 mod fenced;
 pub mod large;
 mod predicted;
-mod prepared;
 mod returning;
-mod trailing;
 mod unenlisted;
 pub mod unparsed;
-mod upsert;
-mod write;
+pub mod write;
 pub mod write_set;
 
 use super::{
@@ -33,32 +29,28 @@ use crate::{
     mysql::{
         Command, Connection, End, Next, Statement,
         capture::write::Execution,
-        settings_cache::send_after,
+        settings_cache::send_between,
         sql_prepare::{executed_text, note_prepared},
         statement::{
             kind,
-            kind::{Inspection, Kind},
-            parts::{may_be_multi_statement, parts},
-            read_kind::{may_lock, surely_free},
+            kind::Inspection,
+            local_route::{LocalRoute, LocalState, route_local},
+            parts::may_be_multi_statement,
+            read_kind::may_lock,
         },
+        write::{Writer, plan_and_execute},
     },
     wire::{
         mysql::{command, scan},
         text::mentions,
     },
 };
-use atone_undo_log::mysql::{
-    analyze::split,
-    sql::{SqlMode, is_unconditional},
-};
 use bytes::Bytes;
 use commit::{forget_if_ended, resolve_keys, run_committing};
 use ddl::run_ddl;
 use fenced::run_fenced;
-use std::ops::Range;
 use unenlisted::admit_unchecked;
 use unparsed::{is_locking_read, run_reaching, run_unparsed};
-use write::run_local_write;
 use write_set::WriteSet;
 
 /// The variable that makes the server report each change of transaction state.
@@ -75,8 +67,8 @@ async fn check_statement(
     let text = &statement.text;
     conn.state.tracked |= mentions(text, TRACKING);
     let open = !writes.is_clear() || conn.state.tables_locked;
-    let look = kind::look(text, open);
-    let concerns = look != Inspection::None || may_lock(text);
+    let inspection = kind::inspection(text, open);
+    let concerns = inspection != Inspection::None || may_lock(text);
     if let Some(code) = conn.state.unverified_error.take_if(|_| concerns) {
         forget_if_ended(conn, writes, code).await?;
     }
@@ -84,72 +76,48 @@ async fn check_statement(
         writes.clear();
     }
     note_prepared(conn, text).await?;
-    let look = match look {
+    let inspection = match inspection {
         Inspection::None if kind::is_read(text) && conn.frontend.mysql.catalog.had_writing_views() => {
             Inspection::Calls
         }
-        look => look,
+        inspection => inspection,
     };
-    match look {
-        Inspection::None if !may_lock(text) => return Ok(Next::Pass(command)),
-        Inspection::None => return run_local_locking_read(conn, writes, text, command, execution).await,
-        Inspection::Calls => return run_by_kind(conn, writes, Kind::Read, text, command, execution).await,
-        Inspection::Full => {}
-    }
-    let mode = conn.mode_of(text).await?;
-    if matches!(execution, Some(Execution::Text)) && may_be_multi_statement(text) {
-        let settings = conn.settings.current.clone().or_else(|| conn.predicted_settings());
-        if settings.is_some_and(|settings| !settings.readable(text)) {
-            return run_by_kind(conn, writes, Kind::Unparsed, text, command, None).await;
-        }
-        let ranges = split(text, mode).unwrap_or_default();
-        if only_read(conn, writes, text, &ranges, mode).await? {
-            return Ok(Next::Pass(command));
-        }
-        if let Some(parts) = parts(text, mode) {
-            return Ok(Next::Split(parts, command));
-        }
-        if kind::defines_routine(text, mode) {
-            if conn.server.multi_statements && !conn.state.tables_locked && kind::goes_on(text, mode) {
-                return Box::pin(run_fenced(conn, writes, text, command)).await.map(|()| Next::Done);
-            }
-            let kind = match kind::kind(text, mode) {
-                // A trigger definition.
-                defines @ Kind::Ddl(_) => defines,
-                _ => Kind::Commits { chain: false },
-            };
-            return run_by_kind(conn, writes, kind, text, command, None).await;
-        }
-        if !kind::ends_plainly(text, mode) {
-            return run_by_kind(conn, writes, Kind::Unparsed, text, command, None).await;
-        }
-    }
-    run_by_kind(conn, writes, kind::of_class(&statement.class(mode), text, mode), text, command, execution)
-        .await
+    let lexes = inspection == Inspection::Full;
+    let sql_mode = if lexes { conn.mode_of(text).await? } else { conn.settings.mode() };
+    let may_split = lexes && matches!(execution, Some(Execution::Text)) && may_be_multi_statement(text);
+    let settings = || conn.settings.current.clone().or_else(|| conn.predicted_settings());
+    let state = LocalState {
+        sql_mode,
+        has_writes: !writes.is_clear(),
+        tables_locked: conn.state.tables_locked,
+        multi_statements: conn.server.multi_statements,
+        may_split,
+        unreadable: may_split && settings().is_some_and(|settings| !settings.readable(text)),
+    };
+    follow_route(conn, writes, route_local(statement, inspection, state), text, command, execution).await
 }
 
-async fn run_by_kind(
+async fn follow_route(
     conn: &mut Connection,
     writes: &mut WriteSet,
-    kind: Kind,
+    route: LocalRoute,
     text: &Bytes,
     command: Command,
     execution: Option<Execution>,
 ) -> Result<Next, End> {
-    let mode = conn.settings.mode();
-    if matches!(kind, Kind::Commits { .. } | Kind::Ddl(_))
-        && kind::computes(text, mode)
-        && (may_lock(text) && !surely_free(text) || side_effect(conn, text).await? != SideEffect::Nothing)
-    {
-        match conn.state.tables_locked {
-            true => run_unparsed(conn, writes, text, command).await?,
-            false => Box::pin(run_fenced(conn, writes, text, command)).await?,
+    match route {
+        LocalRoute::Relay => return Ok(Next::Pass(command)),
+        LocalRoute::Split(parts) => return Ok(Next::Split(parts, command)),
+        LocalRoute::BySideEffect(routes) => {
+            let [without, with] = *routes;
+            let route = if side_effect(conn, text).await? == SideEffect::Nothing { without } else { with };
+            return Box::pin(follow_route(conn, writes, route, text, command, execution)).await;
         }
-        return Ok(Next::Done);
-    }
-    match kind {
-        Kind::Pass => return Ok(Next::Pass(command)),
-        Kind::Read => match side_effect(conn, text).await? {
+        LocalRoute::Fenced => Box::pin(run_fenced(conn, writes, text, command)).await?,
+        LocalRoute::LockingRead => {
+            return run_local_locking_read(conn, writes, text, command, execution).await;
+        }
+        LocalRoute::Read => match side_effect(conn, text).await? {
             SideEffect::Writes => run_unparsed(conn, writes, text, command).await?,
             SideEffect::Locks => run_opaque_locking_read(conn, writes, text, command).await?,
             SideEffect::Nothing if may_lock(text) => {
@@ -157,55 +125,39 @@ async fn run_by_kind(
             }
             SideEffect::Nothing => return Ok(Next::Pass(command)),
         },
-        Kind::Write if !conn.state.tables_locked => match admit_unchecked(conn, text, &command).await {
+        LocalRoute::Write => match admit_unchecked(conn, text, &command).await {
             Some(_running) => conn.state.last_relayed = conn.relay(command).await?.outcome.error.is_none(),
-            None => run_local_write(conn, writes, text, command, execution).await?,
+            None => plan_and_execute(conn, Writer::Local(writes), text, command, execution).await?,
         },
-        Kind::Unparsed if is_locking_read(conn, text).await? => {
+        LocalRoute::Unparsed if is_locking_read(conn, text).await? => {
             run_opaque_locking_read(conn, writes, text, command).await?
         }
-        Kind::Write | Kind::Unparsed => run_unparsed(conn, writes, text, command).await?,
-        Kind::Ddl(taken) => run_ddl(conn, writes, taken, command).await?,
-        Kind::Commits { chain } => run_committing(conn, writes, command, chain, None).await?,
-        Kind::XaCommits(name) => run_committing(conn, writes, command, false, Some(name)).await?,
-        Kind::Lock => {
+        LocalRoute::Unparsed => run_unparsed(conn, writes, text, command).await?,
+        LocalRoute::Ddl(taken) => run_ddl(conn, writes, taken, command).await?,
+        LocalRoute::Commits { chain } => run_committing(conn, writes, command, chain, None).await?,
+        LocalRoute::XaCommits(name) => run_committing(conn, writes, command, false, Some(name)).await?,
+        LocalRoute::Lock => {
             run_committing(conn, writes, command, false, None).await?;
             conn.state.tables_locked = conn.state.last_relayed;
         }
-        Kind::Unlock => {
+        LocalRoute::Unlock => {
             run_committing(conn, writes, command, true, None).await?;
             conn.state.tables_locked &= !conn.state.last_relayed;
         }
-        Kind::Rollback | Kind::XaRollback => {
-            if relay_local(conn, command).await? {
-                writes.clear();
-            }
-        }
-        Kind::XaEnd => {
+        LocalRoute::Rollback => relay_then(conn, command, || writes.clear()).await?,
+        LocalRoute::XaEnd => {
             if let Err(failure) = resolve_keys(conn, writes).await? {
                 return conn.fail(&failure).await.map(|()| Next::Done);
             }
             relay_local(conn, command).await?;
         }
-        Kind::Savepoint(name) => {
-            if relay_local(conn, command).await? {
-                writes.savepoint(name);
-            }
-        }
-        Kind::UnnamedSavepoint => {
+        LocalRoute::Savepoint(name) => relay_then(conn, command, || writes.savepoint(name)).await?,
+        LocalRoute::UnnamedSavepoint => {
             writes.forget_savepoints();
             return Ok(Next::Pass(command));
         }
-        Kind::RollbackTo(name) => {
-            if relay_local(conn, command).await? {
-                writes.rollback_to(&name);
-            }
-        }
-        Kind::Release(name) => {
-            if relay_local(conn, command).await? {
-                writes.release(&name);
-            }
-        }
+        LocalRoute::RollbackTo(name) => relay_then(conn, command, || writes.rollback_to(&name)).await?,
+        LocalRoute::Release(name) => relay_then(conn, command, || writes.release(&name)).await?,
     }
     Ok(Next::Done)
 }
@@ -230,7 +182,7 @@ async fn check_execution(
     };
     let open = !writes.is_clear() || conn.state.tables_locked;
     let by_view = kind::is_read(&text) && conn.frontend.mysql.catalog.had_writing_views();
-    if kind::look(&text, open) == Inspection::None && !may_lock(&text) && !by_view {
+    if kind::inspection(&text, open) == Inspection::None && !may_lock(&text) && !by_view {
         conn.statements.note_types(&command.payload, attributes);
         return Ok(Next::Pass(command));
     }
@@ -246,30 +198,11 @@ async fn check_execution(
     Ok(left)
 }
 
-/// Whether this is a multi-statement in which nothing writes or ends a transaction.
-async fn only_read(
-    conn: &mut Connection,
-    writes: &WriteSet,
-    text: &[u8],
-    parts: &[Range<usize>],
-    mode: SqlMode,
-) -> Result<bool, End> {
-    let quiet = |part: &Range<usize>| {
-        let part = &text[part.clone()];
-        !may_lock(part)
-            && (matches!(kind::kind(part, mode), Kind::Pass | Kind::Read)
-                || !conn.state.tables_locked && kind::look(part, !writes.is_clear()) == Inspection::None)
-    };
-    // A SET may change how the rest is lexed.
-    let ends = parts.split_last().map_or(&[][..], |(_, before)| before);
-    if ends.iter().any(|part| scan::effect(&text[part.clone()]) != scan::Effect::None) {
-        return Ok(false);
+async fn relay_then(conn: &mut Connection, command: Command, on_success: impl FnOnce()) -> Result<(), End> {
+    if relay_local(conn, command).await? {
+        on_success();
     }
-    // A piece of a version comment means something else on its own.
-    Ok(is_unconditional(text, mode)
-        && !parts.is_empty()
-        && parts.iter().all(quiet)
-        && side_effect(conn, text).await? == SideEffect::Nothing)
+    Ok(())
 }
 
 /// Relays a statement. Returns true if it succeeded.
@@ -277,17 +210,17 @@ pub async fn relay_local(conn: &mut Connection, command: Command) -> Result<bool
     relay_local_with_settings(conn, command, false).await
 }
 
-/// Like [`relay_local`]. With `asks`, the settings are queried in the same round trip.
+/// Like [`relay_local`]. With `reads_settings`, the settings are queried in the same round trip.
 pub async fn relay_local_with_settings(
     conn: &mut Connection,
     command: Command,
-    asks: bool,
+    reads_settings: bool,
 ) -> Result<bool, End> {
     let text = conn.text_of(&command).unwrap_or_default();
     let effect = scan::effect(&text);
-    let relayed = match asks {
+    let relayed = match reads_settings {
         true => {
-            send_after(conn, &[], true, &command).await?;
+            send_between(conn, &[], true, &command, &[]).await?;
             conn.relay_reply(command).await?
         }
         false => conn.relay(command).await?,

@@ -6,7 +6,7 @@
 use super::{
     commit::{check_and_commit, check_writes, reply_to_commit},
     entries::changed,
-    write_set::{WriteEntry, WriteSet, described},
+    write_set::{WriteEntry, described},
 };
 use crate::{
     isolation::locks::Locks,
@@ -44,14 +44,12 @@ pub fn prediction(entries: &[WriteEntry], most: usize) -> Option<Prediction> {
 pub async fn commit_as_predicted(
     conn: &mut Connection,
     prediction: Prediction,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
     reply: (&OkPacket, &Bytes),
     mut left: PendingDiagnostics,
 ) -> Result<Result<Vec<u8>, Vec<u8>>, End> {
     let Prediction { locks, proof } = prediction;
-    let mut expected = WriteSet::default();
-    expected.add(vec![WriteEntry::Keys(locks)]);
-    if let Err(failure) = check_writes(conn, &expected).await? {
+    if let Err(failure) = check_writes(conn, &[WriteEntry::Keys(locks)]).await? {
         conn.roll_back().await?;
         return Ok(Err(failure.payload()));
     }
@@ -63,7 +61,7 @@ pub async fn commit_as_predicted(
     }
     match last {
         Some(QueryResult::Error(error)) if error.code == PREDICTION_FAILED => {
-            check_and_commit(conn, local_writes, Some(reply), left).await
+            check_and_commit(conn, entries, Some(reply), left).await
         }
         // After a deadlock, for example, the transaction is already gone and another COMMIT would report
         // success.

@@ -2,19 +2,20 @@
 //! final packet waits for the lock check.
 
 use super::{
-    entries::{Seen, write_entries},
+    entries::write_entries,
     unparsed::{finish_relayed, run_unparsed},
     write_set::{WriteEntry, WriteSet},
 };
 use crate::{
     mysql::{
-        Command, Connection, End, Settings,
+        Connection, End,
         autocommit::{BEGINS, relay_in_transaction},
         capture::{
             auto_increment,
+            batch::Seen,
             computed_keys::resolved_keys,
-            plan::Plan,
             returning::{LAST_ID, end_of_rows, read_last_id},
+            write::Job,
         },
         isolation::reach::reach_unless,
         relay,
@@ -23,25 +24,23 @@ use crate::{
     },
     wire::mysql::reply::{Expect, OkPacket},
 };
-use bytes::Bytes;
 
 pub async fn run_local_returning(
     conn: &mut Connection,
     writes: &mut WriteSet,
-    plan: &Plan,
-    settings: &Settings,
-    text: &Bytes,
-    command: Command,
+    job: Job<'_>,
 ) -> Result<(), End> {
-    let keys = plan.entry.table.as_ref().ok().and_then(|table| resolved_keys(plan, table, Vec::new()).ok());
-    let known = |keys: &Vec<auto_increment::Key>| plan.asked.is_empty() && !auto_increment::mixes(keys);
+    let Job { plan, text, command, settings, autocommit, .. } = job;
+    let keys = plan.table().and_then(|table| resolved_keys(plan, table, Vec::new()).ok());
+    let known =
+        |keys: &Vec<auto_increment::Key>| plan.key_expressions.is_empty() && !auto_increment::mixes(keys);
     let Some(keys) = keys.filter(|keys| conn.frontend.mysql.is_mariadb() && known(keys)) else {
-        return run_unparsed(conn, writes, text, command).await;
+        return run_unparsed(conn, writes, text, command.clone()).await;
     };
-    let (autocommit, asks) = (conn.state.autocommits(), conn.settings.current.is_none());
+    let reads_settings = conn.settings.current.is_none();
     let (begins, behind) = (&BEGINS[..if autocommit { BEGINS.len() } else { 0 }], [LAST_ID]);
     let behind = &behind[..usize::from(auto_increment::generated(&keys) > 0)];
-    let before = send_between(conn, begins, asks, &command, behind).await?;
+    let before = send_between(conn, begins, reads_settings, command, behind).await?;
     let (relayed, end, passed) = match autocommit {
         true => relay_in_transaction(conn, &before).await?,
         false => {
@@ -60,7 +59,7 @@ pub async fn run_local_returning(
         _ => read_last_id(&mut conn.server).await?,
     };
     let failed = relayed.outcome.error.is_some();
-    let mut local_writes = WriteSet::default();
+    let mut entries = Vec::new();
     if !failed && !passed {
         let ok = OkPacket {
             affected: relayed.rows,
@@ -68,19 +67,19 @@ pub async fn run_local_returning(
             ..end_of_rows(&conn.server, &end.payload)
         };
         let seen = Seen { key_queries: Vec::new(), image: None, behind: None };
-        local_writes.add(match (reach_unless(conn, settings, text, &command).await, last_insert_id) {
+        entries.extend(match (reach_unless(conn, settings, text, command).await, last_insert_id) {
             (Some(reach), _) => vec![WriteEntry::Reach(reach)],
             (None, Some(_)) => write_entries(&conn.server, plan, settings, &ok, seen),
             (None, None) => vec![WriteEntry::table(&plan.entry, plan.write.verb)],
         });
     }
     if behind.is_empty() {
-        conn.note_counts(&command, failed);
+        conn.note_counts(command, failed);
     }
     if autocommit {
-        return finish_relayed(conn, &local_writes, Vec::new(), end.sequence, &end.payload, failed).await;
+        return finish_relayed(conn, &entries, Vec::new(), end.sequence, &end.payload, failed).await;
     }
-    writes.add(local_writes.entries().to_vec());
+    writes.add(entries);
     conn.send_last_packet(&end.payload, end.sequence).await?;
     conn.observe_reply(&relayed);
     Ok(())

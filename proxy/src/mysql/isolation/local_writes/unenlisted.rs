@@ -4,7 +4,7 @@ use crate::{
     isolation::enlistment::Unchecked,
     mysql::{
         Command, Connection,
-        capture::plan::{OnlyKeys, Planner},
+        capture::plan::{Planner, Scope},
         statement::read_kind::may_lock,
     },
     wire::mysql::command,
@@ -31,8 +31,7 @@ pub async fn admit_unchecked(conn: &Connection, text: &[u8], command: &Command) 
     if entry.protectable().is_err() || !entry.cascades.is_empty() {
         return None;
     }
-    let planner =
-        Planner { mysql, settings, keys_only_mode: Some(OnlyKeys { most: 0, predicts_keys: false }) };
+    let planner = Planner { mysql, settings, scope: Scope::Local { predicts_keys: false } };
     planner.refuse_writers(text).await.ok()?;
     conn.resource.enlistment.admit(entry.neighborhood().collect())
 }

@@ -197,19 +197,15 @@ pub async fn run_with_entry(
             reach_unless(conn, predicted, text, &command).await.map_or(write_entry, WriteEntry::Reach);
     }
     conn.note_counts(&command, relayed.outcome.error.is_some());
-    let mut local_writes = WriteSet::default();
-    local_writes.add(vec![write_entry]);
     let failed = relayed.outcome.error.is_some();
-    if passed || failed && one && !more {
-        local_writes.clear();
-    }
-    finish_relayed(conn, &local_writes, held, end.sequence, &end.payload, failed).await
+    let written = (!(passed || failed && one && !more)).then_some(write_entry);
+    finish_relayed(conn, written.as_slice(), held, end.sequence, &end.payload, failed).await
 }
 
 /// Checks and commits a statement whose reply was relayed except for the last packet.
 pub async fn finish_relayed(
     conn: &mut Connection,
-    local_writes: &WriteSet,
+    entries: &[WriteEntry],
     held: Vec<u8>,
     sequence: u8,
     end: &Bytes,
@@ -228,7 +224,7 @@ pub async fn finish_relayed(
         (None, _) => (NO_ROWS, last.as_ref().is_none_or(|ok| ok.warnings > 0)),
     };
     let left = PendingDiagnostics::of(rows, warned);
-    let reply = match check_and_commit(conn, local_writes, ok.as_ref().map(|ok| (ok, end)), left).await? {
+    let reply = match check_and_commit(conn, entries, ok.as_ref().map(|ok| (ok, end)), left).await? {
         Ok(reply) if ok.is_some() => reply,
         Ok(_) => ended_outside(end, failed, deprecate_eof),
         // The error either replaces the buffered reply or ends the rows already sent.
@@ -255,23 +251,6 @@ async fn run_under_table_locks(
         return conn.fail(&failure).await;
     }
     relay_local(conn, command).await.map(drop)
-}
-
-/// A non-transactional table never has global locks, so it needs no check unless its triggers reach other
-/// tables.
-pub async fn run_without_transactions(
-    conn: &mut Connection,
-    writes: &mut WriteSet,
-    text: &Bytes,
-    table: &str,
-    command: Command,
-) -> Result<(), End> {
-    match reach_of(conn, text, &command).await? {
-        Reach::Tables(tables) if tables.written.iter().all(|name| name == table) => {
-            relay_local(conn, command).await.map(drop)
-        }
-        _ => run_unparsed(conn, writes, text, command).await,
-    }
 }
 
 /// Whether it may be a LOAD statement. A version comment's number may directly precede the word.

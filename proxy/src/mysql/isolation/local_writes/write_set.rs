@@ -67,12 +67,6 @@ impl WriteSet {
         self.entries.extend(entries);
     }
 
-    /// Replaces all entries. The savepoints are dropped, so a later ROLLBACK TO keeps everything.
-    pub fn replace(&mut self, entries: Vec<WriteEntry>) {
-        self.clear();
-        self.entries = entries;
-    }
-
     pub fn entries(&self) -> &[WriteEntry] {
         &self.entries
     }

@@ -1,11 +1,7 @@
 //! Queries pipelined after a local write: its diagnostics, and the keys that it gave to rows.
 
-use super::{by_key::keeps_links, write_set::described};
-use crate::mysql::{
-    Diagnostics, QueryResult, ServerConnection,
-    capture::{auto_increment, computed_keys::resolved_keys, plan::Plan},
-    diagnostics::DiagnosticsReplies,
-};
+use super::{auto_increment, computed_keys::resolved_keys, write::Job};
+use crate::mysql::{Connection, Diagnostics, QueryResult, ServerConnection, diagnostics::DiagnosticsReplies};
 use atone_undo_log::{
     mysql::{analyze::Verb, capture},
     table::Table,
@@ -38,18 +34,19 @@ pub async fn trailing_results(server: &mut ServerConnection, more: usize) -> io:
 }
 
 /// Queries for the keys after a write, if they must be read and the rows are known in advance. They take no
-/// locks, because after a failed write the rows belong to others. `step` is `auto_increment_increment`.
-pub fn look(plan: &Plan, step: u64) -> Option<Vec<String>> {
-    let table = described(&plan.entry)?;
+/// locks, because after a failed write the rows belong to others.
+pub fn keys_after(conn: &Connection, job: Job<'_>) -> Option<Vec<String>> {
+    let (plan, step) = (job.plan, job.settings.auto_increment_increment);
+    let table = plan.table().filter(|_| job.autocommit && !conn.state.tracked)?;
     let keys = match (plan.write.verb, &plan.named) {
-        (Verb::Insert, _) if plan.asked.is_empty() => {
+        (Verb::Insert, _) if plan.key_expressions.is_empty() => {
             let keys =
                 resolved_keys(plan, table, Vec::new()).ok().filter(|keys| !auto_increment::mixes(keys))?;
             let number = |at: u64| format!("LAST_INSERT_ID() + {}", step.saturating_mul(at));
             (!keys_are_numeric(table, &keys)).then_some(())?;
             auto_increment::numbered(keys, (0..).map(number))?
         }
-        (Verb::Update, Some(key)) if plan.key_change.is_none() && !keeps_links(plan) => vec![key.clone()],
+        (Verb::Update, Some(key)) if plan.key_change.is_none() && !plan.keeps_links() => vec![key.clone()],
         (Verb::Insert | Verb::Update | Verb::Delete, _) => return None,
     };
     let queries = capture::image_of_inserts(table, &keys);

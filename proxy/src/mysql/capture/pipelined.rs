@@ -5,15 +5,14 @@
 //! that.
 
 use super::{
-    entries::Seen,
-    trailing::{look, trailing_queries, trailing_results},
-    write::{Ran, run_whole},
+    batch::{Outcome, leading_queries},
+    trailing::{keys_after, trailing_queries, trailing_results},
+    write::Job,
 };
 use crate::{
     mysql::{
-        Command, Connection, End, QueryResult, Settings,
-        autocommit::{BEGIN, log_unchecked_commit},
-        capture::plan::Plan,
+        Connection, End, QueryResult,
+        autocommit::log_unchecked_commit,
         interrupt::INTERRUPTED,
         server::with_found,
         server_errors::{TOO_LARGE, raise_again},
@@ -38,38 +37,29 @@ const TIMED_OUT: u16 = 1205;
 /// Timeout of an interrupt.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
-/// Runs a write that was planned with `settings`. `None`: the client already has its reply.
-pub async fn run_pipelined(
-    conn: &mut Connection,
-    plan: &Plan,
-    command: &Command,
-    settings: &Settings,
-    autocommit: bool,
-) -> Result<Option<Ran>, End> {
-    let begin = autocommit.then(|| BEGIN.to_owned());
-    let asks = conn.settings.current.is_none().then(|| settings_query(conn, None));
-    let asked = asks.is_some();
-    let ours = begin.into_iter().chain(asks).chain(plan.key_queries()).chain(plan.image.clone());
-    let ours: Vec<String> = ours.collect();
+pub async fn run_pipelined(conn: &mut Connection, job: Job<'_>) -> Result<Outcome, End> {
+    let Job { plan, command, autocommit, .. } = job;
+    let reads_settings = conn.settings.current.is_none();
+    let ours = leading_queries(job, reads_settings.then(|| settings_query(conn, None)));
     if ours.is_empty() {
-        return run_whole(conn, command, plan, autocommit).await.map(Some);
+        return Outcome::of(plan, Vec::new(), conn.server.run_raw(&command.frames).await?, None);
     }
     // Without autocommit nothing commits by itself, and no transaction is open before the first
     // statement.
     let latches = if autocommit || conn.state.in_transaction() { LATCHES } else { 0 };
-    let look = look(plan, settings.auto_increment_increment).filter(|_| autocommit && !conn.state.tracked);
+    let after = keys_after(conn, job);
     let mut before: Vec<&str> = ours.iter().map(String::as_str).collect();
     let found = with_found(&mut before, conn.server.found);
     let mut all = conn.server.frames_of(&before);
     all.extend(conn.server.frames_of(&[LATCH; LATCHES][..latches]));
     all.extend(&command.frames[..]);
-    all.extend(look.as_ref().map(|look| trailing_queries(&conn.server, look)).unwrap_or_default());
+    all.extend(after.as_ref().map(|after| trailing_queries(&conn.server, after)).unwrap_or_default());
     conn.server.executed |= command.code() == command::STMT_EXECUTE;
     conn.server.write(&all).await?;
 
     let mut results = conn.server.results(before.len()).await?;
     let found = found.map(|at| results.remove(at));
-    if asked {
+    if reads_settings {
         store_settings(conn, results.remove(usize::from(autocommit)));
     }
     let failed = results.iter().find_map(error).cloned();
@@ -82,10 +72,10 @@ pub async fn run_pipelined(
         && error.code == TOO_LARGE
     {
         // The server has closed the connection.
-        return Ok(Some(Ran::Failed(error.clone(), None)));
+        return Ok(Outcome::Failed(error.clone(), None));
     }
-    let behind = match look {
-        Some(look) => Some(trailing_results(&mut conn.server, look.len()).await?),
+    let behind = match after {
+        Some(after) => Some(trailing_results(&mut conn.server, after.len()).await?),
         None => None,
     };
     if let Some(found) = found {
@@ -102,18 +92,21 @@ pub async fn run_pipelined(
         (QueryResult::Ok(ok, payload), _) if latches > 0 && ok.status & IN_TRANS == 0 => {
             log_unchecked_commit(&conn.resource);
             conn.state.status = ok.status;
-            conn.send_reply(&payload).await.map(|()| None)
+            Ok(Outcome::Committed(payload))
         }
         (QueryResult::Ok(ok, payload), _) => {
             conn.state.status = ok.status;
-            let mut key_queries = results.split_off(usize::from(autocommit));
-            let image = if plan.image.is_some() { key_queries.pop() } else { None };
-            Ok(Some(Ran::Done { ok, payload, seen: Seen { key_queries, image, behind } }))
+            Outcome::of(
+                plan,
+                results.split_off(usize::from(autocommit)),
+                QueryResult::Ok(ok, payload),
+                behind,
+            )
         }
         // The transaction had already ended.
         (QueryResult::Error(error), None) if barred && error.code == READ_ONLY => {
             conn.roll_back().await?;
-            Ok(Some(Ran::Unreadable))
+            Ok(Outcome::Unreadable)
         }
         // The proxy's query failed, and the client's statement would have hit the same error.
         (QueryResult::Error(error), Some(first))
@@ -124,12 +117,9 @@ pub async fn run_pipelined(
                 conn.server.roll_back().await?;
             }
             raise_again(&mut conn.server, &first).await?;
-            Ok(Some(Ran::Failed(first, None)))
+            Ok(Outcome::Failed(first, None))
         }
-        (QueryResult::Error(error), _) => {
-            Ok(Some(Ran::Failed(error, behind.and_then(|behind| behind.reply))))
-        }
-        (QueryResult::Rows(_) | QueryResult::TooMany, _) => Err(End::Done),
+        (own, _) => Outcome::of(plan, Vec::new(), own, behind),
     }
 }
 
@@ -149,7 +139,7 @@ async fn stop_waiting(conn: &Connection) -> bool {
     }
 }
 
-fn error(result: &QueryResult) -> Option<&ServerError> {
+pub fn error(result: &QueryResult) -> Option<&ServerError> {
     match result {
         QueryResult::Error(error) => Some(error),
         _ => None,
