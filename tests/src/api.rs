@@ -100,6 +100,17 @@ impl Api {
         status.map(str::to_owned).or_fail(format!("{xid}: {code} {body}"))
     }
 
+    /// Waits until this many sessions wait for the transaction `holder`.
+    pub async fn await_waiters(&self, holder: &str, count: usize) {
+        crate::wait::until(&format!("{count} sessions wait for {holder}"), async || {
+            let (_, body) = self.get("/v1/waits").map_err(|error| error.to_string())?;
+            let waits = body["waits"].as_array().into_iter().flatten();
+            let found = waits.filter(|wait| wait["blocked_by"].to_string().contains(holder)).count();
+            if found >= count { Ok(()) } else { Err(body.to_string()) }
+        })
+        .await;
+    }
+
     /// The locks that match a query such as `xid=…` or `table=shop.item&key=1`. An empty query matches all.
     pub fn locks(&self, query: &str) -> Result<Vec<Value>> {
         let (status, mut body) = self.get(&format!("/v1/locks?{query}"))?;

@@ -30,8 +30,10 @@ pub struct Fixture {
 impl Fixture {
     /// Starts the servers.
     pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
-        let [orders, accounts] =
-            Database::each(Kind::MYSQL_FAMILY, |kind| Database::start_with(kind, durability))?;
+        let [orders, accounts] = Database::each(Kind::MYSQL_FAMILY, |kind| match durability {
+            Durability::Lazy => Database::lease(kind),
+            Durability::Full => Database::start_with(kind, durability),
+        })?;
         let coordinator = Coordinator::start(profile)?;
         let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&orders, &accounts])?;
         Ok(Self { orders, accounts, coordinator, proxy })

@@ -4,22 +4,15 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// `None`: the schema is shared on purpose.
-static OWNERS: Mutex<BTreeMap<String, Option<String>>> = Mutex::new(BTreeMap::new());
-
-/// Marks a schema as shared. The tests that use it must synchronise with each other.
-pub fn share(schema: &str) {
-    OWNERS.lock().expect("no panic").insert(schema.to_owned(), None);
-}
+static OWNERS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
 /// Records that the test on this thread creates the schema. Panics if another test already has.
 pub(crate) fn claim(schema: &str) {
     let thread = std::thread::current();
     // A test's thread has the test's name. A runtime's worker threads do not identify a test.
     let Some(test) = thread.name().filter(|name| !name.starts_with("tokio-")) else { return };
-    let owner =
-        OWNERS.lock().expect("no panic").entry(schema.to_owned()).or_insert(Some(test.to_owned())).clone();
-    assert_eq!(owner.as_deref().unwrap_or(test), test, "two tests use the schema {schema}: rename one");
+    let owner = OWNERS.lock().expect("no panic").entry(schema.to_owned()).or_insert(test.to_owned()).clone();
+    assert_eq!(owner, test, "two tests use the schema {schema}: rename one");
 }
 
 #[cfg(test)]

@@ -14,3 +14,13 @@ pub fn is_full() -> bool {
 pub fn pick<T>(quick: T, full: T) -> T {
     if is_full() { full } else { quick }
 }
+
+/// All the variants of a test in the full tier, and every second one in the quick tier. The test's name decides which.
+pub fn half<T>(variants: impl IntoIterator<Item = T>) -> Vec<T> {
+    let all: Vec<T> = variants.into_iter().collect();
+    if is_full() || all.len() < 2 {
+        return all;
+    }
+    let first = std::thread::current().name().map_or(0, str::len) % 2;
+    all.into_iter().skip(first).step_by(2).collect()
+}

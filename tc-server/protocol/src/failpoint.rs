@@ -4,7 +4,7 @@
 //! `ATONE_FAILPOINT=name=abort` aborts when `name` is first reached, and `name=abort@3` the third time.
 //! `name=pause:500` sleeps 500 ms each time, and `name=pause:500@2` from the second time on. `name=fail@2`
 //! returns an error from the second time on. `name=panic` and `name=panic@3` are like `abort`, but panic.
-//! Separate several with `;`.
+//! `name=hold:PATH` prints "failpoint name: held" and waits, while that file exists. Separate several with `;`.
 
 /// Aborts, panics or pauses if the failpoint `name` says so.
 #[cfg(debug_assertions)]
@@ -20,6 +20,14 @@ pub async fn reach(name: &str) {
             active::Act::Panic if time == point.from => panic!("failpoint {name}"),
             active::Act::Pause(ms) if time >= point.from => {
                 tokio::time::sleep(std::time::Duration::from_millis(ms)).await;
+            }
+            active::Act::Hold(ref file) => {
+                if file.exists() {
+                    eprintln!("failpoint {name}: held");
+                }
+                while file.exists() {
+                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                }
             }
             active::Act::Abort | active::Act::Panic | active::Act::Pause(_) | active::Act::Fail => {}
         }
@@ -59,6 +67,7 @@ mod active {
         Abort,
         Panic,
         Pause(u64),
+        Hold(std::path::PathBuf),
         Fail,
     }
 
@@ -79,7 +88,7 @@ mod active {
 
     fn parse(text: &str) -> Point {
         read(text.trim()).unwrap_or_else(|| {
-            panic!("ATONE_FAILPOINT: '{text}' is not name=abort[@N], name=panic[@N], name=fail[@N] or name=pause:MS[@N]")
+            panic!("ATONE_FAILPOINT: '{text}' is not name=abort[@N], name=panic[@N], name=fail[@N], name=hold:PATH or name=pause:MS[@N]")
         })
     }
 
@@ -91,6 +100,7 @@ mod active {
             None if act == "panic" => Act::Panic,
             None if act == "fail" => Act::Fail,
             Some(("pause", ms)) => Act::Pause(ms.parse().ok()?),
+            Some(("hold", file)) => Act::Hold(file.into()),
             None | Some(_) => return None,
         };
         Some(Point { name: name.to_owned(), act, from: from.parse().ok()?, reached: AtomicU64::new(0) })

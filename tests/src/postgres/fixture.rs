@@ -17,12 +17,7 @@ static SHARED: OnceLock<PgFixture> = OnceLock::new();
 
 /// The servers.
 pub struct PgFixture {
-    /// MySQL.
-    pub orders: Database,
-    /// PostgreSQL 15.
-    pub ledger: Database,
-    /// PostgreSQL 18.
-    pub archive: Database,
+    databases: Vec<Database>,
     /// The coordinator.
     pub coordinator: Coordinator,
     /// The proxy for all databases.
@@ -32,12 +27,24 @@ pub struct PgFixture {
 impl PgFixture {
     /// Starts the servers.
     pub fn start(profile: Profile, durability: Durability) -> Result<Self> {
-        let [orders, ledger, archive] = Database::each([Kind::MySql, Kind::Pg15, Kind::Pg18], |kind| {
-            Database::start_with(kind, durability)
-        })?;
+        Self::start_only([Kind::MySql, Kind::Pg15, Kind::Pg18], profile, durability)
+    }
+
+    /// Starts a coordinator and a proxy with only these databases.
+    pub fn start_only<const N: usize>(
+        kinds: [Kind; N],
+        profile: Profile,
+        durability: Durability,
+    ) -> Result<Self> {
+        let databases = Database::each(kinds, |kind| Database::start_with(kind, durability))?;
         let coordinator = Coordinator::start(profile)?;
-        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &[&orders, &ledger, &archive])?;
-        Ok(Self { orders, ledger, archive, coordinator, proxy })
+        let proxy = Proxy::start(profile, Some(&coordinator.grpc()), &databases.each_ref())?;
+        Ok(Self { databases: databases.into(), coordinator, proxy })
+    }
+
+    /// One database, a coordinator and a proxy for the calling test alone.
+    pub fn private(kind: Kind) -> Self {
+        Self::start_only([kind], Profile::Debug, Durability::Lazy).expect("the servers start")
     }
 
     /// The fixture that all tests of this process share.
@@ -48,22 +55,12 @@ impl PgFixture {
 
     /// The database of this kind.
     pub fn database(&self, kind: Kind) -> &Database {
-        match kind {
-            Kind::MySql => &self.orders,
-            Kind::Pg15 => &self.ledger,
-            Kind::Pg18 => &self.archive,
-            Kind::Maria => panic!("{kind:?} is not in this fixture"),
-        }
+        self.databases.iter().find(|database| database.kind() == kind).expect("it is in this fixture")
     }
 
     /// The database of this kind, to kill or restart it.
     pub fn database_mut(&mut self, kind: Kind) -> &mut Database {
-        match kind {
-            Kind::MySql => &mut self.orders,
-            Kind::Pg15 => &mut self.ledger,
-            Kind::Pg18 => &mut self.archive,
-            Kind::Maria => panic!("{kind:?} is not in this fixture"),
-        }
+        self.databases.iter_mut().find(|database| database.kind() == kind).expect("it is in this fixture")
     }
 
     /// The coordinator's API.

@@ -357,6 +357,30 @@ impl Proxy {
         self.peak_memory()
     }
 
+    /// Restarts it with a failpoint that holds tasks between [`Self::hold`] and [`Self::release`].
+    pub fn restart_with_hold_at(&mut self, failpoint: &str) -> Result<()> {
+        self.restart_with(&format!("{failpoint}=hold:{}", self.0.dir.join("hold").display()))
+    }
+
+    /// Holds the tasks that reach the failpoint from now on.
+    pub fn hold(&self) {
+        std::fs::write(self.0.dir.join("hold"), "").expect("a writable directory");
+    }
+
+    /// Waits until this many tasks have been held.
+    pub async fn await_held(&mut self, tasks: usize) {
+        crate::wait::until("the tasks are held", async || {
+            let held = self.log().matches(": held").count();
+            if held >= tasks { Ok(()) } else { Err(held) }
+        })
+        .await;
+    }
+
+    /// Lets the held tasks go on.
+    pub fn release(&self) {
+        std::fs::remove_file(self.0.dir.join("hold")).expect("tasks are held");
+    }
+
     /// Its configuration file.
     pub fn config(&self) -> PathBuf {
         self.0.dir.join("config.toml")

@@ -40,6 +40,11 @@ impl Kind {
         Self::POSTGRES.into_iter().take(tier::pick(1, Self::POSTGRES.len()))
     }
 
+    /// MySQL and MariaDB in the full tier, and one of them in the quick tier.
+    pub fn mysql_servers() -> Vec<Self> {
+        tier::half(Self::MYSQL_FAMILY)
+    }
+
     /// Whether it speaks the PostgreSQL protocol.
     pub fn is_postgres(self) -> bool {
         Self::POSTGRES.contains(&self)

@@ -103,7 +103,7 @@ async fn works(fixture: &Fixture, now: &Database) {
 
 #[tokio::test]
 async fn a_commit_that_the_failover_lost_is_not_reported() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for join_first in [true, false] {
             let mut fixture = Fixture::open(kind).await;
             let new = fixture.old.fork().unwrap();
@@ -133,7 +133,7 @@ async fn a_commit_that_the_failover_lost_is_not_reported() {
 
 #[tokio::test]
 async fn a_failover_without_loss_goes_on() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut fixture = Fixture::open(kind).await;
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
         let kept = both(&mut app, &mut other, 1).await;
@@ -160,7 +160,7 @@ async fn a_failover_without_loss_goes_on() {
 
 #[tokio::test]
 async fn an_unrelated_server_behind_the_address_is_refused() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut fixture = Fixture::open(kind).await;
         let outsider = Database::lease(kind).unwrap();
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
@@ -199,7 +199,7 @@ async fn an_unrelated_server_behind_the_address_is_refused() {
 
 #[tokio::test]
 async fn a_connection_to_the_old_primary_cannot_commit() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut fixture = Fixture::open(kind).await;
         let new = fixture.old.fork().unwrap();
         let (mut app, mut late, mut other) =
@@ -232,7 +232,7 @@ async fn a_connection_to_the_old_primary_cannot_commit() {
 
 #[tokio::test]
 async fn a_replica_is_not_used_before_it_is_promoted() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let mut fixture = Fixture::open(kind).await;
         let (mut app, mut other) = (fixture.app().await, fixture.app_other().await);
         let xid = both(&mut app, &mut other, 1).await;

@@ -20,7 +20,7 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 
 /// Keeps query plans, which show in status flags, independent of when the server updates statistics.
-pub const TABLES: &str = "CREATE TABLE t (id INT AUTO_INCREMENT PRIMARY KEY, v INT, s VARCHAR(20), UNIQUE KEY vs (v, s)) STATS_AUTO_RECALC=0;
+const TABLES: &str = "CREATE TABLE t (id INT AUTO_INCREMENT PRIMARY KEY, v INT, s VARCHAR(20), UNIQUE KEY vs (v, s)) STATS_AUTO_RECALC=0;
 INSERT INTO t VALUES (1, 10, 'ten'), (2, 20, 'twänty'), (3, NULL, NULL);
 CREATE TABLE c (id INT PRIMARY KEY, t_id INT NOT NULL, FOREIGN KEY (t_id) REFERENCES t (id), CHECK (id > 0)) STATS_AUTO_RECALC=0;
 INSERT INTO c VALUES (1, 1);
@@ -39,6 +39,15 @@ CREATE PROCEDURE sums(IN a INT, INOUT b INT, OUT s VARCHAR(20)) BEGIN SET b = a 
 CREATE PROCEDURE fails() BEGIN SELECT 1; UPDATE t SET v = 5 WHERE id = 1; SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'no', MYSQL_ERRNO = 4711; END;
 CREATE VIEW w AS SELECT id, s FROM t;
 ";
+
+/// The schema without the tables that a script does not name. Creating them takes longer than the script.
+pub fn tables_for(script: &str) -> String {
+    let is_named = |table: &str| script.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == table);
+    let is_needed = |statement: &&str| {
+        statement.split(' ').nth(2).is_none_or(|table| !["k", "l", "q"].contains(&table) || is_named(table))
+    };
+    TABLES.split_inclusive(";\n").filter(is_needed).collect()
+}
 
 /// Servers on which no other test holds a global lock. Unparsed statements wait for all locks of a database.
 fn without_locks() -> &'static Fixture {
@@ -67,7 +76,7 @@ async fn compare(
     let name = format!("{name}, {capabilities:?}");
     let mut reported = Vec::new();
     for port in [schema.fixture.database(kind).port(), schema.fixture.proxy.port(kind)] {
-        schema.prepare(kind, TABLES).await.expect("a fresh schema");
+        schema.prepare(kind, &tables_for(script)).await.expect("a fresh schema");
         let log = play(script, async || connect(schema, port, capabilities).await).await;
         let log = log.map_err(|error| format!("{name}: {error}"))?;
         reported.push((log, schema.dump(kind).await));
@@ -109,7 +118,7 @@ pub async fn in_lanes(
 
 /// A schema in which the proxy has met the account, so that its grants stay as they are.
 async fn warm_schema<'w>(fixture: &'w Fixture, kind: Kind, schema: &str) -> Schema<'w> {
-    let schema = fixture.schema(schema, TABLES).await;
+    let schema = fixture.schema(schema, "").await;
     let mut app = schema.app(kind).await;
     sql::begin(&mut app).await.unwrap();
     sql::rollback(&mut app).await.unwrap();

@@ -2,7 +2,7 @@
 //! session is played through the proxy with its first connection in a global transaction, and directly
 //! without the refused statements. All packets must be equal, and the rollback must restore the initial rows.
 
-use crate::differential::{TABLES, connect, in_lanes};
+use crate::differential::{connect, in_lanes, tables_for};
 use crate::differential_binary::BINARY;
 use crate::differential_local_writes::GUARDED;
 use crate::differential_refused::{self as refused, Refused};
@@ -61,7 +61,7 @@ async fn compare(
     script: &str,
 ) -> std::result::Result<Vec<String>, String> {
     let failed = |error| format!("{name}: {error}");
-    schema.prepare(kind, TABLES).await.expect("a fresh schema");
+    schema.prepare(kind, &tables_for(script)).await.expect("a fresh schema");
     let before = schema.dump(kind).await;
     let proxy = (schema.fixture.proxy.port(kind), capabilities);
     // Large statements can exceed the default timeout on a busy machine.
@@ -73,7 +73,7 @@ async fn compare(
     let ended = schema.wait_until_idle(&xid).await;
     let after = schema.dump(kind).await;
 
-    schema.prepare(kind, TABLES).await.expect("a fresh schema");
+    schema.prepare(kind, &tables_for(script)).await.expect("a fresh schema");
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
     let lines = lines.zip(&got).filter(|(_, turn)| !is_refused(turn)).map(|(line, _)| line);
     let passed = lines.collect::<Vec<_>>().join("\n");

@@ -8,7 +8,6 @@ use atone_tests::servers::{Kind, Proxy};
 use atone_tests::sql;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use std::time::Duration;
 
 const TABLES: &str = "CREATE TABLE t (id INT PRIMARY KEY, v INT);
 INSERT INTO t VALUES (1, 10), (2, 20), (3, 30);
@@ -131,7 +130,7 @@ async fn end(conn: &mut Conn, how: &str) {
 
 #[tokio::test]
 async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         for ended in ["committed", "rolled_back"] {
             let schema = schema("isolation_waits", TABLES).await;
             let mut loose = schema.direct(kind).await;
@@ -156,7 +155,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
                 (sql, how, tokio::spawn(async move { read(&mut conn, sql, how).await }))
             };
             let readers: Vec<_> = readers.into_iter().map(start).collect();
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            schema.fixture.api().await_waiters(&xid, readers.len()).await;
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
@@ -183,12 +182,12 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
 
 #[tokio::test]
 async fn a_read_repeats_after_an_undo_just_before_its_check() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("isolation_undone", TABLES).await;
         let database = schema.fixture.database(kind);
         let mut proxy =
             Proxy::start(Profile::Debug, Some(&schema.fixture.coordinator.grpc()), &[database]).unwrap();
-        proxy.restart_with("proxy.before_check_read=pause:1500").unwrap();
+        proxy.restart_with_hold_at("proxy.before_check_read").unwrap();
         let mut readers = Vec::new();
         for first in ["SET @x = 1", "BEGIN", "SET @x = 1"] {
             let mut conn = sql::connect_app(proxy.port(kind), &schema.name).await.unwrap();
@@ -197,16 +196,17 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
             readers.push(conn);
         }
         let (mut writer, xid) = writer(&schema, kind, &WRITES).await;
+        proxy.hold();
         let asked = ["SELECT SUM(v) FROM t", "SELECT SUM(v) FROM t", "SELECT says()"];
         let readers: Vec<_> = readers
             .into_iter()
             .zip(asked)
             .map(|(mut conn, sql)| tokio::spawn(async move { (read(&mut conn, sql, How::Text).await, conn) }))
             .collect();
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        proxy.await_held(readers.len()).await;
         end(&mut writer, "rolled_back").await;
         schema.wait_until_idle(&xid).await;
-        assert!(!readers[0].is_finished(), "{kind:?}: the machine is too slow for this pause");
+        proxy.release();
         let mut reported = Vec::new();
         for reader in readers {
             reported.push(reader.await.unwrap());
@@ -223,7 +223,7 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
 
 #[tokio::test]
 async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("isolation_setting", TABLES).await;
         let (mut writer, _) = writer(&schema, kind, &WRITES[..1]).await;
         let mut conn = schema.app(kind).await;
@@ -290,7 +290,7 @@ async fn the_variable_has_two_values_and_what_cannot_be_checked_is_refused() {
 
 #[tokio::test]
 async fn it_does_not_need_local_writes_to_be_guarded() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("isolation_pass", TABLES).await;
         let coordinator = schema.fixture.coordinator.grpc();
         let databases = [schema.fixture.database(kind)];
@@ -316,7 +316,7 @@ async fn it_does_not_need_local_writes_to_be_guarded() {
 
 #[tokio::test]
 async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("isolation_wrote", TABLES).await;
         let mut conn = strict(&schema, kind).await;
         let mut gone = strict(&schema, kind).await;
@@ -326,7 +326,7 @@ async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
         let waiting =
             tokio::spawn(async move { (read(&mut conn, "SELECT v FROM t", How::Text).await, conn) });
         let leaving = tokio::spawn(async move { read(&mut gone, "SELECT v FROM t", How::Text).await });
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        schema.fixture.api().await_waiters(&xid, 2).await;
         leaving.abort();
         end(&mut writer, "rolled_back").await;
         let (reported, mut conn) = waiting.await.unwrap();
@@ -337,7 +337,7 @@ async fn a_writer_fails_on_rollback_and_a_disconnected_reader_stops_waiting() {
         let (mut writer, xid) = self::writer(&schema, kind, &WRITES[..1]).await;
         let mut block = strict(&schema, kind).await;
         let waiting = tokio::spawn(async move { read(&mut block, "SELECT SUM(v) FROM t", How::Block).await });
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        schema.fixture.api().await_waiters(&xid, 1).await;
         end(&mut writer, "committed").await;
         assert_eq!(waiting.await.unwrap(), "61; ", "{kind:?}");
         schema.wait_until_idle(&xid).await;

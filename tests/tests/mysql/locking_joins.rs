@@ -56,7 +56,7 @@ fn reads(kind: Kind) -> Vec<(String, &'static [u32])> {
 
 #[tokio::test]
 async fn joins_lock_and_wait_for_only_the_returned_rows() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("joins_hold", TABLES).await;
         let (mut direct, mut outside) = (schema.direct(kind).await, schema.app(kind).await);
         assert_eq!(error_of(&mut outside, "SET @atone_lock_wait_ms = 0").await.0, 0);
@@ -96,7 +96,7 @@ async fn joins_lock_and_wait_for_only_the_returned_rows() {
 
 #[tokio::test]
 async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("joins_timed", TABLES).await;
         for read in [
             "SELECT id FROM jobs WHERE due > NOW() FOR UPDATE",
@@ -120,7 +120,7 @@ async fn a_condition_on_the_time_or_a_subquery_holds_what_it_has_found() {
 
 #[tokio::test]
 async fn joins_skip_locked_rows_of_either_table() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("joins_skip", TABLES).await;
         let mut reads = vec![
             format!(

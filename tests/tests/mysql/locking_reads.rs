@@ -42,7 +42,7 @@ fn reads(kind: Kind) -> Vec<&'static str> {
 
 #[tokio::test]
 async fn a_global_transaction_holds_what_it_has_read_for_update() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_holds", TABLES).await;
         let before = schema.dump(kind).await;
         for read in reads(kind) {
@@ -115,7 +115,7 @@ async fn for_share_takes_a_shared_lock() {
 
 #[tokio::test]
 async fn what_is_returned_is_never_undone() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_restored", TABLES).await;
         let mut all = reads(kind);
         all.extend([
@@ -169,7 +169,7 @@ async fn what_is_returned_is_never_undone() {
 /// Outside a global transaction, a locking read is easy to miss.
 #[tokio::test]
 async fn a_read_is_checked_at_any_position() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_hidden", TABLES).await;
         let mut holder = inside(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         for (before, read, code) in [
@@ -222,7 +222,7 @@ async fn a_limit_gives_the_rows_that_are_locked() {
 
 #[tokio::test]
 async fn a_read_among_several_statements_of_a_text_holds_its_rows() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_several", TABLES).await;
         let mut reader =
             inside(&schema, kind, "SELECT 1; SELECT v FROM t WHERE id = 1 FOR UPDATE; SELECT 2").await;
@@ -240,7 +240,7 @@ async fn a_read_among_several_statements_of_a_text_holds_its_rows() {
 
 #[tokio::test]
 async fn a_read_within_a_local_transaction_holds_until_its_end() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_block", TABLES).await;
         let script = "BEGIN | SELECT v FROM t WHERE id = 1 FOR UPDATE | SAVEPOINT s | SELECT v FROM t WHERE id = 2 FOR UPDATE \
             | ROLLBACK TO s | UPDATE t SET v = 31 WHERE id = 3 | COMMIT";
@@ -257,7 +257,7 @@ async fn a_read_within_a_local_transaction_holds_until_its_end() {
 
 #[tokio::test]
 async fn reads_of_unknown_rows_are_refused_inside() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_unclear", TABLES).await;
         let mut inside = inside(&schema, kind, "SELECT v FROM free FOR UPDATE").await;
         for read in [
@@ -276,7 +276,7 @@ async fn reads_of_unknown_rows_are_refused_inside() {
 /// Outside a global transaction they return when no table that the read may reach has a locked row.
 #[tokio::test]
 async fn reads_of_unknown_rows_wait_outside() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_untold", TABLES).await;
         let run = async |port: u16, reads: &str| {
             let script = format!("Q SET @atone_lock_wait_ms = 50\n{reads}\nQ SELECT 'end'");
@@ -312,7 +312,7 @@ async fn reads_of_unknown_rows_wait_outside() {
 
 #[tokio::test]
 async fn a_locking_read_outside_answers_as_without_the_proxy() {
-    for kind in Kind::MYSQL_FAMILY {
+    for kind in Kind::mysql_servers() {
         let schema = schema("read_plain", TABLES).await;
         let (mut app, mut direct) = (schema.app(kind).await, schema.direct(kind).await);
         for read in [

@@ -6,6 +6,7 @@
 use atone_tests::postgres::message::{Message, line};
 use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
+use atone_tests::tier;
 
 /// A general-purpose table, and one that references it.
 pub const TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v >= 0), s text);
@@ -27,8 +28,8 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Every mode.
-    pub const ALL: [Self; 4] = [Self::Autocommit, Self::Local, Self::Prepared, Self::PreparedLocal];
+    /// Every mode. Each half that the quick tier takes has both protocols, with and without a transaction block.
+    pub const ALL: [Self; 4] = [Self::Autocommit, Self::Local, Self::PreparedLocal, Self::Prepared];
 
     fn is_local(self) -> bool {
         matches!(self, Self::Local | Self::PreparedLocal)
@@ -49,7 +50,7 @@ pub async fn check(name: &str, tables: &str, statements: &[&str]) {
 pub async fn check_modes(name: &str, tables: &str, statements: &[&str], modes: &[Mode]) {
     for kind in Kind::postgres_versions() {
         let schema = existing_schema(kind, name);
-        for &mode in modes {
+        for &mode in tier::half(modes) {
             check_in(&schema, tables, statements, mode).await;
         }
     }

@@ -45,7 +45,7 @@ async fn span(ends_in: usize, end: &str) {
     let fixture = PgFixture::shared();
     let name = format!("together_{ends_in}_{end}");
     let schema = format!("shop_{name}");
-    let mut service = sql::connect(fixture.orders.port(), SERVICE, None).await.unwrap();
+    let mut service = sql::connect(fixture.database(Kind::MySql).port(), SERVICE, None).await.unwrap();
     for statement in [
         &format!("DROP DATABASE IF EXISTS {schema}"),
         &format!("CREATE DATABASE {schema}"),
@@ -59,7 +59,7 @@ async fn span(ends_in: usize, end: &str) {
     let ledger = fixture.schema(Kind::Pg15, &name, TABLE).await;
     let archive = fixture.schema(Kind::Pg18, &name, TABLE).await;
     let dump = async || {
-        let mut conn = sql::connect(fixture.orders.port(), SERVICE, None).await.unwrap();
+        let mut conn = sql::connect(fixture.database(Kind::MySql).port(), SERVICE, None).await.unwrap();
         let mysql = sql::dump(&mut conn, &schema).await.unwrap();
         [mysql, ledger.dump().await, archive.dump().await].join("---\n")
     };

@@ -9,7 +9,7 @@ use crate::differential_parsing::PARSING;
 use crate::differential_pipelines::{LOST, LOST_AND_MORE, WITHIN};
 use crate::differential_simple::SIMPLE;
 use atone_tests::postgres::script::play;
-use atone_tests::postgres::{Raw, message, sql};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw, message, sql};
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
@@ -17,13 +17,13 @@ use atone_tests::wait;
 use std::fmt::Write;
 
 /// Plays a session directly and through the proxy, and returns the first difference.
-async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
-    let direct = schema(kind, "differential", TABLE).await;
+async fn compare(schema: &PgSchema<'_>, name: &str, script: &str) -> Result<(), String> {
+    schema.prepare(TABLE).await.expect("a fresh schema");
     let expected =
-        play(script, async || direct.raw(false).await).await.expect("a session that the server knows");
-    let right = direct.dump().await;
-    let proxied = schema(kind, "differential", TABLE).await;
-    let got = play(script, async || proxied.raw(true).await).await;
+        play(script, async || schema.raw(false).await).await.expect("a session that the server knows");
+    let right = schema.dump().await;
+    schema.prepare(TABLE).await.expect("a fresh schema");
+    let got = play(script, async || schema.raw(true).await).await;
     let got = got.map_err(|error| format!("{name}: {error}"))?;
     for (at, (left, right)) in got.iter().zip(&expected).enumerate() {
         if left != right {
@@ -31,43 +31,35 @@ async fn compare(kind: Kind, name: &str, script: &str) -> Result<(), String> {
             return Err(format!("{name}: after\n{before}\nthrough the proxy:\n{left}\ndirect:\n{right}"));
         }
     }
-    if got.len() != expected.len() || proxied.dump().await != right {
+    if got.len() != expected.len() || schema.dump().await != right {
         return Err(format!("{name}: the ends differ:\n{got:#?}\nand\n{expected:#?}"));
     }
     Ok(())
 }
 
-/// One after the other on a server: they share a schema, so that what they say of it is the same.
-static TURNS: [tokio::sync::Mutex<()>; 2] = [const { tokio::sync::Mutex::const_new(()) }; 2];
-
-async fn turn(kind: Kind) -> tokio::sync::MutexGuard<'static, ()> {
-    atone_tests::load::enter();
-    atone_tests::schema_owners::share("shop_differential");
-    TURNS[usize::from(kind == Kind::Pg18)].lock().await
-}
-
 /// Plays all sessions, even if some differ.
 async fn differential(kind: Kind, sessions: &[(&str, &str)]) {
-    let _turn = turn(kind).await;
+    let fixture = PgFixture::private(kind);
+    let schema = PgSchema::new(&fixture, kind, "differential");
     let mut failed = Vec::new();
     for (name, script) in sessions {
-        failed.extend(compare(kind, name, script).await.err());
+        failed.extend(compare(&schema, name, script).await.err());
     }
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));
 }
 
 /// Plays a session directly, and through the proxy with its first connection in a global transaction. All
 /// messages up to a refusal must be equal, and the rollback must restore the initial rows.
-async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<String>, String> {
-    let direct = schema(kind, "differential", TABLE).await;
+async fn compare_inside(schema: &PgSchema<'_>, name: &str, script: &str) -> Result<Option<String>, String> {
+    schema.prepare(TABLE).await.expect("a fresh schema");
     let expected =
-        play(script, async || direct.raw(false).await).await.expect("a session that the server knows");
-    let right = direct.dump().await;
-    let proxied = schema(kind, "differential", TABLE).await;
-    let before = proxied.dump().await;
+        play(script, async || schema.raw(false).await).await.expect("a session that the server knows");
+    let right = schema.dump().await;
+    schema.prepare(TABLE).await.expect("a fresh schema");
+    let before = schema.dump().await;
     let xid = std::sync::Mutex::new(None);
     let got = play(script, async || {
-        let mut raw = proxied.raw(true).await?;
+        let mut raw = schema.raw(true).await?;
         if xid.lock().unwrap().is_none() {
             let begun = raw.one("SELECT atone_begin()").await?;
             *xid.lock().unwrap() = Some(begun);
@@ -77,9 +69,9 @@ async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<S
     .await
     .map_err(|error| format!("{name}: {error}"))?;
     let xid = xid.lock().unwrap().take().expect("a global transaction");
-    let left = proxied.dump().await;
-    proxied.fixture.api().rollback(&xid).unwrap();
-    let ended = proxied.wait_until_idle(&xid).await;
+    let left = schema.dump().await;
+    schema.fixture.api().rollback(&xid).unwrap();
+    let ended = schema.wait_until_idle(&xid).await;
     let refused = got.iter().position(|line| line.contains("M=\"atone: "));
     let same = got.iter().zip(&expected).position(|(left, right)| left != right);
     let end = refused.unwrap_or(got.len());
@@ -94,8 +86,8 @@ async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<S
         return Err(format!("{name}: phase one left something else"));
     }
     let several = script.lines().any(|line| line.trim_start().starts_with("2 "));
-    if !several && proxied.dump().await != before {
-        return Err(format!("{name}: {ended}, but something is left: {}", proxied.dump().await));
+    if !several && schema.dump().await != before {
+        return Err(format!("{name}: {ended}, but something is left: {}", schema.dump().await));
     }
     Ok(refused.map(|at| format!("{name}: {}", got[at])))
 }
@@ -103,11 +95,12 @@ async fn compare_inside(kind: Kind, name: &str, script: &str) -> Result<Option<S
 /// Plays all sessions in a global transaction. Exactly those in `refused` must be refused or differ, with the
 /// given reason.
 async fn differential_global(kind: Kind, sessions: &[(&str, &str)], refused: &[(&str, &str)]) {
-    let _turn = turn(kind).await;
+    let fixture = PgFixture::private(kind);
+    let schema = PgSchema::new(&fixture, kind, "differential");
     let mut failed = Vec::new();
     for (name, script) in sessions {
         let known = refused.iter().find(|(session, _)| session == name);
-        match (compare_inside(kind, name, script).await, known) {
+        match (compare_inside(&schema, name, script).await, known) {
             (Ok(Some(why)) | Err(why), Some((_, words))) if why.contains(words) => {}
             (Ok(None), None) => {}
             (Ok(None), Some((_, words))) => failed.push(format!("{name}: not refused as {words}")),
@@ -321,7 +314,8 @@ async fn large_values() {
 #[tokio::test]
 async fn a_cancel_request_reaches_the_statement() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "cancel", TABLE).await;
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "cancel", TABLE).await;
         let watcher = schema.service().await.unwrap();
         for text in ["SELECT pg_sleep(600)", "BEGIN; SELECT pg_sleep(600)"] {
             let mut raw = schema.raw(true).await.unwrap();

@@ -8,7 +8,6 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Kind, Proxy};
-use std::time::Duration;
 
 const TABLES: &str = "CREATE TABLE t (id int PRIMARY KEY, v int);
     INSERT INTO t VALUES (1, 10), (2, 20), (3, 30);
@@ -151,7 +150,7 @@ async fn a_read_waits_for_the_decision_and_repeats_after_a_rollback() {
             let start =
                 |(sql, how, mut raw)| (sql, how, tokio::spawn(async move { read(&mut raw, sql, how).await }));
             let readers: Vec<_> = readers.into_iter().map(start).collect();
-            tokio::time::sleep(Duration::from_millis(300)).await;
+            schema.fixture.api().await_waiters(&xid, readers.len()).await;
             for (sql, how, reader) in &readers {
                 assert!(!reader.is_finished(), "{kind:?}, {how:?}: {sql}");
             }
@@ -181,7 +180,7 @@ fn pausing(schema: &PgSchema<'_>) -> Proxy {
         &[schema.fixture.database(schema.kind)],
     )
     .unwrap();
-    proxy.restart_with("proxy.before_check_read=pause:1500").unwrap();
+    proxy.restart_with_hold_at("proxy.before_check_read").unwrap();
     proxy
 }
 
@@ -194,7 +193,7 @@ async fn through(proxy: &Proxy, schema: &PgSchema<'_>, more: &str) -> Raw {
 async fn a_read_repeats_after_an_undo_just_before_its_check() {
     for kind in Kind::postgres_versions() {
         let schema = schema(kind, "isolation_undone", TABLES).await;
-        let proxy = pausing(&schema);
+        let mut proxy = pausing(&schema);
         // The setting may be a startup parameter.
         let option = "-c atone.isolation=read_committed";
         let again = through(&proxy, &schema, option).await;
@@ -210,14 +209,15 @@ async fn a_read_repeats_after_an_undo_just_before_its_check() {
         let query = |mut raw: Raw, sql: &'static str| {
             tokio::spawn(async move { raw.query(sql).await.map(|answer| (rows(&answer), raw)).unwrap() })
         };
+        proxy.hold();
         let again = query(again, "SELECT sum(v) FROM t");
         let fixed = query(fixed, "SELECT sum(v) FROM t");
         let wrote = query(wrote, "SELECT sum(v) FROM t");
         let cursor = query(cursor, "FETCH 1 FROM c");
-        tokio::time::sleep(Duration::from_millis(400)).await;
+        proxy.await_held(4).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         schema.wait_until_idle(&xid).await;
-        assert!(!again.is_finished(), "{kind:?}: the machine is too slow for this pause");
+        proxy.release();
         let (answer, mut again) = again.await.unwrap();
         assert!(answer.contains("60") && !answer.contains("81"), "{kind:?}: {answer}");
         // If the read cannot be repeated, the local transaction must be retried.
@@ -303,7 +303,7 @@ async fn what_cannot_be_checked_is_refused_and_a_transaction_that_wrote_fails_wi
             let reported = error_of(&mut raw, "SELECT sum(v) FROM t").await;
             (reported, raw)
         });
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        schema.fixture.api().await_waiters(&xid, 1).await;
         assert_eq!(writer.one("SELECT atone_rollback()").await.unwrap(), "rolled_back");
         let ((state, message), mut raw) = waiting.await.unwrap();
         assert_eq!(state, "40001", "{kind:?}: {message}");
@@ -370,12 +370,13 @@ async fn portals_and_pipelines_of_drivers_are_held_back_too() {
             flush.clone(),
         ];
         raw.send(&first.concat()).await.unwrap();
-        let undo = tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(200)).await;
+        let undo = async {
+            schema.fixture.api().await_waiters(&xid, 1).await;
             writer.one("SELECT atone_rollback()").await.unwrap()
-        });
-        let answer = raw.until(b's').await.unwrap();
-        assert_eq!(undo.await.unwrap(), "rolled_back");
+        };
+        let (answer, undone) = tokio::join!(raw.until(b's'), undo);
+        let answer = answer.unwrap();
+        assert_eq!(undone, "rolled_back");
         let values = |answer: &[Message]| -> Vec<String> {
             answer.iter().filter(|m| m.kind == b'D').flat_map(Message::texts).collect()
         };
@@ -413,7 +414,7 @@ async fn a_reader_can_be_a_deadlock_victim_and_stops_waiting_on_disconnect() {
             let reported = error_of(&mut reader, "SELECT v FROM t").await;
             (reported, reader)
         });
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        schema.fixture.api().await_waiters(&xid, 1).await;
         let writing = tokio::spawn(async move {
             run(&mut writer, "UPDATE other SET t_id = 8 WHERE id = 4").await;
             writer

@@ -102,7 +102,7 @@ async fn a_set_local_lock_wait_ends_with_its_local_transaction() {
             let read = tokio::spawn(async move {
                 reader.one("SELECT v FROM t WHERE id = 1 FOR UPDATE").await.unwrap_or_else(|e| e.to_string())
             });
-            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+            schema.fixture.api().await_waiters(&holder.one("SELECT atone_xid()").await.unwrap(), 1).await;
             assert_eq!(holder.one("SELECT atone_commit()").await.unwrap(), "committed", "{kind:?}");
             assert_eq!(read.await.unwrap(), "5", "{kind:?}: {said}");
         }

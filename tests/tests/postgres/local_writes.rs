@@ -261,7 +261,7 @@ async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
     let letting = Proxy::start_with(
         Profile::Debug,
         Some(&fixture.coordinator.grpc()),
-        &[&fixture.ledger],
+        &[fixture.database(Kind::Pg15)],
         "local_writes = \"pass\"",
     )
     .unwrap();
@@ -275,7 +275,8 @@ async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for (mode, state) in [("guard", "08006"), ("pass", "")] {
         let more = format!("local_writes = \"{mode}\"");
-        let lonely = Proxy::start_with(Profile::Debug, Some(&nobody), &[&fixture.ledger], &more).unwrap();
+        let lonely =
+            Proxy::start_with(Profile::Debug, Some(&nobody), &[fixture.database(Kind::Pg15)], &more).unwrap();
         let mut writer = connect(lonely.port(Kind::Pg15)).await;
         let (got, reported) = error_of(&mut writer, "UPDATE t SET v = v WHERE id = 3").await;
         assert_eq!(got, state, "{mode}: {reported}");

@@ -2,8 +2,9 @@
 
 use crate::case::{error_in, error_of, schema};
 use atone_tests::postgres::message::{Message, bind, execute, line, message, parse};
-use atone_tests::postgres::{PgSchema, Raw};
+use atone_tests::postgres::{PgFixture, PgSchema, Raw};
 use atone_tests::servers::Kind;
+use atone_tests::tier;
 
 const TABLES: &str =
     "CREATE TABLE jobs (id int PRIMARY KEY, state text NOT NULL DEFAULT 'new', done int NOT NULL DEFAULT 0);
@@ -66,9 +67,9 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
         let mut locker = schema.raw(false).await.unwrap();
         let mut expected = Vec::new();
         locker.query("BEGIN; SELECT FROM jobs WHERE id = 1 FOR UPDATE").await.unwrap();
-        for read in READS {
+        for (index, read) in READS.into_iter().enumerate() {
             for around in AROUND {
-                for prepared in [false, true] {
+                for prepared in tier::half([index % 2 == 0, index % 2 != 0]) {
                     let mut direct = schema.raw(false).await.unwrap();
                     expected.push(reported(&mut direct, read, around, prepared).await);
                 }
@@ -77,9 +78,9 @@ async fn it_answers_as_if_the_database_had_the_rows_locked() {
         locker.query("ROLLBACK").await.unwrap();
         let mut holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         let mut expected = expected.into_iter();
-        for read in READS {
+        for (index, read) in READS.into_iter().enumerate() {
             for around in AROUND {
-                for prepared in [false, true] {
+                for prepared in tier::half([index % 2 == 0, index % 2 != 0]) {
                     let expected = expected.next().unwrap();
                     let mut outside = schema.raw(true).await.unwrap();
                     let got = reported(&mut outside, read, around, prepared).await;
@@ -153,9 +154,9 @@ async fn workers_of_global_transactions_take_different_jobs() {
 
 #[tokio::test]
 async fn after_other_statements_it_fails_with_a_reason() {
-    let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_behind", TABLES).await;
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "skip_behind", TABLES).await;
         let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         for bound in [false, true] {
             let mut raw = schema.raw(true).await.unwrap();
@@ -297,9 +298,9 @@ async fn work(mut raw: Raw, number: usize) -> usize {
 
 #[tokio::test]
 async fn ten_workers_do_each_job_once() {
-    let _alone = atone_tests::load::run_alone();
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skip_queue", TABLES).await;
+        let fixture = PgFixture::private(kind);
+        let schema = fixture.schema(kind, "skip_queue", TABLES).await;
         let fill = "INSERT INTO jobs SELECT n FROM generate_series(7, 60) n";
         schema.raw(false).await.unwrap().query(fill).await.unwrap();
         let mut workers = Vec::new();

@@ -11,7 +11,6 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tokio::sync::{Mutex, MutexGuard};
 
 const SCHEMA: &str = "shop_bank";
 
@@ -49,27 +48,9 @@ pub struct Bank {
     pub attempts: Vec<Attempt>,
 }
 
-/// Exclusive use of an idle bank. Each test leaves it idle again. There are two, because the tests mostly wait.
-pub async fn bank() -> MutexGuard<'static, Option<Bank>> {
-    static BANKS: [Mutex<Option<Bank>>; 2] = [Mutex::const_new(None), Mutex::const_new(None)];
-    let mut guard = loop {
-        match BANKS.iter().find_map(|bank| bank.try_lock().ok()) {
-            Some(guard) => break guard,
-            None => tokio::time::sleep(wait::POLL_INTERVAL).await,
-        }
-    };
-    // A failed test leaves its servers in an unknown state, so the next test gets new ones.
-    let fresh = match guard.take() {
-        Some(bank) if bank.attempts.is_empty() => bank,
-        _ => Bank::open().await.expect("the servers start"),
-    };
-    *guard = Some(fresh);
-    guard
-}
-
 impl Bank {
-    async fn open() -> Result<Self> {
-        let fixture = Fixture::start(Profile::Debug, Durability::Full)?;
+    pub async fn open(durability: Durability) -> Result<Self> {
+        let fixture = Fixture::start(Profile::Debug, durability)?;
         let bank = Self { fixture, attempts: Vec::new() };
         for kind in Kind::MYSQL_FAMILY {
             let mut conn = bank.service(kind).await?;

@@ -1,8 +1,8 @@
 //! An operator's resolution of a blocked branch survives crashes.
 
-use crate::crash_mysql::bank::bank;
+use crate::crash_mysql::bank::Bank;
 use atone_tests::fixture::{Fixture, Schema};
-use atone_tests::servers::Kind;
+use atone_tests::servers::{Durability, Kind};
 use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
 use serde_json::json;
@@ -32,8 +32,7 @@ async fn blocked(schema: &Schema<'_>, kind: Kind) -> (String, String) {
 /// the proxy is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resolution_survives_proxy_and_coordinator_crashes() {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open(Durability::Lazy).await.expect("the servers start");
     for (kind, how, place) in [
         (Kind::MySql, "restore", "proxy.phase_two_before_commit"),
         (Kind::Maria, "restore", "proxy.phase_two_after_commit"),

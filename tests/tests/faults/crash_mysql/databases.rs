@@ -1,12 +1,12 @@
 //! kill -9 of a database under load. Its commits are on disk, and Atone must recover everything else.
 
-use crate::crash_mysql::bank::{End, bank, transfer};
+use crate::crash_mysql::bank::{Bank, End, transfer};
+use atone_tests::servers::Durability;
 use atone_tests::servers::Kind;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn database_crashes() {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open(Durability::Full).await.expect("the servers start");
     for kind in [Kind::MySql, Kind::Maria, Kind::MySql, Kind::Maria] {
         let ports = bank.ports();
         let clients: Vec<_> = (0..4)

@@ -1,6 +1,7 @@
 //! A crash at each failpoint.
 
-use crate::crash_mysql::bank::{Bank, End, bank, transfer};
+use crate::crash_mysql::bank::{Bank, End, transfer};
+use atone_tests::servers::Durability;
 use atone_tests::{Result, wait};
 
 /// The process that crashes.
@@ -37,8 +38,7 @@ impl Victim {
 /// Crashes at the first and at the second hit of a failpoint (the other branch, or the other decision), with clients
 /// that commit and clients that roll back. The invariants must hold afterwards.
 async fn crash_at(who: Victim, place: &str, ends: &'static [End]) {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open(Durability::Lazy).await.expect("the servers start");
     for end in ends {
         'next: for time in [1, 2] {
             let failpoint = format!("{place}=abort@{time}");

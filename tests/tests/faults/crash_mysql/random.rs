@@ -1,6 +1,7 @@
 //! Crashes at random times under several clients. `ATONE_SEED` repeats the random choices, but not their timing.
 
-use crate::crash_mysql::bank::{ACCOUNTS, Attempt, End, Ports, bank, transfer};
+use crate::crash_mysql::bank::{ACCOUNTS, Attempt, Bank, End, Ports, transfer};
+use atone_tests::servers::Durability;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::sync::Arc;
@@ -18,8 +19,7 @@ async fn random_crashes() {
         .unwrap_or_else(rand::random::<u64>);
     println!("ATONE_SEED={seed}");
     let mut random = SmallRng::seed_from_u64(seed);
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open(Durability::Lazy).await.expect("the servers start");
     let over = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..CLIENTS)
         .map(|client| {

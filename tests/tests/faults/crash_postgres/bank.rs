@@ -10,7 +10,7 @@ use atone_tests::servers::{Durability, Kind};
 use atone_tests::{Failure, Result, wait};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tokio::sync::{Mutex, MutexGuard};
+
 use tokio_postgres::Client;
 
 /// The number of accounts per database, and their initial balance.
@@ -43,22 +43,9 @@ pub struct Bank {
     pub attempts: Vec<Attempt>,
 }
 
-/// Exclusive use of the idle bank. Each test leaves it idle again.
-pub async fn bank() -> MutexGuard<'static, Option<Bank>> {
-    static BANK: Mutex<Option<Bank>> = Mutex::const_new(None);
-    let mut guard = BANK.lock().await;
-    // A failed test leaves its servers in an unknown state, so the next test gets new ones.
-    let fresh = match guard.take() {
-        Some(bank) if bank.attempts.is_empty() => bank,
-        _ => Bank::open().await.expect("the servers start"),
-    };
-    *guard = Some(fresh);
-    guard
-}
-
 impl Bank {
-    async fn open() -> Result<Self> {
-        let fixture = PgFixture::start(Profile::Debug, Durability::Full)?;
+    pub async fn open() -> Result<Self> {
+        let fixture = PgFixture::start_only(Kind::POSTGRES, Profile::Debug, Durability::Full)?;
         let bank = Self { fixture, attempts: Vec::new() };
         for kind in Kind::POSTGRES {
             let service = bank.service(kind).await?;

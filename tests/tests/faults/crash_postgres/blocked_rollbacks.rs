@@ -1,6 +1,6 @@
 //! An operator's resolution of a blocked branch survives crashes.
 
-use crate::crash_postgres::bank::bank;
+use crate::crash_postgres::bank::Bank;
 use atone_tests::postgres::{PgFixture, PgSchema};
 use atone_tests::servers::Kind;
 use serde_json::json;
@@ -27,8 +27,7 @@ async fn blocked(schema: &PgSchema<'_>) -> (String, String) {
 /// the proxy is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resolution_survives_proxy_and_coordinator_crashes() {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open().await.expect("the servers start");
     for (kind, how, place) in [
         (Kind::Pg15, "restore", "proxy.phase_two_before_commit"),
         (Kind::Pg18, "restore", "proxy.phase_two_after_commit"),

@@ -1,14 +1,13 @@
 //! Proxy crashes at each failpoint, and database crashes under load.
 
-use crate::crash_postgres::bank::{ACCOUNTS, End, bank, transfer};
+use crate::crash_postgres::bank::{ACCOUNTS, Bank, End, transfer};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
 
 /// Crashes at the first and at the second hit of a failpoint (the other branch, or the other decision), with clients
 /// that commit and clients that roll back. The invariants must hold afterwards.
 async fn crash_proxy_at(place: &str, ends: &'static [End]) {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open().await.expect("the servers start");
     for end in ends {
         'next: for time in [1, 2] {
             let failpoint = format!("{place}=abort@{time}");
@@ -67,8 +66,7 @@ crash_tests! {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn database_crashes() {
-    let mut guard = bank().await;
-    let bank = guard.as_mut().expect("a bank is open");
+    let bank = &mut Bank::open().await.expect("the servers start");
     for kind in [Kind::Pg15, Kind::Pg18, Kind::Pg15, Kind::Pg18] {
         let ports = bank.ports();
         let clients: Vec<_> = (0..ACCOUNTS)
