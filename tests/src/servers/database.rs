@@ -276,7 +276,14 @@ impl Database {
     fn stop(&mut self) -> Result<()> {
         // On SIGTERM, PostgreSQL would wait for its clients to disconnect.
         let signal = if self.kind().is_postgres() { "INT" } else { "TERM" };
-        self.process().stop_by(signal).map(drop)
+        match self.process().stop_by(signal) {
+            // MariaDB may wait forever for a connection that arrived during its shutdown. Its log is flushed by then.
+            Err(_) if self.kind() == Kind::Maria && self.process().log().contains("did not exit") => {
+                self.kill9();
+                Ok(())
+            }
+            stopped => stopped.map(drop),
+        }
     }
 
     fn respawn(&mut self) -> Result<()> {
