@@ -21,7 +21,7 @@ pub type Stored = (String, Vec<(u16, Vec<u8>)>);
 
 enum Open {
     MySql(mysql::Tx),
-    Postgres(postgres::Tx),
+    Postgres(Box<postgres::Tx>),
 }
 
 /// Dispatches on the dialect.
@@ -227,7 +227,7 @@ impl Backend {
             }
             Side::Postgres(postgres) => {
                 let (tx, primary) = postgres.begin(reading).await?;
-                (Open::Postgres(tx), primary)
+                (Open::Postgres(Box::new(tx)), primary)
             }
         };
         Ok(Tx { primary, side })
@@ -242,7 +242,7 @@ impl Backend {
             }
             Side::Postgres(postgres) => {
                 let (tx, primary) = postgres.begin_holding().await?;
-                (Open::Postgres(tx), primary)
+                (Open::Postgres(Box::new(tx)), primary)
             }
         };
         Ok(Tx { primary, side })
