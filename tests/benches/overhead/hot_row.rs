@@ -34,7 +34,7 @@ pub async fn measure(servers: &Servers, size: Size, report: &mut Report) -> Resu
         1 => (1, Duration::from_millis(300)),
         _ => (3, Duration::from_secs(3)),
     };
-    let (direct, proxied) = (servers.database(Kind::Pg15).port(), servers.proxy.port(Kind::Pg15));
+    let (direct, proxied) = (servers.ledger.port(), servers.proxy.port(Kind::Pg15));
     let setup = sql::connect(direct, APP, None).await?;
     setup
         .batch_execute("CREATE TABLE hot (id int PRIMARY KEY, v int); INSERT INTO hot VALUES (1, 0)")

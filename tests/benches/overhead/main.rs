@@ -79,7 +79,7 @@ async fn measure(args: &[&str]) -> Result<()> {
         if postgres {
             postgres::measure(servers, size, &mut report).await?;
         } else if pgbench {
-            pgbench::measure(servers.database(Kind::Pg15), &servers.proxy, size, &mut report).await?;
+            pgbench::measure(&servers.ledger, &servers.proxy, size, &mut report).await?;
         }
     }
     report.print();

@@ -41,12 +41,12 @@ impl Servers {
 
 /// Measures local work, pgbench and global work.
 pub async fn measure(mut servers: Servers, size: Size, report: &mut Report) -> Result<()> {
-    for database in [servers.database(Kind::Pg15), servers.database(Kind::Pg18)] {
+    for database in [&servers.ledger, &servers.archive] {
         fill(database.port()).await?;
     }
     flush_commits(&servers, false).await?;
     local(&mut servers, size, report).await?;
-    pgbench::measure(servers.database(Kind::Pg15), &servers.proxy, size, report).await?;
+    pgbench::measure(&servers.ledger, &servers.proxy, size, report).await?;
     flush_commits(&servers, true).await?;
     global(&mut servers, size, report).await
 }
@@ -65,7 +65,7 @@ async fn fill(port: u16) -> Result<()> {
 
 /// Sets whether new sessions wait for the disk at each commit. Without that, disk time hides no overhead.
 async fn flush_commits(servers: &Servers, each: bool) -> Result<()> {
-    for database in [servers.database(Kind::Pg15), servers.database(Kind::Pg18)] {
+    for database in [&servers.ledger, &servers.archive] {
         let service = sql::connect(database.port(), SERVICE, None).await?;
         let value = if each { "on" } else { "off" };
         service.batch_execute(&format!("ALTER DATABASE {SHOP} SET synchronous_commit = {value}")).await?;
@@ -134,8 +134,8 @@ fn update(id: u32) -> String {
 
 /// Local work on every path.
 async fn local(servers: &mut Servers, size: Size, report: &mut Report) -> Result<()> {
-    let relay = Relay::start(servers.database(Kind::Pg15).port())?;
-    let ports = [servers.database(Kind::Pg15).port(), servers.proxy.port(Kind::Pg15)];
+    let relay = Relay::start(servers.ledger.port())?;
+    let ports = [servers.ledger.port(), servers.proxy.port(Kind::Pg15)];
     let mut paths = Paths::open("PostgreSQL", ports, &relay, servers.proxy.pid()?, async |port| {
         Session::open(port).await
     })
@@ -176,10 +176,7 @@ async fn local(servers: &mut Servers, size: Size, report: &mut Report) -> Result
 
 /// Global work. Commits are flushed, because the paths differ mainly in what they flush and when.
 async fn global(servers: &mut Servers, size: Size, report: &mut Report) -> Result<()> {
-    let plain = [
-        Session::open(servers.database(Kind::Pg15).port()).await?,
-        Session::open(servers.database(Kind::Pg18).port()).await?,
-    ];
+    let plain = [Session::open(servers.ledger.port()).await?, Session::open(servers.archive.port()).await?];
     let [ledger, archive] = Kind::POSTGRES.map(|kind| servers.proxy.port(kind));
     let atone = [Session::open(ledger).await?, Session::open(archive).await?];
     let cpus = [Cpu::of(servers.proxy.pid()?)?, Cpu::of(servers.coordinator.pid()?)?];
