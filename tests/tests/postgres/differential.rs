@@ -278,8 +278,10 @@ async fn many_columns_and_many_messages() {
     pipeline += &"< Z\n".repeat(500);
     let script = format!("{columns}\n{pipeline}Q SELECT count(*), sum(v) FROM t");
     for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::private(kind);
+        let schema = PgSchema::new(&fixture, kind, "many");
         let schema_of = async |proxied| {
-            let schema = schema(kind, "many", TABLE).await;
+            schema.prepare(TABLE).await.unwrap();
             play(&script, async || schema.raw(proxied).await).await.unwrap()
         };
         let (expected, got) = (schema_of(false).await, schema_of(true).await);
@@ -292,8 +294,10 @@ async fn large_values() {
     let big = vec![0xa5; 20_000_000];
     for kind in Kind::postgres_versions() {
         let mut answers = Vec::new();
+        let fixture = PgFixture::private(kind);
+        let schema = PgSchema::new(&fixture, kind, "large");
         for proxied in [false, true] {
-            let schema = schema(kind, "large", "CREATE TABLE big (id int PRIMARY KEY, b bytea)").await;
+            schema.prepare("CREATE TABLE big (id int PRIMARY KEY, b bytea)").await.unwrap();
             let mut raw = schema.raw(proxied).await.unwrap();
             let insert = message::parse("", "INSERT INTO big VALUES (1, $1) RETURNING length(b)", &[]);
             let bind = message::bind("", "", &[(1, Some(big.clone()))], &[]);
