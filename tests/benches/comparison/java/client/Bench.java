@@ -161,13 +161,35 @@ public final class Bench {
     };
   }
 
-  /** The second service joins by a tag on its statements, or by binding its session. */
-  static void secondBranch(Connection c, Workload w, String xid, boolean tagged)
-      throws SQLException {
-    if (tagged) {
-      branch(c, w, 1, "/*atone_xid='" + xid + "'*/ ");
-      return;
+  static String ask(DataSource pool, String sql, String... parameters) throws SQLException {
+    try (Connection c = pool.getConnection()) {
+      return ask(c, sql, parameters);
     }
+  }
+
+  /** Each step takes any connection of its pool. */
+  static Mode tagged(DataSource[] db) {
+    return w -> {
+      String xid = ask(db[0], "SELECT atone_create()");
+      try {
+        for (int i = 0; i < db.length; i++) {
+          try (Connection c = db[i].getConnection()) {
+            branch(c, w, i, "/*atone_xid='" + xid + "'*/ ");
+          }
+        }
+      } catch (SQLException e) {
+        expect("rolled_back", ask(db[0], "SELECT atone_rollback(?)", xid));
+        throw e;
+      }
+      if (w == Workload.ROLLBACK) {
+        expect("rolled_back", ask(db[0], "SELECT atone_rollback(?)", xid));
+      } else {
+        expect("committed", ask(db[0], "SELECT atone_commit(?)", xid));
+      }
+    };
+  }
+
+  static void secondBranch(Connection c, Workload w, String xid) throws SQLException {
     ask(c, "SELECT atone_join(?)", xid);
     try {
       branch(c, w, 1, "");
@@ -176,14 +198,14 @@ public final class Bench {
     }
   }
 
-  static Mode atone(DataSource[] db, boolean tagged) {
+  static Mode bound(DataSource[] db) {
     return w -> {
       try (Connection a = db[0].getConnection()) {
         String xid = ask(a, "SELECT atone_begin()");
         try {
           branch(a, w, 0, "");
           try (Connection b = db[1].getConnection()) {
-            secondBranch(b, w, xid, tagged);
+            secondBranch(b, w, xid);
           }
         } catch (SQLException e) {
           expect("rolled_back", ask(a, "SELECT atone_rollback()"));
@@ -313,8 +335,8 @@ public final class Bench {
     return switch (name) {
       case "local" -> w -> branches(db, w);
       case "xa" -> xa(db, postgres);
-      case "atone" -> atone(db, true);
-      case "atone-session" -> atone(db, false);
+      case "atone" -> tagged(db);
+      case "atone-session" -> bound(db);
       case "seata", "seata-sync" -> Seata.mode(db);
       default -> throw new IllegalArgumentException(name);
     };
