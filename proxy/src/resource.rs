@@ -4,8 +4,8 @@ use crate::{
     backend::{Backend, Reach},
     config::WriteRules,
     isolation::{
-        deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite, hot_rows::HotRowQueues,
-        lock_check::LockCheck, read_committed::UndoMarks,
+        deadlock::DeadlockMonitor, enlistment::Enlistment, fence::FenceSite, lock_check::LockCheck,
+        read_committed::UndoMarks, reservations::Reservations,
     },
     net::Packets,
     phase_two::RollbackSignals,
@@ -32,7 +32,6 @@ pub struct Resource {
     pub marks: UndoMarks,
     pub enlistment: Arc<Enlistment>,
     pub monitor: Arc<DeadlockMonitor>,
-    pub hot_rows: Arc<HotRowQueues>,
 }
 
 impl Resource {
@@ -51,6 +50,11 @@ impl Resource {
             connection,
             client,
         }
+    }
+
+    /// The reservations of the session on `connection`.
+    pub fn reservations(&self, connection: u64) -> Reservations {
+        Reservations::new(self.coordinator.clone(), self.monitor.clone(), self.backend.name(), connection)
     }
 
     /// Where a fence around `reach` would stand, for the session on `connection`.

@@ -140,6 +140,7 @@ fn api_error(xid: Xid, answer: Answer, status: Option<TxStatus>) -> ApiError {
         | Answer::Policy(_)
         | Answer::Accepted
         | Answer::Lease(_)
+        | Answer::Reserved { .. }
         | Answer::Status(..)) => {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("unexpected answer {answer:?}"))
         }

@@ -23,6 +23,8 @@ mod primaries;
 mod proxies;
 mod reads;
 mod requests;
+mod reservations;
+mod reserve;
 mod resolve;
 mod rollback;
 mod sessions;

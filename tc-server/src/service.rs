@@ -281,6 +281,8 @@ impl Session {
             Ok(FromProxy::BranchReport { xid, branch, resource, primary }) => {
                 leader.report_committed(xid, branch, &resource, &primary);
             }
+            Ok(FromProxy::Hold(reserve)) => leader.hold(self.connected.id, &reserve),
+            Ok(FromProxy::Release(tickets)) => leader.release(self.connected.id, &tickets),
             Ok(FromProxy::Completed(key)) => leader.report_completed(key),
             Ok(FromProxy::OpenBranches(list)) => leader.report_open_branches(self.connected.id, list),
             Ok(FromProxy::RowLockWait(stuck)) => leader.report_row_wait(self.connected.id, stuck),

@@ -39,10 +39,21 @@ impl Fixture {
         Ok(Self { orders, accounts, coordinator, proxy })
     }
 
+    /// Servers for the calling test alone. See [`Proxy::lose_reservations`].
+    pub fn without_reservations() -> Self {
+        let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
+        fixture.proxy.lose_reservations().expect("the proxy restarts");
+        fixture
+    }
+
     /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
         load::enter();
-        SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
+        SHARED.get_or_init(|| {
+            let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
+            fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
+            fixture
+        })
     }
 
     /// The database of this kind.

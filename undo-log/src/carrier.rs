@@ -27,6 +27,8 @@ const SETTING: &str = "atone.xid";
 pub struct Carried {
     /// The xids in its comments.
     pub tags: Vec<String>,
+    /// One of them is given as `atone_xid`. The others come with a trace, which background work may inherit.
+    pub explicit: bool,
     /// Its assignments that may be to `atone.xid`.
     pub settings: Vec<Setting>,
     /// `atone` occurs outside comments too.
@@ -100,6 +102,11 @@ pub fn in_postgres(sql: &[u8], standard: bool) -> Carried {
     carried
 }
 
+/// Whether a key or attribute is `atone_xid`.
+pub fn is_explicit(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(XID)
+}
+
 /// The xids in one MySQL query attribute.
 pub fn in_attribute(name: &[u8], value: &[u8]) -> Vec<String> {
     let value = String::from_utf8_lossy(value);
@@ -127,20 +134,20 @@ fn in_comments(sql: &[u8], tokens: impl Iterator<Item = Result<Token, LexError>>
             let rest = sql.trim_ascii_end();
             let rest = rest.strip_suffix(b";").unwrap_or(rest).strip_suffix(b"*/").unwrap_or_default();
             let start = rest.windows(2).rposition(|two| two == b"/*").unwrap_or(rest.len());
-            read_pairs(&rest[start..], &mut carried.tags);
+            read_pairs(&rest[start..], &mut carried);
             return Carried { names_atone: true, ..carried };
         };
-        read_pairs(&sql[end..token.start], &mut carried.tags);
+        read_pairs(&sql[end..token.start], &mut carried);
         carried.names_atone = carried.names_atone || find(token.text(sql), b"atone").is_some();
         end = token.end;
     }
-    read_pairs(&sql[end..], &mut carried.tags);
+    read_pairs(&sql[end..], &mut carried);
     carried
 }
 
 /// Reads sqlcommenter's `key='value'` pairs, wherever they stand in a comment. A carrier that cannot be read yields its
 /// name, which is no valid xid. Ignoring it would let the write escape its transaction.
-fn read_pairs(comments: &[u8], tags: &mut Vec<String>) {
+fn read_pairs(comments: &[u8], carried: &mut Carried) {
     if find(comments, b"atone").is_none() {
         return;
     }
@@ -176,8 +183,9 @@ fn read_pairs(comments: &[u8], tags: &mut Vec<String>) {
             .filter(|_| separated)
             .map(|text| in_attribute(key, &percent_decoded(text)))
             .unwrap_or_default();
-        tags.extend((named && xids.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()));
-        tags.extend(xids);
+        carried.explicit |= is_explicit(key) && !xids.is_empty();
+        carried.tags.extend((named && xids.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()));
+        carried.tags.extend(xids);
         // A quoted value may be a user's text, such as a URL.
         if let Some((assigned, quoted)) = assigned.zip(quoted) {
             at = comments.len() - assigned.len() + quoted.len() + 2;

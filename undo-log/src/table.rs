@@ -3,10 +3,12 @@
 mod column;
 mod conflicts;
 mod derived;
+mod expected;
 mod whole_row;
 
 pub use column::ColumnKind;
 pub use derived::{ANY_VALUE, Derived, DerivedPart, Locked};
+pub use expected::{GivenKeys, Intent};
 
 use std::{collections::BTreeSet, sync::Arc};
 

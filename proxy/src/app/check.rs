@@ -1,7 +1,7 @@
 //! `atone-proxy --check-tables`: lists the writes that global transactions would refuse, table by table.
 
 use crate::{
-    backend::coverage::{self, Coverage},
+    backend::coverage::{self, Coverage, Suggestion},
     config::{Config, Database},
 };
 use serde_json::json;
@@ -58,6 +58,9 @@ fn lines(name: &str, result: &Result<Coverage, String>) -> Vec<String> {
     }
     for listed in &coverage.unknown_excluded {
         lines.push(format!("note  database '{name}': exclude_tables: no table is named {listed}"));
+    }
+    for Suggestion { table, reason } in &coverage.suggested_excluded {
+        lines.push(format!("note  database '{name}': add {table} to exclude_tables: {reason}"));
     }
     let mut named: Vec<&String> =
         coverage.gaps.iter().map(|gap| &gap.table).chain(&coverage.excluded).collect();

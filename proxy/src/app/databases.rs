@@ -368,7 +368,6 @@ impl Databases {
             marks: UndoMarks::default(),
             enlistment: Arc::default(),
             monitor: monitor.clone(),
-            hot_rows: Arc::default(),
         });
         // A session may turn on `read_committed` inside a transaction that it began earlier, so a mark must
         // exist.

@@ -30,6 +30,31 @@ pub struct Coverage {
     pub excluded: Vec<String>,
     /// Its entries that name no table.
     pub unknown_excluded: Vec<String>,
+    /// Tables of well-known libraries that belong in it.
+    pub suggested_excluded: Vec<Suggestion>,
+}
+
+/// A table that should stay outside global transactions.
+#[derive(Debug, Serialize)]
+pub struct Suggestion {
+    /// `schema.table`
+    pub table: String,
+    pub reason: &'static str,
+}
+
+impl Suggestion {
+    fn of(table: &str) -> Option<Self> {
+        let reason = match table.rsplit('.').next()?.to_ascii_lowercase().as_str() {
+            "act_ge_property" | "hibernate_sequence" | "hibernate_sequences" => {
+                "it hands out blocks of ids, and after an undo it would hand them out again"
+            }
+            "qrtz_locks" | "qrtz_scheduler_state" | "shedlock" | "int_lock" => {
+                "it holds a scheduler's locks, and a global lock would keep the scheduler waiting"
+            }
+            _ => return None,
+        };
+        Some(Self { table: table.to_owned(), reason })
+    }
 }
 
 impl Gap {
@@ -62,6 +87,10 @@ pub async fn examine(name: &str, account: &Account, rules: &WriteRules) -> Resul
         tables: entries.len(),
         gaps: catalog.by_name.values().filter(needs_capture).flat_map(|entry| catalog.gaps(entry)).collect(),
         excluded: names().filter(|name| rules.excludes(name)).map(|name| (*name).to_owned()).collect(),
+        suggested_excluded: names()
+            .filter(|name| !rules.excludes(name))
+            .filter_map(|name| Suggestion::of(name))
+            .collect(),
         unknown_excluded: rules.excluded().iter().filter(is_unknown).cloned().collect(),
     })
 }

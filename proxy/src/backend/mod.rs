@@ -19,6 +19,7 @@ mod pool_limits;
 mod postgres;
 mod primary;
 mod schema_version;
+mod shared_query;
 mod ttl_cache;
 mod tx;
 mod usage;
@@ -82,6 +83,7 @@ pub struct Backend {
     messaging: Messaging,
     prepared_waits: xa::WaitCache,
     side: Side,
+    row_lock_waits: shared_query::SharedQuery<Vec<(u64, u64)>>,
 }
 
 enum Side {
@@ -110,6 +112,7 @@ impl Backend {
             messaging: Messaging::new(config),
             prepared_waits: xa::WaitCache::default(),
             side,
+            row_lock_waits: Default::default(),
         };
         let finish = async {
             backend.check_xa().await?;
@@ -319,8 +322,8 @@ impl Backend {
     /// The current row lock waits, as pairs of waiting and blocking connection.
     pub async fn row_lock_waits(&self) -> Result<Vec<(u64, u64)>, BackendError> {
         match &self.side {
-            Side::MySql(mysql) => mysql.row_lock_waits().await,
-            Side::Postgres(postgres) => postgres.row_lock_waits().await,
+            Side::MySql(mysql) => self.row_lock_waits.run(mysql.row_lock_waits()).await,
+            Side::Postgres(postgres) => self.row_lock_waits.run(postgres.row_lock_waits()).await,
         }
     }
 

@@ -85,13 +85,17 @@ impl Tx {
     }
 
     /// Reads rows by key, in any order, and locks them unless the transaction is read-only. Missing rows are
-    /// omitted. None if a key does not match its type.
+    /// omitted. None if a key does not match its type. With `keeps_keys`, others may go on adding children to them.
     pub async fn rows(
         &mut self,
         entry: &Entry,
         keys: &[Vec<Vec<u8>>],
+        keeps_keys: bool,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
-        on!(&mut self.side, tx => tx.rows(entry, keys).await)
+        match &mut self.side {
+            Open::MySql(tx) => tx.rows(entry, keys).await,
+            Open::Postgres(tx) => tx.rows(entry, keys, keeps_keys).await,
+        }
     }
 
     /// Like [`Self::rows`] for a table without a key: every copy of these rows, and perhaps other rows too.

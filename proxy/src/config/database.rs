@@ -31,6 +31,9 @@ pub struct Database {
     pub mode: Mode,
     /// Whether writes outside global transactions are checked. The default is `guard`.
     pub local_writes: Option<LocalWrites>,
+    /// What becomes of a write whose trace names a committed transaction.
+    #[serde(default)]
+    late_writes: LateWrites,
     /// Accounts whose writes outside global transactions are refused.
     #[serde(default)]
     require_xid: Vec<String>,
@@ -107,6 +110,17 @@ pub enum LocalWrites {
     /// They are relayed without a check.
     Pass,
     /// They fail. DDL and locking reads are checked as with `Guard`.
+    Refuse,
+}
+
+/// How a write is handled whose trace names a committed transaction.
+#[derive(Debug, Default, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum LateWrites {
+    /// It is a local write.
+    #[default]
+    Local,
+    /// It fails.
     Refuse,
 }
 
@@ -230,6 +244,7 @@ impl Database {
     pub fn write_rules(&self) -> WriteRules {
         WriteRules {
             refuse_all: self.local_writes == Some(LocalWrites::Refuse),
+            refuses_late_writes: self.late_writes == LateWrites::Refuse,
             accounts: self.require_xid.clone(),
             excluded: self.exclude_tables.clone(),
         }

@@ -116,7 +116,7 @@ fn default_coordinator_http() -> SocketAddr {
 }
 
 fn default_lock_wait() -> u64 {
-    500
+    10_000
 }
 
 fn default_drain() -> u64 {
@@ -193,8 +193,8 @@ impl Config {
         if self.databases.is_empty() && (self.gateways.is_empty() || self.coordinators.is_empty()) {
             return Err("no [[database]]: add one with name, listen and url".into());
         }
-        if self.lock_wait_timeout_ms > 3000 {
-            return Err("lock_wait_timeout_ms: at most 3000, below the databases' own row lock wait".into());
+        if self.lock_wait_timeout_ms > 600_000 {
+            return Err("lock_wait_timeout_ms: at most 600000".into());
         }
         if self.coordinator_otlp.is_some() && !self.coordinators.is_empty() {
             return Err(

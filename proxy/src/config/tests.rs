@@ -29,7 +29,7 @@ fn mistakes_are_named() {
         (&format!("{GOOD}password_env='X'\n"), "keep one"),
         (&format!("{GOOD}require_tls=true\n[tls]\nenabled=false"), "require_tls needs"),
         (&format!("{GOOD}[tls]\nkey='k'"), "both certificate and key"),
-        (&format!("lock_wait_timeout_ms=5000\n{GOOD}"), "lock_wait_timeout_ms"),
+        (&format!("lock_wait_timeout_ms=600001\n{GOOD}"), "lock_wait_timeout_ms"),
         (&format!("{GOOD}tenant='a b'\n"), "database 'a': tenant: invalid tenant name 'a b'"),
         (
             &GOOD.replace("listen=", "password_file='/nowhere'\nlisten=").replace(":p@", "@"),

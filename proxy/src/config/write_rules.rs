@@ -5,6 +5,8 @@
 pub struct WriteRules {
     /// `local_writes = "refuse"`.
     pub(super) refuse_all: bool,
+    /// `late_writes = "refuse"`.
+    pub refuses_late_writes: bool,
     /// `require_xid`.
     pub(super) accounts: Vec<String>,
     /// `exclude_tables`.
@@ -64,7 +66,7 @@ mod tests {
 
     fn rules(accounts: &[&str], excluded: &[&str]) -> WriteRules {
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        WriteRules { refuse_all: false, accounts: owned(accounts), excluded: owned(excluded) }
+        WriteRules { accounts: owned(accounts), excluded: owned(excluded), ..WriteRules::default() }
     }
 
     #[test]

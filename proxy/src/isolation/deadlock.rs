@@ -46,6 +46,8 @@ struct State {
     reported: BTreeMap<u64, Report>,
     /// Sessions bound to a global transaction.
     bound: BTreeMap<u64, BoundSession>,
+    /// The sessions that have long been waiting for a reservation.
+    queued: usize,
     registrations: u64,
 }
 
@@ -80,6 +82,19 @@ struct Waiting {
 pub struct Running<'a> {
     all: &'a DeadlockMonitor,
     connection: u64,
+}
+
+/// Marks a session as waiting for a reservation until it is dropped.
+pub struct Queued<'a> {
+    all: &'a DeadlockMonitor,
+    connection: u64,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.all.state().queued -= 1;
+        self.all.set_paused(self.connection, false);
+    }
 }
 
 /// Marks a session as bound until it is dropped.
@@ -137,6 +152,15 @@ impl DeadlockMonitor {
         }
     }
 
+    /// Registers a wait for a reservation. Local transactions and undos may close a cycle with it, so all waits in the
+    /// database are reported meanwhile.
+    pub fn queued(&self, connection: u64) -> Queued<'_> {
+        self.set_paused(connection, true);
+        self.state().queued += 1;
+        self.begun.notify_one();
+        Queued { all: self, connection }
+    }
+
     /// Runs forever. The database is queried only while some statement runs long.
     pub async fn watch(self: Arc<Self>, backend: Arc<Backend>) {
         let (mut before, mut pause) = (BTreeSet::new(), Duration::ZERO);
@@ -148,14 +172,15 @@ impl DeadlockMonitor {
             // poll at the same rate.
             tokio::time::sleep(WAIT_THRESHOLD + pause.mul_f64(rand::random_range(1.0..1.5))).await;
             let long = self.state().long();
-            if long.is_empty() {
+            let all = self.state().queued > 0;
+            if long.is_empty() && !all {
                 pause = Duration::ZERO;
                 self.report_waits(&long, BTreeMap::new());
                 continue;
             }
             let waits = tokio::time::timeout(QUERY_TIMEOUT, backend.row_lock_waits()).await;
             match waits.unwrap_or_else(|_| Err(BackendError::Timeout(self.resource.clone()))) {
-                Ok(waits) => self.report_waits(&long, reachable(&long, &waits)),
+                Ok(waits) => self.report_waits(&long, reachable(&long, &waits, all)),
                 Err(error) => {
                     tracing::debug!(resource = self.resource, %error, "cannot query row lock waits");
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -291,7 +316,9 @@ pub async fn serve_requests(
 
 impl State {
     fn is_idle(&self) -> bool {
-        self.running.values().all(|statement| statement.since.is_none()) && self.reported.is_empty()
+        self.running.values().all(|statement| statement.since.is_none())
+            && self.reported.is_empty()
+            && self.queued == 0
     }
 
     fn long(&self) -> BTreeMap<u64, (Xid, Instant)> {
@@ -324,10 +351,15 @@ impl Drop for Registration {
     }
 }
 
-/// The part of the wait-for graph that is reachable from the long-running statements.
-fn reachable(long: &BTreeMap<u64, (Xid, Instant)>, waits: &[(u64, u64)]) -> BTreeMap<u64, Waiting> {
+/// The part of the wait-for graph that is reachable from the long-running statements, or the `whole` graph.
+fn reachable(
+    long: &BTreeMap<u64, (Xid, Instant)>,
+    waits: &[(u64, u64)],
+    whole: bool,
+) -> BTreeMap<u64, Waiting> {
     let mut all: BTreeMap<u64, Waiting> = BTreeMap::new();
     let mut next: Vec<u64> = long.keys().copied().collect();
+    next.extend(waits.iter().filter(|_| whole).map(|(waiter, _)| waiter));
     while let Some(connection) = next.pop() {
         let by: Vec<u64> =
             waits.iter().filter(|(waiter, _)| *waiter == connection).map(|(_, by)| *by).collect();
@@ -348,7 +380,7 @@ mod tests {
     #[test]
     fn only_waits_reachable_from_global_transactions_are_reported() {
         let long = BTreeMap::from([(1, (Xid::from_u128(7), Instant::now()))]);
-        let reported = reachable(&long, &[(1, 2), (1, 3), (3, 4), (4, 1), (8, 9)]);
+        let reported = reachable(&long, &[(1, 2), (1, 3), (3, 4), (4, 1), (8, 9)], false);
         assert_eq!(reported.keys().copied().collect::<Vec<_>>(), [1, 3, 4]);
         assert_eq!((reported[&1].xid, reported[&1].by.as_slice()), (Some(Xid::from_u128(7)), &[2, 3][..]));
         assert_eq!((reported[&3].xid, reported[&3].by.as_slice()), (None, &[4][..]));

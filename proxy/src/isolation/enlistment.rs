@@ -1,11 +1,12 @@
 //! The proxy's lease on a database's enlisted tables. While it lasts, a local write that reaches none of them needs no
 //! lock check, and is relayed. Without it, every write is checked.
 
-use crate::backend::Neighborhood;
+use crate::backend::{BackendError, Neighborhood, Reach};
 use atone_protocol::{
     Client,
     enlistment::{LEASE, Lease, LeaseRequest, RETIRE_AFTER, enlisted_name},
 };
+use futures_util::future::join_all;
 use quick_cache::sync::Cache;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +31,8 @@ pub struct Enlistment {
     drained: Notify,
     /// When this proxy last enlisted each table.
     requested: Cache<String, Instant>,
+    /// When it last enlisted what some names lead to.
+    followed: Cache<String, Instant>,
 }
 
 #[derive(Default)]
@@ -63,7 +66,7 @@ impl State {
 impl Default for Enlistment {
     fn default() -> Self {
         let (state, wanted, drained) = Default::default();
-        Self { state, wanted, drained, requested: Cache::new(CAPACITY) }
+        Self { state, wanted, drained, requested: Cache::new(CAPACITY), followed: Cache::new(CAPACITY) }
     }
 }
 
@@ -80,6 +83,13 @@ impl Enlistment {
             self.wanted.notify_one();
         }
         state.is_leased() && !state.tables.contains(&enlisted_name(table))
+    }
+
+    /// Whether this proxy knows the table to be enlisted.
+    pub fn is_enlisted(&self, table: &str) -> bool {
+        let name = enlisted_name(table);
+        self.requested.get(&name).is_some_and(|at| at.elapsed() < RETIRE_AFTER)
+            || self.state().tables.contains(&name)
     }
 
     /// Lets a statement run unchecked, if it reaches no enlisted table.
@@ -105,6 +115,23 @@ impl Enlistment {
             Ok(()) => self.requested.insert(name, asked),
             Err(error) => tracing::debug!(resource, table, %error, "cannot enlist a table"),
         }
+    }
+
+    /// Enlists the tables that triggers and routines may write for a statement with these `names`.
+    pub async fn enlist_reach(
+        &self,
+        coordinator: &Client,
+        resource: &str,
+        names: &str,
+        reach: impl Future<Output = Result<Reach, BackendError>>,
+    ) {
+        if self.followed.get(names).is_some_and(|at| at.elapsed() < RETIRE_AFTER / 2) {
+            return;
+        }
+        if let Ok(Reach::Tables(tables)) = reach.await {
+            join_all(tables.written.iter().map(|table| self.enlist(coordinator, resource, table))).await;
+        }
+        self.followed.insert(names.to_owned(), Instant::now());
     }
 
     /// Holds a lease whenever there are local writes, forever.

@@ -1,7 +1,7 @@
 //! Global lock keys, and sets of them.
 
 use atone_protocol::LockKey;
-use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, References};
+use atone_undo_log::table::{ANY_VALUE, Canonical, Captured, GivenKeys, Intent, References};
 use std::collections::BTreeSet;
 
 /// The most keys that the coordinator accepts in one check.
@@ -11,7 +11,7 @@ pub const CHECK_LIMIT: usize = 100_000;
 const KEY_LIMIT: usize = 256;
 
 /// A set of global locks.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Locks {
     pub exclusive: BTreeSet<LockKey>,
     pub shared: BTreeSet<LockKey>,
@@ -22,9 +22,41 @@ impl Locks {
         self.exclusive.is_empty() && self.shared.is_empty()
     }
 
+    pub fn len(&self) -> usize {
+        self.exclusive.len() + self.shared.len()
+    }
+
+    fn insert(&mut self, key: LockKey, shared: bool) {
+        if shared {
+            self.shared.insert(key)
+        } else {
+            self.exclusive.insert(key)
+        };
+    }
+
+    /// Removes the keys that `others` has in the same mode or a stronger one.
+    pub fn subtract(&mut self, others: &Self) {
+        self.exclusive.retain(|key| !others.exclusive.contains(key));
+        self.shared.retain(|key| !others.exclusive.contains(key) && !others.shared.contains(key));
+    }
+
     pub fn extend(&mut self, others: &Self) {
         self.exclusive.extend(others.exclusive.iter().cloned());
         self.shared.extend(others.shared.iter().cloned());
+    }
+
+    /// Adds the keys whose values a statement gives.
+    pub fn given(&mut self, table: &str, given: &GivenKeys, intent: Intent) {
+        given.own.iter().for_each(|key| self.insert(lock_key(table, key), intent == Intent::Share));
+        self.shared.extend(given.parents.iter().map(|(parent, key)| lock_key(parent, key)));
+    }
+
+    /// Adds a row that a statement is expected to match.
+    pub fn matched(&mut self, table: &str, row: &Captured, intent: Intent) {
+        self.insert(lock_key(table, &row.key), intent == Intent::Share);
+        if intent == Intent::Delete {
+            self.references(table, row);
+        }
     }
 
     /// Adds a row's key and unique values.

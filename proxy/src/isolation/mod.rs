@@ -1,12 +1,12 @@
-//! Isolation between transactions, for both dialects: the global lock check, fences, the hot-row queue and the deadlock monitor.
+//! Isolation between transactions, for both dialects: the global lock check, fences, reservations and the deadlock monitor.
 
 pub mod deadlock;
 pub mod enlistment;
 pub mod fence;
-pub mod hot_rows;
 pub mod interrupt;
 pub mod lock_check;
 pub mod lock_wait;
 pub mod locks;
 pub mod read_committed;
+pub mod reservations;
 pub mod skip_locked;

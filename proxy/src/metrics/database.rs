@@ -115,6 +115,8 @@ pub struct DatabaseMetrics {
     pub commit: Latency,
     /// Time for the whole local commit.
     pub whole: Latency,
+    /// Writes that ran as local ones, because their trace named a committed transaction.
+    pub late_writes: Counter,
     ended: [Counter; OUTCOMES.len()],
     tasks: [Latency; KINDS.len()],
     again: [Counter; RETRY_REASONS.len()],
@@ -197,6 +199,11 @@ parts.map(|(part, latency)| (of(database, "part", part), latency)) }));
         all.iter()
             .filter_map(move |(database, metrics)| Some((labels(&[("database", database)]), value(metrics)?)))
     };
+    scrape.counters(
+        "atone_proxy_late_writes_total",
+        "Writes that ran as local writes because their trace named a committed transaction",
+        per_database(|metrics| Some(metrics.late_writes.get())),
+    );
     scrape.gauges(
         "atone_proxy_database_reached",
         "Whether the service account reaches the database",

@@ -17,6 +17,7 @@ use super::{
     transaction_start::{TransactionStart, note_opened},
 };
 use crate::{
+    isolation::reservations::Reservations,
     net::Packets,
     resource::Resource,
     txn::ClientError,
@@ -38,7 +39,7 @@ use std::{io, sync::Arc, time::Duration};
 /// The size limit for a statement in a global transaction.
 pub const STATEMENT_LIMIT: usize = 64 << 20;
 /// ER_LOCK_DEADLOCK.
-const DEADLOCK: u16 = 1213;
+pub const DEADLOCK: u16 = 1213;
 
 /// Why a session ended.
 #[derive(Debug)]
@@ -94,6 +95,7 @@ pub struct Connection {
     pub statements: Statements,
     pub diagnostics: DiagnosticsArea,
     pub transaction_start: TransactionStart,
+    pub reservations: Reservations,
 }
 
 impl Connection {

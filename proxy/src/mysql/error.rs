@@ -19,6 +19,7 @@ fn codes(kind: ErrorKind) -> (u16, &'static str) {
         ErrorKind::Deadlock | ErrorKind::Retry | ErrorKind::TableChanged | ErrorKind::NotPrimary => {
             (1213, "40001")
         }
+        ErrorKind::Cancelled => (1317, "70100"),
         ErrorKind::Finished => (1792, "25006"),
         ErrorKind::ResultTooLarge
         | ErrorKind::Unavailable

@@ -1,7 +1,8 @@
 //! The MySQL side of a listener: accepts clients, and holds what their sessions share.
 
 use super::{
-    capture::analysis_cache::AnalysisCache, error, handshake, session::Session, settings_cache::SettingsCache,
+    capture::analysis_cache::AnalysisCache, error, handshake, reserve::KeyReads, session::Session,
+    settings_cache::SettingsCache,
 };
 use crate::{
     backend::MySql,
@@ -22,6 +23,7 @@ pub struct Frontend {
     pub mysql: Arc<MySql>,
     pub analyses: AnalysisCache,
     pub settings_cache: SettingsCache,
+    pub key_reads: KeyReads,
     /// Decrypts the passwords of clients without TLS.
     pub password_key: Arc<PasswordKey>,
     pub route: Route,
@@ -34,8 +36,8 @@ impl Frontend {
         password_key: Arc<PasswordKey>,
         route: Route,
     ) -> Self {
-        let (analyses, settings_cache) = Default::default();
-        Self { resource, mysql, analyses, settings_cache, password_key, route }
+        let (analyses, settings_cache, key_reads) = Default::default();
+        Self { resource, mysql, analyses, settings_cache, key_reads, password_key, route }
     }
 
     /// Connects a client to the database and relays its authentication.

@@ -27,6 +27,8 @@ pub struct LevelTracker {
     default: Option<(Arc<Settings>, IsolationLevel)>,
     /// The open or next transaction may have another level.
     overridden: bool,
+    /// A SET may have given it a level below REPEATABLE READ.
+    lowered: bool,
     /// That transaction was seen open, so its end restores the default.
     begun: bool,
 }
@@ -35,11 +37,14 @@ impl LevelTracker {
     /// Records a statement that is about to run.
     pub fn note(&mut self, sql: &[u8], in_transaction: bool) {
         self.overridden &= in_transaction || !self.begun;
+        self.lowered &= self.overridden;
         self.begun = in_transaction;
         let is = |word: &[u8]| first_word(sql).eq_ignore_ascii_case(word);
         let sets = mentions(sql, b"ISOLATION") && effect(sql) != Effect::None;
         if is(b"CALL") || is(b"EXECUTE") || sets && (in_transaction || !sets_only_default(sql)) {
             (self.overridden, self.begun) = (true, false);
+            self.lowered |=
+                sets && (in_transaction || !mentions(sql, b"REPEATABLE") && !mentions(sql, b"SERIALIZABLE"));
         }
     }
 
@@ -56,8 +61,19 @@ impl LevelTracker {
         self.session_default(server, settings, mariadb).await
     }
 
+    /// Whether the session or its transaction may have been set to a level at which a write's queries take no locks.
+    pub async fn may_be_read_committed(
+        &mut self,
+        server: &mut ServerConnection,
+        settings: &Arc<Settings>,
+        mariadb: bool,
+    ) -> io::Result<bool> {
+        Ok(self.lowered
+            || self.session_default(server, settings, mariadb).await? != IsolationLevel::RepeatableRead)
+    }
+
     /// The level of a transaction that has none of its own.
-    pub async fn session_default(
+    async fn session_default(
         &mut self,
         server: &mut ServerConnection,
         settings: &Arc<Settings>,

@@ -23,6 +23,7 @@ mod multi_statement;
 mod opened_tables;
 mod prepared;
 mod relay;
+mod reserve;
 mod reset;
 mod result_set;
 mod server;

@@ -12,7 +12,7 @@ use crate::{
         text::{may_carry_xid, mentions_atone},
     },
 };
-use atone_protocol::Xid;
+
 use atone_undo_log::{carrier, carrier::Carried, mysql::sql::SqlMode};
 
 /// No tag's key is longer, so this much around a frame boundary shows one that is split.
@@ -24,7 +24,7 @@ pub struct Tags {
     client_attributes: bool,
     /// The server has none, so they are removed.
     removes_attributes: bool,
-    pub xid: Result<Option<Xid>, ClientError>,
+    pub xid: Result<Option<tag::Tag>, ClientError>,
     /// Its text mentions `atone` outside comments, so it may be a control statement.
     pub names_atone: bool,
 }
@@ -89,10 +89,11 @@ pub async fn read_tags(
         Some(sent) => {
             let traces = sent.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"traceparent"));
             traces.for_each(|(_, value)| binding.activity().note_trace(value));
+            carried.explicit |= sent.iter().any(|(name, _)| carrier::is_explicit(name));
             carried
                 .tags
                 .extend(sent.into_iter().flat_map(|(name, value)| carrier::in_attribute(name, value)));
-            tag::resolve(&carried.tags)
+            tag::read(&carried, &[])
         }
         None => Err(ClientError::misuse("the statement's query attributes are malformed")),
     };

@@ -31,11 +31,6 @@ pub struct TransactionStart {
 }
 
 impl TransactionStart {
-    /// Whether the current command is the first in its transaction.
-    pub fn begins(&self) -> bool {
-        self.by.is_some()
-    }
-
     /// The statement that opened the transaction, if the current command is its first.
     pub fn opened_by(&self) -> Option<&'static str> {
         self.by

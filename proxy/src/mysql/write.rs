@@ -1,20 +1,23 @@
-//! The path of an INSERT, UPDATE or DELETE, in a global transaction or outside one: plan, lock, execute and reply.
+//! The path of an INSERT, UPDATE or DELETE, in a global transaction or outside one: reserve, plan, execute and reply.
 
+use super::reserve::{keep_written, reserve_write};
 use super::{
     Command, Connection, End,
     capture::{
-        plan::{Scope, plan_write},
+        plan::{Method, Plan, Scope, plan_write},
         write::{Attempt, Execution, Job},
     },
     global::{
         GlobalState,
-        write::{execute_global, refuse_unplanned, take_turn},
+        write::{execute_global, refuse_unplanned},
     },
     isolation::local_writes::{
         write::{LocalPlan, execute_local, plan_local, run_unplanned},
         write_set::WriteSet,
     },
 };
+use crate::wire::mysql::params::Param;
+use atone_protocol::Xid;
 use bytes::Bytes;
 
 /// The transaction that records a write's rows.
@@ -23,6 +26,23 @@ pub enum Writer<'a> {
     Global(&'a mut GlobalState),
     /// Its write set gets their keys.
     Local(&'a mut WriteSet),
+}
+
+impl Writer<'_> {
+    pub fn xid(&self) -> Option<Xid> {
+        match self {
+            Self::Global(global) => global.binding.xid(),
+            Self::Local(_) => None,
+        }
+    }
+
+    /// The number of changes or entries that it has recorded.
+    pub fn recorded(&self) -> usize {
+        match self {
+            Self::Global(global) => global.branch.as_ref().map_or(0, |branch| branch.changes.len()),
+            Self::Local(writes) => writes.entries().len(),
+        }
+    }
 }
 
 /// Runs a write and replies. `execution` is `None` if its parameters cannot be read.
@@ -34,8 +54,26 @@ pub async fn plan_and_execute(
     execution: Option<Execution>,
 ) -> Result<(), End> {
     let params = execution.as_ref().map(Execution::params);
+    if let Some(params) = params
+        && !Box::pin(reserve_write(conn, &mut writer, text, params)).await?
+    {
+        return Ok(());
+    }
+    let before = writer.recorded();
+    run_reserved(conn, &mut writer, text, command, params).await?;
+    keep_written(conn, &writer, before);
+    Ok(())
+}
+
+async fn run_reserved(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    text: &Bytes,
+    command: Command,
+    params: Option<&[Param]>,
+) -> Result<(), End> {
     loop {
-        let (plan, settings) = match &mut writer {
+        let (plan, settings) = match &mut *writer {
             Writer::Global(global) => {
                 let (settings, params) = (conn.settings().await?, params.unwrap_or_default());
                 match plan_write(conn, &settings.in_utf8(text), params, &settings, Scope::Global).await {
@@ -49,21 +87,30 @@ pub async fn plan_and_execute(
             },
         };
 
-        // The statement holds no row lock yet, so this is where it waits for other transactions.
-        if let Writer::Global(global) = &mut writer {
-            conn.resource.enlist(&plan.entry.name).await;
-            take_turn(conn, global, &plan).await?;
+        if let Writer::Global(_) = writer {
+            enlist(conn, &plan).await;
         }
 
         let (utf8, autocommit) = (settings.in_utf8(text), conn.state.autocommits());
         let sql = std::str::from_utf8(&utf8).unwrap_or_default();
         let job = Job { plan: &plan, text, sql, command: &command, settings: &settings, autocommit };
-        let attempt = match &mut writer {
+        let attempt = match &mut *writer {
             Writer::Global(global) => return execute_global(conn, global, job).await,
             Writer::Local(writes) => execute_local(conn, writes, job).await?,
         };
         if attempt == Attempt::Answered {
             return Ok(());
         }
+    }
+}
+
+/// Enlists the tables that a global write may change. Register would have to wait for unchecked writes that wait for its rows.
+async fn enlist(conn: &Connection, plan: &Plan) {
+    let joined = if let Method::Matching(targets) = &plan.method { targets.as_slice() } else { &[] };
+    for entry in joined.iter().map(|target| &target.entry).chain([&plan.entry]) {
+        conn.resource.enlist(&entry.name).await;
+    }
+    for (key, _) in joined.iter().flat_map(|target| target.effect.cascades(&target.entry)) {
+        conn.resource.enlist(&key.child.1).await;
     }
 }

@@ -258,6 +258,22 @@ pub(super) async fn same_table(
     })
 }
 
+/// Whether the branch only updated rows of this table, and changed no value that a foreign key references.
+fn keeps_keys(record: &UndoRecord, at: usize, table: &Table) -> bool {
+    let same = |(before, after): (&Row, &Row)| {
+        table
+            .referenced
+            .iter()
+            .flat_map(|key| &key.parts)
+            .all(|part| before.0.get(part.column) == after.0.get(part.column))
+    };
+    record.changes.iter().all(|change| {
+        let row = &record.rows[change.row as usize];
+        row.table as usize != at
+            || change.moved_to.is_none() && change.before.as_ref().zip(row.after.as_ref()).is_some_and(same)
+    })
+}
+
 /// Reads the record's rows of one table into `current`, or describes what is wrong.
 pub(super) async fn rows_of(
     tx: &mut Tx,
@@ -272,7 +288,8 @@ pub(super) async fn rows_of(
     }
     let rows: Vec<usize> = (0..record.rows.len()).filter(|r| record.rows[*r].table as usize == at).collect();
     let keys: Vec<Vec<Vec<u8>>> = rows.iter().map(|r| record.rows[*r].key.clone()).collect();
-    let Some(read) = tx.rows(entry, &keys).await? else {
+    let keeps_keys = entry.table.as_ref().is_ok_and(|table| keeps_keys(record, at, table));
+    let Some(read) = tx.rows(entry, &keys, keeps_keys).await? else {
         return Ok(Err(format!("a key of {} in the undo record is damaged", entry.name)));
     };
     let mut found: BTreeMap<Vec<u8>, Row> = read.into_iter().map(|c| (c.key.bytes, c.row)).collect();

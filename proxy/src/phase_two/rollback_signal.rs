@@ -40,11 +40,6 @@ impl Subscription {
         self.signal.cancelled().await;
     }
 
-    /// Whether no other session of this proxy is bound to the xid.
-    pub fn is_only_subscriber(&self) -> bool {
-        self.all.0.get(&self.xid).is_some_and(|entry| entry.0 == 1)
-    }
-
     /// Clears the signal, so that the next undo attempt sets it again.
     pub fn acknowledge(&mut self) {
         let Some(mut entry) = self.all.0.get_mut(&self.xid) else { return };
@@ -83,7 +78,7 @@ mod tests {
         all.roll_back(xid);
         assert!(one.signal.is_cancelled() && two.signal.is_cancelled());
         drop(one);
-        assert!(two.is_only_subscriber());
+        assert_eq!(all.0.len(), 1);
         drop(two);
         assert!(all.0.is_empty());
     }

@@ -5,7 +5,7 @@ use super::connector;
 use crate::{net::route::Upstream, wire::postgres::startup::cancel_request};
 use dashmap::DashMap;
 use std::{io, sync::Arc, time::Duration};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Notify, Semaphore};
 
 /// Timeout of a cancel request.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -14,16 +14,23 @@ const CONCURRENT: usize = 16;
 
 /// The running sessions, by their cancel key.
 pub struct Cancels {
-    sessions: DashMap<Vec<u8>, Arc<Mutex<()>>>,
+    sessions: DashMap<Vec<u8>, Arc<Signals>>,
     server: Upstream,
     forwarding: Semaphore,
+}
+
+#[derive(Default)]
+struct Signals {
+    /// Held while the session runs the proxy's own statements.
+    busy: Arc<Mutex<()>>,
+    cancelled: Arc<Notify>,
 }
 
 /// One session's registration. Dropping it removes the entry.
 pub struct Cancellable {
     all: Arc<Cancels>,
     key: Vec<u8>,
-    busy: Arc<Mutex<()>>,
+    signals: Arc<Signals>,
 }
 
 impl Cancels {
@@ -38,9 +45,9 @@ impl Cancels {
 
     /// Registers a session.
     pub fn enter(self: &Arc<Self>, key: Vec<u8>) -> Cancellable {
-        let busy = Arc::new(Mutex::new(()));
-        self.sessions.insert(key.clone(), busy.clone());
-        Cancellable { all: self.clone(), key, busy }
+        let signals = Arc::new(Signals::default());
+        self.sessions.insert(key.clone(), signals.clone());
+        Cancellable { all: self.clone(), key, signals }
     }
 
     /// Forwards a request, unless the session is running the proxy's statements. An unknown key may belong to
@@ -50,14 +57,19 @@ impl Cancels {
         if let Err(error) = self.request(key).await {
             tracing::debug!(%error, "cancel request was not forwarded");
         }
+        if let Some(session) = self.sessions.get(key) {
+            session.cancelled.notify_waiters();
+        }
     }
 
     async fn request(&self, key: &[u8]) -> io::Result<()> {
-        let busy = self.sessions.get(key).map(|b| b.clone());
-        let _held = match &busy {
+        let signals = self.sessions.get(key).map(|b| b.clone());
+        let _held = match &signals {
             None => None,
-            Some(busy) => Some(
-                busy.try_lock()
+            Some(signals) => Some(
+                signals
+                    .busy
+                    .try_lock()
                     .map_err(|_| io::Error::other("the session is running the proxy's own statements"))?,
             ),
         };
@@ -75,7 +87,12 @@ impl Cancels {
 impl Cancellable {
     /// Blocks cancel requests until the guard is dropped. It waits for one that is being forwarded.
     pub async fn ours(&self) -> tokio::sync::OwnedMutexGuard<()> {
-        self.busy.clone().lock_owned().await
+        self.signals.busy.clone().lock_owned().await
+    }
+
+    /// Waits for the client's next cancel request. The server ignores it while the statement waits in the proxy.
+    pub fn cancelled(&self) -> impl Future<Output = ()> + use<> {
+        self.signals.cancelled.clone().notified_owned()
     }
 
     /// A handle that cancels the session's running statement.

@@ -9,7 +9,7 @@ use super::{
             run_counted, run_savepoint,
         },
     },
-    isolation::{ddl::run_unparsed, read_committed::note_cursor},
+    isolation::{ddl::run_unparsed, read_committed::note_cursor, unenlisted::enlist_targets},
     joining::side_effects_of,
     prepared::Prepared,
     reply_action::{Expected, ReplyAction},
@@ -17,7 +17,7 @@ use super::{
     scan,
     statements::{ENCODING, keeps},
 };
-use crate::txn::ClientError;
+use crate::{config::Mode, txn::ClientError};
 use atone_undo_log::postgres::{Class, Counted};
 use std::sync::Arc;
 
@@ -127,6 +127,7 @@ pub async fn run_unchanged(
             }
             (txn.writes.branch, conn.state.ended) = (None, None);
             txn.binding.open_branch.roll_back(&mut conn.client);
+            txn.reservations.release();
             txn.writes.counters.forget();
             txn.targets.ended();
             conn.pipeline.pass(frame, Expected::Execute);
@@ -145,6 +146,7 @@ pub async fn run_unchanged(
             if !conn.state.skipping {
                 conn.state.set_block(true);
                 txn.targets.forget(b"ROLLBACK");
+                txn.writes.reserved = None;
                 txn.writes.counters.forget_within();
                 if let Some(branch) = &mut txn.writes.branch {
                     branch.rollback_to_nested(name);
@@ -159,6 +161,9 @@ pub async fn run_unchanged(
         }
 
         Route::Counted(how) => {
+            if txn.binding.is_bound() && conn.resource.backend.mode() != Mode::Xa {
+                enlist_targets(&conn.resource, &txn.targets, prepared).await;
+            }
             txn.show_statement(conn, &prepared.text);
             return run_counted(conn, txn, how, frame).await;
         }

@@ -12,13 +12,14 @@ use super::{
     relay::Relay,
     scan::{may_write, moves_block},
     state::ProtocolState,
+    trailing_tag,
 };
 use crate::{
     resource::Resource,
     txn::{
         Binding, ClientError,
         control::{ControlError, NOT_OPEN},
-        tag,
+        tag::{self, Tag},
     },
     wire::{
         postgres::{
@@ -28,7 +29,7 @@ use crate::{
         text::fields,
     },
 };
-use atone_protocol::Xid;
+
 use atone_undo_log::{
     Unsupported,
     carrier::Carried,
@@ -50,7 +51,7 @@ pub struct Joining {
 pub enum Relaying {
     Intercept,
     /// It is relayed. Its transaction has this tag from now on.
-    Pass(Option<Xid>),
+    Pass(Option<Tag>),
 }
 
 impl Joining {
@@ -124,7 +125,7 @@ pub fn relaying(
         {
             return Relaying::Intercept;
         }
-        bound.map_or(Ok(None), |bound| tag::resolve(&bound.carried().tags))
+        bound.map_or(Ok(None), |bound| tag::read(bound.carried(), &[]))
     } else {
         let carried = carried_by_message(conn, tag, body);
         if carried.names_atone || !carried.tags.is_empty() && std::str::from_utf8(subject).is_err() {
@@ -133,7 +134,7 @@ pub fn relaying(
         if tag == b'P' {
             return Relaying::Pass(None);
         }
-        tag::resolve(&carried.tags)
+        tag::read(&carried, &[])
     };
     let (Ok(xid), joined) = (xid, txn.binding.joined()) else { return Relaying::Intercept };
     if xid.is_none() && joined.is_none() {
@@ -145,7 +146,8 @@ pub fn relaying(
         && !has_side_effects(&conn.resource, text);
     let may_join = joined.is_none() && !joining.has_unchecked_write() && !txn.targets.defines;
     // An outstanding ReadyForQuery may end the transaction that the recorded tag belongs to.
-    let fits = xid.is_none() || (xid == joined || may_join) && relay.pending.readies() == 0;
+    let fits =
+        xid.is_none() || (xid.map(|tag| tag.xid) == joined || may_join) && relay.pending.readies() == 0;
     if reads && fits { Relaying::Pass(xid) } else { Relaying::Intercept }
 }
 
@@ -160,10 +162,15 @@ pub fn writes_unchecked(conn: &Connection, txn: &Transaction, relay: &Relay, tag
             .is_none_or(|bound| enters(bound.class()) && !matches!(bound.class(), Class::Locking(_))),
         b'Q' => {
             let open = conn.state.status != IDLE || !relay.pending.is_empty() || moves_block(subject);
-            open && may_write(subject)
+            open && may_write(subject) && !only_locks(subject, conn.standard_strings())
         }
         _ => false,
     }
+}
+
+fn only_locks(text: &[u8], standard: bool) -> bool {
+    split(text, standard).is_ok_and(|parts| parts.len() == 1)
+        && matches!(classify(text, standard), Class::Locking(Some(locking)) if !locking.calls)
 }
 
 /// What the views and functions in `text` may do.
@@ -190,6 +197,9 @@ pub async fn join_by_tag(
 
     if conn.state.skipping || conn.state.due.is_some() {
         return Ok(Admission::Run);
+    }
+    if let Some(why) = conn.state.ended.clone().filter(|_| fails_in_failed_block(conn, tag, body)) {
+        return Ok(Admission::Refuse(why));
     }
     let joined = match tag {
         b'Q' => join_query(conn, txn, joining, reads, body).await,
@@ -222,6 +232,16 @@ pub async fn join_by_tag(
     }
 }
 
+/// Whether the server would answer a Parse or Bind with 25P02, which does not say why the transaction has ended.
+fn fails_in_failed_block(conn: &Connection, tag: u8, body: &[u8]) -> bool {
+    let fails = |class: &Class| !ends(class) && !matches!(class, Class::Empty | Class::Control(_));
+    match tag {
+        b'P' => fails(&classify(subject(tag, body), conn.standard_strings())),
+        b'B' => conn.statements.statement(subject(tag, body)).is_some_and(|bound| fails(bound.class())),
+        _ => false,
+    }
+}
+
 /// Ends the binding of a local transaction that this message has ended.
 pub fn release_binding(state: &ProtocolState, binding: &mut Binding, joining: &mut Joining, tag: u8) {
     let failed = state.block && (state.skipping || state.failed());
@@ -236,10 +256,11 @@ async fn follow_tag(
     conn: &mut Connection,
     txn: &mut Transaction,
     joining: &mut Joining,
-    xid: Option<Xid>,
+    tag: Option<Tag>,
     enters: bool,
 ) -> Result<(), ControlError<End>> {
-    tag::follow(&mut ControlCall { conn, txn, joining }, xid, enters).await
+    let requires_xid = conn.settings.requires_xid;
+    tag::follow(&mut ControlCall { conn, txn, joining }, tag, enters, requires_xid).await
 }
 
 async fn join_bind(
@@ -253,7 +274,12 @@ async fn join_bind(
     let prepared: Option<Arc<Prepared>> = conn.statements.statement(name);
     // It was prepared in SQL, or does not exist.
     let Some(prepared) = prepared else { return follow_tag(conn, txn, joining, None, true).await };
-    let carried = prepared.carried();
+    let trailing = if trailing_tag::may_follow(&prepared) {
+        trailing_tag::await_next(conn).await.map_err(ControlError::End)?
+    } else {
+        None
+    };
+    let carried = trailing.as_ref().unwrap_or(prepared.carried());
     let untagged = carried.tags.is_empty() && carried.settings.is_empty();
     // Nothing may keep a client from rolling back.
     if untagged && !txn.binding.is_local()
@@ -267,7 +293,7 @@ async fn join_bind(
     if !assigned.is_empty() && !conn.state.block {
         return Err(ClientError::misuse(NOT_OPEN).into());
     }
-    let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
+    let xid = tag::read(carried, &assigned)?;
     let enters = statement_enters(&conn.resource, reads, prepared.class(), prepared.text.as_bytes());
     follow_tag(conn, txn, joining, xid, enters).await
 }
@@ -296,7 +322,7 @@ async fn join_query(
         return Ok(());
     }
     let assigned = assigned(&carried, |_| None)?;
-    let xid = tag::resolve(carried.tags.iter().chain(&assigned))?;
+    let xid = tag::read(&carried, &assigned)?;
     let entering: Vec<bool> = parts
         .iter()
         .zip(&classes)

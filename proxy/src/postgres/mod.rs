@@ -30,6 +30,7 @@ mod relay;
 mod replay;
 mod reply;
 mod reply_action;
+mod reserve;
 mod route;
 mod rules;
 mod run_result;
@@ -42,6 +43,7 @@ mod startup;
 mod state;
 mod statements;
 mod syntax;
+mod trailing_tag;
 mod transaction;
 mod unavailable;
 

@@ -56,6 +56,8 @@ pub struct Pipeline {
     awaited: VecDeque<(Expected, ReplyAction)>,
     /// The most captured rows to keep. `None`: all.
     pub most: Option<usize>,
+    /// Messages have been sent since the last Sync.
+    pub unsynced: bool,
     /// Forward notices immediately.
     prompt: bool,
     /// Set while the running statement may be interrupted.
@@ -200,7 +202,8 @@ impl Pipeline {
         if self.awaited.is_empty() {
             return Ok(RunResult::default());
         }
-        if self.awaited.back().is_none_or(|(expected, _)| *expected != Expected::Sync) {
+        self.unsynced = self.awaited.back().is_none_or(|(expected, _)| *expected != Expected::Sync);
+        if self.unsynced {
             build::flush(&mut self.out);
         }
         let out = std::mem::take(&mut self.out);

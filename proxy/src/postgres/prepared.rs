@@ -6,8 +6,8 @@ use atone_undo_log::{
     carrier,
     carrier::Carried,
     postgres::{
-        Class, Counted, Hidden, SkippingInsert, classify, classify_either_way, locks_beside_write,
-        skipping_inserts,
+        Class, Counted, ExpectedRows, Hidden, SkippingInsert, classify, classify_either_way,
+        locks_beside_write, skipping_inserts,
     },
 };
 use std::sync::{
@@ -40,6 +40,7 @@ pub struct Prepared {
     carried: OnceLock<Carried>,
     locks_beside: OnceLock<bool>,
     skipping_inserts: OnceLock<Vec<SkippingInsert>>,
+    expected_rows: OnceLock<Option<ExpectedRows>>,
     /// Its [`Hidden`] side effects, as of its last execution.
     writes: AtomicBool,
     locks: AtomicBool,
@@ -57,6 +58,7 @@ impl Prepared {
             carried: OnceLock::new(),
             locks_beside: OnceLock::new(),
             skipping_inserts: OnceLock::new(),
+            expected_rows: OnceLock::new(),
             writes: false.into(),
             locks: false.into(),
         }
@@ -94,6 +96,23 @@ impl Prepared {
             true => skipping_inserts(&self.text, self.standard_strings()),
             false => Vec::new(),
         })
+    }
+
+    /// What its text says of the rows that it will lock.
+    pub fn expected_rows(&self) -> Option<&ExpectedRows> {
+        self.expected_rows
+            .get_or_init(|| ExpectedRows::of(&self.text, self.standard_strings(), self.syntactic_class()))
+            .as_ref()
+    }
+
+    /// Whether it uses a view or function that writes or locks rows.
+    pub fn has_hidden_effects(&self) -> bool {
+        self.writes.load(Relaxed) || self.locks_in_routine()
+    }
+
+    /// Whether it uses a view or function that locks rows.
+    pub fn locks_in_routine(&self) -> bool {
+        self.locks.load(Relaxed)
     }
 
     /// Sets its hidden side effects.

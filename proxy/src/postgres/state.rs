@@ -26,6 +26,8 @@ pub struct ProtocolState {
     pub executed: bool,
     /// The last message was a simple Query after such an Execute. From PostgreSQL 18 on, that does not end the pipeline.
     pub queried: bool,
+    /// That has happened in this session. PostgreSQL 18 may then fail the next message after a Sync, which the client must see.
+    pub has_queried: bool,
     /// The client's next message is a Sync.
     pub last: bool,
     /// That Sync was already sent with a COMMIT or ROLLBACK, and returned this status.

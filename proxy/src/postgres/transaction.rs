@@ -10,6 +10,7 @@ use super::{
     settings::SessionSettings,
 };
 use crate::{
+    isolation::reservations::Reservations,
     net::Packets,
     txn::{Binding, ClientError},
 };
@@ -18,6 +19,7 @@ use crate::{
 pub struct Transaction {
     pub binding: Binding,
     pub writes: WriteSet,
+    pub reservations: Reservations,
     /// What the table names in writes resolve to.
     pub targets: Targets,
     pub skip_locked: SkipLocked,
@@ -118,6 +120,7 @@ impl Transaction {
         (self.writes.branch, conn.state.text_block, conn.state.executed, conn.state.queried) =
             (None, false, false, false);
         self.binding.open_branch.roll_back(&mut conn.client);
+        self.reservations.release();
         self.writes.running.clear();
         self.writes.counters.forget();
         conn.pipeline.poison();

@@ -1,15 +1,14 @@
 //! The binding of a session, or of its open local transaction, to a global transaction.
 
-use super::{ClientError, Retry, open_branch::OpenBranch};
+use super::{ClientError, Retry, open_branch::OpenBranch, tag::Tag};
 use crate::{
     activity::{Activity, Phase},
-    isolation::{deadlock, hot_rows::Turn},
+    isolation::deadlock,
     phase_two::Subscription,
     resource::Resource,
 };
 use atone_protocol::{TxStatus, Xid, open_branches::BranchEnd};
 use std::{
-    hash::Hash,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -28,7 +27,11 @@ pub struct Binding {
     activity: Arc<Activity>,
     bound: Option<Bound>,
     /// The xid of the open local transaction's tags, while it has only read and the session is not bound.
-    tag: Option<Xid>,
+    tag: Option<Tag>,
+    /// The binding comes only from a trace. If its transaction commits first, its writes are local ones.
+    pub inherited: bool,
+    /// The last inherited xid that was found committed.
+    committed: Option<Xid>,
     /// The open local transaction has published a message.
     published: AtomicBool,
     /// Of the running write.
@@ -48,12 +51,7 @@ pub enum Scope {
 struct Bound {
     xid: Xid,
     scope: Scope,
-    /// This session began the transaction and has committed no branch of it, so nobody can be waiting for it.
-    fresh: bool,
-    /// Its place among the writers of a hot row.
-    turn: Option<Turn>,
-    /// The first write of that turn has not finished.
-    first_write_pending: bool,
+
     rollback: Subscription,
     _registration: deadlock::Registration,
 }
@@ -68,6 +66,8 @@ impl Binding {
             activity,
             bound: None,
             tag: None,
+            inherited: false,
+            committed: None,
             published: AtomicBool::new(false),
             retry: Retry::default(),
         }
@@ -106,7 +106,7 @@ impl Binding {
 
     /// The xid that the session is bound to, or that its local transaction is tagged with.
     pub fn joined(&self) -> Option<Xid> {
-        self.xid().or(self.tag)
+        self.xid().or(self.tag.map(|tag| tag.xid))
     }
 
     /// Whether the open local transaction has joined, but not the session.
@@ -127,8 +127,23 @@ impl Binding {
     }
 
     /// Records the tag of a statement that only reads.
-    pub fn record_tag(&mut self, xid: Xid) {
-        self.tag = Some(xid);
+    pub fn record_tag(&mut self, tag: Tag) {
+        self.tag =
+            Some(Tag { inherited: tag.inherited && self.tag.is_none_or(|earlier| earlier.inherited), ..tag });
+    }
+
+    pub(super) fn recorded_tag(&self) -> Option<Tag> {
+        self.tag
+    }
+
+    /// Whether a transaction is known to have committed.
+    pub(super) async fn has_committed(&mut self, xid: Xid) -> bool {
+        if self.committed != Some(xid)
+            && matches!(self.resource.coordinator.status(xid).await, Ok(Some((TxStatus::Committed, _))))
+        {
+            self.committed = Some(xid);
+        }
+        self.committed == Some(xid)
     }
 
     /// Drops a recorded tag. A binding stays.
@@ -146,30 +161,22 @@ impl Binding {
     /// Lets the current binding outlast the local transaction.
     pub(super) fn extend_to_session(&mut self) {
         if let Some(bound) = &mut self.bound {
-            bound.scope = Scope::Session;
+            (bound.scope, self.inherited) = (Scope::Session, false);
         }
     }
 
-    /// Binds the session. `began`: it created the transaction itself.
-    pub(super) fn bind(&mut self, xid: Xid, began: bool, scope: Scope) {
-        self.tag = None;
+    /// Binds the session.
+    pub(super) fn bind(&mut self, xid: Xid, scope: Scope) {
+        (self.tag, self.inherited) = (None, false);
         let _registration = self.resource.monitor.enter(self.connection, xid);
         let rollback = self.resource.rollback_signals.subscribe(xid);
-        self.bound = Some(Bound {
-            xid,
-            scope,
-            fresh: began,
-            turn: None,
-            first_write_pending: false,
-            rollback,
-            _registration,
-        });
+        self.bound = Some(Bound { xid, scope, rollback, _registration });
     }
 
     /// Unbinds the session. The global transaction continues.
     pub fn unbind(&mut self) -> Option<Xid> {
         self.open_branch.finish(BranchEnd::RolledBack, None);
-        self.bound.take().map(|bound| bound.xid).or(self.tag.take())
+        self.bound.take().map(|bound| bound.xid).or(self.tag.take().map(|tag| tag.xid))
     }
 
     /// Waits until the global transaction is rolling back or gone. An idle local transaction must then release its row locks.
@@ -198,48 +205,6 @@ impl Binding {
         let bound = self.bound.as_mut()?;
         bound.rollback.acknowledge();
         Some(ClientError::rolling_back(bound.xid))
-    }
-
-    /// Queues the first write of a global transaction behind other writers of the same `rows`. Returns false if the client is `gone`.
-    ///
-    /// Only a transaction that holds no lock may queue. The turn lasts until the session is unbound.
-    pub async fn take_turn(&mut self, rows: impl Hash, gone: impl Future<Output = ()>) -> bool {
-        let Resource { hot_rows, monitor, .. } = &*self.resource;
-        let key = hot_rows.row_hash(rows);
-        let first =
-            |bound: &&mut Bound| bound.fresh && bound.turn.is_none() && bound.rollback.is_only_subscriber();
-        monitor.set_paused(self.connection, true);
-        let connected = match self.bound.as_mut().filter(first) {
-            None => true,
-            Some(bound) => tokio::select! {
-                biased;
-                turn = hot_rows.turn(key) => {
-                    (bound.turn, bound.first_write_pending) = (Some(turn), true);
-                    true
-                }
-                () = gone => false,
-            },
-        };
-        monitor.set_paused(self.connection, false);
-        connected
-    }
-
-    /// Ends the first write of a turn. If it wrote nothing, the turn is given up.
-    pub fn finish_write(&mut self, has_written: bool) {
-        if let Some(bound) = &mut self.bound
-            && std::mem::take(&mut bound.first_write_pending)
-            && !has_written
-        {
-            bound.turn = None;
-        }
-    }
-
-    /// Records that a branch is about to register. Other transactions may wait for this one from now on.
-    pub fn start_phase_one(&mut self) {
-        if let Some(bound) = &mut self.bound {
-            bound.fresh = false;
-        }
-        self.set_paused(true);
     }
 
     /// Says whether the statement is past its waits for row locks. The deadlock monitor queries the database for any

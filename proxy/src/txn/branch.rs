@@ -311,16 +311,21 @@ impl Branch {
     pub fn resolve(&mut self, at: usize, mut rows: Vec<Captured>) {
         let Some(Change::Inserted(table, keys)) = self.changes.get(at).cloned() else { return };
         if let Some(description) = self.description(table) {
-            let place = |row: &Captured| {
-                let values = description.key_values(&row.row);
-                let same = |key: &Vec<String>| {
-                    key.iter().zip(&values).all(|(k, v)| k.trim_matches('\'').as_bytes() == *v)
-                };
-                keys.iter().position(same).unwrap_or(usize::MAX)
-            };
-            rows.sort_by_key(place);
+            let given = keys
+                .iter()
+                .map(|key| key.iter().map(|part| part.trim_matches('\'').as_bytes().to_vec()).collect());
+            let places: HashMap<Vec<Vec<u8>>, usize> = given.zip(0..).collect();
+            rows.sort_by_cached_key(|row| {
+                let key: Vec<_> = description.key_values(&row.row).into_iter().map(Into::into).collect();
+                places.get(&key).copied().unwrap_or(usize::MAX)
+            });
         }
         self.changes[at] = Change::Resolved(table, rows);
+    }
+
+    /// Whether a savepoint follows its first change.
+    pub fn has_savepoints(&self) -> bool {
+        !self.savepoints.is_empty()
     }
 
     /// PostgreSQL's SAVEPOINT: a later one with the same name hides this one until it is released.

@@ -121,7 +121,7 @@ async fn begin<S: ControlSession>(
     }
     session.prepare_to_enter().await?;
     let xid = create(session.binding(), name, timeout).await?;
-    session.binding().bind(xid, true, Scope::Session);
+    session.binding().bind(xid, Scope::Session);
     Ok(xid)
 }
 
@@ -152,7 +152,7 @@ async fn join<S: ControlSession>(
     let binding = session.binding();
     let error = match binding.resource().coordinator.status(xid).await {
         Ok(Some((TxStatus::Active, _))) => {
-            binding.bind(xid, false, scope);
+            binding.bind(xid, scope);
             return Ok(xid);
         }
         Ok(Some((status, reason))) => CallError::Refused(Refusal::Finished { status, reason }),

@@ -29,6 +29,8 @@ pub enum ErrorKind {
     InvalidValue,
     /// A global lock was not released in time.
     LockTimeout,
+    /// The client cancelled the statement during a lock wait, or its statement timeout passed.
+    Cancelled,
     /// The session is a deadlock victim.
     Deadlock,
     /// The local transaction was rolled back, and a retry may succeed.
@@ -209,6 +211,17 @@ impl ClientError {
             (CheckError::Unskippable(error), _) => Self::lock_check(xid, &CheckError::Call(error.clone()))
                 .because("SKIP LOCKED cannot skip it, because the rows cannot be identified individually"),
         }
+    }
+
+    /// A statement did not get its reservation.
+    pub fn reservation(xid: Option<Xid>, refusal: &Refusal) -> Self {
+        let timeout = Self::conflict(refusal, "the statement was not executed")
+            .filter(|error| error.kind == ErrorKind::LockTimeout);
+        timeout.unwrap_or_else(|| Self::refused(xid, refusal))
+    }
+
+    pub fn cancelled() -> Self {
+        Self::new(ErrorKind::Cancelled, "the statement was cancelled while it waited for a global lock")
     }
 
     /// The lock check of a local write failed.

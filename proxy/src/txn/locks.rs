@@ -11,7 +11,10 @@ use super::{
     AfterImages,
     branch::{Branch, Change},
 };
-use crate::isolation::locks::{Locks, lock_key};
+use crate::isolation::{
+    locks::{Locks, lock_key},
+    reservations::MAX_KEYS,
+};
 use atone_undo_log::table::{Captured, Table};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -60,6 +63,15 @@ impl Locks {
             }
         }
         locks.shared.retain(|key| !locks.exclusive.contains(key));
+        locks
+    }
+
+    /// The locks of the changes from this index on, as far as they are known without after images.
+    pub fn since(branch: &Branch, first: usize) -> Self {
+        let mut locks = Self::default();
+        for change in branch.changes.iter().skip(first).take(MAX_KEYS) {
+            locks.add(|table| branch.tables[table].name.as_str(), change, true);
+        }
         locks
     }
 

@@ -102,10 +102,11 @@ pub(super) async fn publish<S: ControlSession>(
         return Err(invalid(format!("the key of a message has at most {MAX_KEY} bytes")).into());
     }
     backend.messaging().policy(coordinator, target).await.map_err(|error| failed(xid, &error))?;
+    let xid = super::tag::unless_late(session.binding()).await;
     if let Some(xid) = xid {
         if session.in_local_transaction() {
             // Like any write, it makes the local transaction an open branch.
-            super::tag::follow(session, None, true).await?;
+            super::tag::follow(session, None, true, false).await?;
         }
         // The branch keeps the outcome at the coordinator until the outbox has learned it.
         let branch = TargetRequest::Messages {

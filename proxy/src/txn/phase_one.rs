@@ -8,11 +8,14 @@ use crate::{
     activity::Activity,
     backend::{Backend, BackendError, XaName},
     config::WriteRules,
-    isolation::{lock_check::CheckError, locks::Locks},
+    isolation::{
+        lock_check::{CheckError, LockRequest},
+        locks::Locks,
+    },
     metrics::database::BranchOutcome,
     phase_two::{Probe, Signer, resolve, xa},
 };
-use atone_protocol::{BranchId, CallError, Client, Register, TxStatus, UndoKey, Xid, failpoint};
+use atone_protocol::{BranchId, CallError, Client, Refusal, Register, TxStatus, UndoKey, Xid, failpoint};
 use atone_undo_log::{record::UndoRecord, table::Row};
 use bytes::Bytes;
 use std::{
@@ -27,6 +30,9 @@ const IN_DOUBT_LIMIT: Duration = Duration::from_secs(10);
 const PART_LIMIT: usize = 4 << 20;
 /// The maximum number of parts.
 const PARTS_LIMIT: usize = u16::MAX as usize;
+
+/// MySQL's error code.
+const DUPLICATE_KEY: u16 = 1062;
 
 /// A successful local commit.
 #[derive(Debug)]
@@ -165,6 +171,8 @@ pub struct PhaseOne<'a, L> {
     /// The identity of the server that the session is connected to.
     pub primary: &'a str,
     pub xid: Xid,
+    /// The xid came only with a trace.
+    pub inherited: bool,
     pub lock_wait: Duration,
     /// The database's id of the session's connection.
     pub session: u64,
@@ -193,9 +201,18 @@ impl<L: Local> PhaseOne<'_, L> {
             return Box::pin(self.prepare_xa(branch, true)).await;
         }
         let (id, key) = (branch.id, crate::ids::undo_key());
-        let mut registered = false;
-        match self.prepare(&mut branch, key, &mut registered).await {
+        let (mut registered, mut locks) = (false, Locks::default());
+        match self.prepare(&mut branch, key, &mut registered, &mut locks).await {
             Ok(record) => self.commit(id, key, &record).await,
+            Err(CommitError::Call(error))
+                if self.inherited
+                    && matches!(
+                        *error,
+                        CallError::Refused(Refusal::Finished { status: TxStatus::Committed, .. })
+                    ) =>
+            {
+                Box::pin(self.commit_late(branch.id, locks)).await
+            }
             Err(error) if !registered && error.is_uncapturable() && self.local.can_prepare() => {
                 Box::pin(self.prepare_xa(branch, false)).await
             }
@@ -209,6 +226,34 @@ impl<L: Local> PhaseOne<'_, L> {
         }
     }
 
+    /// Commits as a local write, without an undo record. The transaction has committed since the session entered it.
+    async fn commit_late(&mut self, branch: BranchId, locks: Locks) -> Result<CommitOutcome, CommitError> {
+        let check = LockRequest { locks, ..LockRequest::default() }.into_request(
+            self.backend.name(),
+            None,
+            self.session,
+            self.lock_wait,
+        );
+        let error = match self.coordinator.check(check).await {
+            Err(error) => CommitError::Call(Box::new(error)),
+            Ok(()) => match self
+                .local
+                .commit(&UndoRows { xid: self.xid, branch, parts: Vec::new(), prepare: None })
+                .await
+            {
+                Ok(CommitAttempt::Done(reply) | CommitAttempt::Unconfirmed(reply)) => {
+                    self.backend.metrics().late_writes.inc();
+                    return Ok(CommitOutcome::Committed(reply));
+                }
+                Ok(CommitAttempt::Refused(error)) => CommitError::Database(error),
+                Ok(CommitAttempt::LostBefore) => CommitError::Lost,
+                Ok(CommitAttempt::InDoubt) | Err(_) => CommitError::InDoubt,
+            },
+        };
+        self.local.roll_back_local_transaction().await;
+        Err(error)
+    }
+
     /// Reports in the background. If the report is lost, the guard insert resolves the branch.
     pub(super) fn report_failed(&self, id: BranchId) {
         let (coordinator, xid) = (self.coordinator.clone(), self.xid);
@@ -219,16 +264,21 @@ impl<L: Local> PhaseOne<'_, L> {
         });
     }
 
-    /// Reads the images and registers the branch, concurrently if the keys are known.
+    /// Reads the images and registers the branch, concurrently if the keys are known. `late` gets the keys for
+    /// [`Self::commit_late`].
     async fn prepare(
         &mut self,
         branch: &mut Branch,
         key: UndoKey,
         registered: &mut bool,
+        late: &mut Locks,
     ) -> Result<UndoRecord, CommitError> {
         let early = self.local.keys_are_known(branch);
         let read = if early { None } else { Some(self.local.images(branch).await?) };
         let locks = Locks::of(branch, read.as_ref());
+        if self.inherited {
+            late.clone_from(&locks);
+        }
         failpoint::reach("proxy.before_register").await;
         *registered = true;
         let (request, coordinator) = (self.request(branch.id, key, locks), self.coordinator);
@@ -323,7 +373,7 @@ impl<L: Local> PhaseOne<'_, L> {
             Ok(CommitAttempt::Refused(error)) => {
                 self.local.roll_back_local_transaction().await;
                 self.report_failed(id);
-                Err(CommitError::Database(error))
+                Err(Box::pin(self.explain(error)).await)
             }
             Ok(CommitAttempt::LostBefore) => {
                 self.report_failed(id);
@@ -331,6 +381,17 @@ impl<L: Local> PhaseOne<'_, L> {
             }
             Ok(CommitAttempt::InDoubt) | Err(_) => self.resolve_in_doubt(id, undo.prepare.is_some()).await,
         }
+    }
+
+    /// A duplicate key in the undo log means that a global rollback has placed the guard row first.
+    async fn explain(&mut self, error: ServerError) -> CommitError {
+        if (error.code == DUPLICATE_KEY || error.message().contains("undo_log_pkey"))
+            && let Ok(Some((status, reason))) = self.coordinator.status(self.xid).await
+            && status != TxStatus::Active
+        {
+            return CommitError::Call(Box::new(CallError::Refused(Refusal::Finished { status, reason })));
+        }
+        CommitError::Database(error)
     }
 
     /// The report is valid only for the server that acknowledged the COMMIT.

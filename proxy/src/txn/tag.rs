@@ -1,16 +1,34 @@
 //! Joins a local transaction to the global transaction that its statements are tagged with.
 //!
 //! A plain read only records the tag, so it is relayed like any other. The session enters the global transaction at
-//! the first statement that may write or lock. The coordinator is not asked: Register refuses a finished xid.
+//! the first statement that may write or lock. Register refuses a finished xid.
+//!
+//! Background work may inherit the trace of a request, and outlast it. The coordinator is therefore asked about an xid
+//! that comes only with a trace. If it has committed, the statement is a local one.
 
 use super::{
-    ClientError, Scope,
+    Binding, ClientError, Scope,
     control::{ControlError, ControlSession},
 };
 use atone_protocol::Xid;
+use atone_undo_log::carrier::Carried;
+
+/// The xid that a statement carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tag {
+    pub xid: Xid,
+    /// It came only in `tracestate` or `baggage`.
+    pub inherited: bool,
+}
+
+/// The tag of a statement. `assigned`: its values for `atone.xid`.
+pub fn read(carried: &Carried, assigned: &[String]) -> Result<Option<Tag>, ClientError> {
+    let inherited = !carried.explicit && assigned.is_empty();
+    Ok(resolve(carried.tags.iter().chain(assigned))?.map(|xid| Tag { xid, inherited }))
+}
 
 /// The xid that all tags of one statement agree on.
-pub fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<Xid>, ClientError> {
+fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<Xid>, ClientError> {
     let mut found = None;
     for tag in tags {
         let malformed = |error| ClientError::misuse(format!("the statement's xid is malformed: {error}"));
@@ -23,26 +41,58 @@ pub fn resolve<'a>(tags: impl IntoIterator<Item = &'a String>) -> Result<Option<
 }
 
 /// Applies a statement's tag, or that of an earlier statement of its local transaction. `enters`: the statement
-/// may write or lock rows.
+/// may write or lock rows. `requires_xid`: the account may not write outside a global transaction.
 pub async fn follow<S: ControlSession>(
     session: &mut S,
-    tag: Option<Xid>,
+    tag: Option<Tag>,
     enters: bool,
+    requires_xid: bool,
 ) -> Result<(), ControlError<S::End>> {
-    let joined = session.binding().joined();
-    let Some(xid) = tag.or(joined) else { return Ok(()) };
-    session.binding().check_same(xid)?;
-    if session.binding().is_bound() {
+    let binding = session.binding();
+    let (joined, recorded) = (binding.joined(), binding.recorded_tag());
+    let Some(mut tag) = tag.or(recorded) else { return Ok(()) };
+    let same = binding.check_same(tag.xid);
+    if binding.is_bound() && same.is_ok() {
+        binding.inherited &= tag.inherited;
         return Ok(());
     }
+    tag.inherited &= !requires_xid
+        && !binding.resource().rules.refuses_late_writes
+        && recorded.is_none_or(|recorded| recorded.inherited || recorded.xid != tag.xid);
+    let checked = match same {
+        Ok(()) if !enters && joined.is_none() => session.check_unwritten().await,
+        same => same.map_err(ControlError::from),
+    };
+    let is_decisive =
+        checked.as_ref().map_or_else(|error| matches!(error, ControlError::Refused(_)), |()| enters);
+    if tag.inherited && is_decisive && session.binding().has_committed(tag.xid).await {
+        if joined.is_some_and(|joined| joined != tag.xid) {
+            return Box::pin(follow(session, None, enters, requires_xid)).await;
+        }
+        session.binding().forget_tag();
+        session.binding().resource().backend.metrics().late_writes.inc_by(enters.into());
+        return Ok(());
+    }
+    checked?;
     if enters {
         session.prepare_to_enter().await?;
-        session.binding().bind(xid, false, Scope::LocalTransaction);
-    } else if joined.is_none() {
-        session.check_unwritten().await?;
-        session.binding().record_tag(xid);
+        session.binding().bind(tag.xid, Scope::LocalTransaction);
+        session.binding().inherited = tag.inherited;
+    } else {
+        session.binding().record_tag(tag);
     }
     Ok(())
+}
+
+/// The xid that the session has joined, unless it is inherited and has committed.
+pub async fn unless_late(binding: &mut Binding) -> Option<Xid> {
+    let (xid, tag) = (binding.joined()?, binding.recorded_tag());
+    let inherited = tag.map_or(binding.inherited, |tag| tag.inherited);
+    if !inherited || !binding.has_committed(xid).await {
+        return Some(xid);
+    }
+    binding.resource().backend.metrics().late_writes.inc();
+    None
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ mod log_position;
 mod open_branches;
 mod primaries;
 mod probe;
+mod reservations;
 mod targets;
 
 use crate::activity::{Details, SessionInfo, SessionRequest};
@@ -19,6 +20,7 @@ use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Register, Request, Resource, RowLockWait,
     Task, TaskId, TaskOutcome, UndoMark,
 };
+use crate::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use crate::tls::Tls;
 use crate::wire::proxy_message::Body;
 use crate::{BranchId, Refusal, TxStatus, Xid};
@@ -220,7 +222,7 @@ impl Client {
     /// Registers a branch, takes its locks and returns its sequence number. Dropping the future leaves the
     /// lock queue; it is then unknown whether the branch is registered.
     pub async fn register(&self, register: Register) -> Result<u64, CallError> {
-        let budget = TIMEOUT + register.wait;
+        let budget = TIMEOUT + register.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         match self.call(Request::Register(register), budget).await? {
             Answer::Registered(sequence) => Ok(sequence),
             answer => Err(self.unexpected(&answer)),
@@ -229,7 +231,7 @@ impl Client {
 
     /// Waits until no other transaction holds these keys, by a linearizable read.
     pub async fn check(&self, check: Check) -> Result<(), CallError> {
-        let budget = TIMEOUT + check.wait;
+        let budget = TIMEOUT + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         match self.call(Request::Check(check), budget).await? {
             Answer::Done => Ok(()),
             answer => Err(self.unexpected(&answer)),
@@ -407,7 +409,8 @@ impl Client {
     async fn ask(&self, body: Body, why: &mut String) -> Option<Answer> {
         let _permit = self.shared.calls.acquire().await.ok()?;
         let id = self.shared.ids.fetch_add(1, Ordering::Relaxed);
-        let waits = matches!(body, Body::Register(_) | Body::Check(_) | Body::CheckRead(_));
+        let waits =
+            matches!(body, Body::Register(_) | Body::Check(_) | Body::CheckRead(_) | Body::Reserve(_));
         let mut guard = QueueGuard { queue: waits.then_some(&self.queue), id };
         let mut backoff = connection::Backoff::default();
         loop {

@@ -5,6 +5,7 @@ use crate::messages::{
     Answer, Bound, Check, CheckRead, DeadlockRequest, FromProxy, Interrupt, Register, Request, RowLockWait,
     Task, TaskId, TaskKind, TaskOutcome, ToProxy, UndoMark,
 };
+use crate::reservations::Ticket;
 use crate::targets::Policy;
 use crate::wire::{self, answer, coordinator_message, proxy_message, refusal, task_report};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, VERSION, Xid};
@@ -116,6 +117,7 @@ pub fn request_to_wire(request: Request) -> proxy_message::Body {
             wait_ms: ms(r.wait),
             session: r.session,
         }),
+        Request::Reserve(reserve) => Body::Reserve(reserve.into()),
         Request::Check(c) => Body::Check(wire::Check {
             xid: shown(c.xid),
             resource: c.resource,
@@ -161,6 +163,10 @@ pub fn proxy_to_wire(message: FromProxy) -> wire::ProxyMessage {
         FromProxy::BranchReport { xid, branch, resource, primary } => {
             let branch = branch.as_u64();
             (0, Body::BranchReport(wire::BranchReport { xid: xid.to_string(), branch, resource, primary }))
+        }
+        FromProxy::Hold(reserve) => (0, Body::Hold(reserve.into())),
+        FromProxy::Release(tickets) => {
+            (0, Body::Release(wire::Release { tickets: tickets.iter().map(|ticket| ticket.0).collect() }))
         }
         FromProxy::Completed(key) => (0, Body::Completed(key.into())),
         FromProxy::OpenBranches(list) => (0, Body::OpenBranches(list.into())),
@@ -234,6 +240,10 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
         Body::SessionList(l) => return Ok(FromProxy::Sessions(l.request, activity::sessions(l.sessions)?)),
         Body::OutboxList(list) => return Ok(FromProxy::Outbox(list)),
         Body::GiveUp(given_up) => return Ok(FromProxy::GiveUp(given_up.request)),
+        Body::Hold(reserve) => return reservations::reserve(reserve).map(FromProxy::Hold),
+        Body::Release(release) => {
+            return Ok(FromProxy::Release(release.tickets.into_iter().map(Ticket).collect()));
+        }
         Body::Completed(key) => return open_branches::key(Some(key)).map(FromProxy::Completed),
         Body::OpenBranches(list) => return open_branches::list(list).map(FromProxy::OpenBranches),
         Body::Primary(s) => return Ok(FromProxy::Primary(s.into())),
@@ -271,6 +281,7 @@ pub fn proxy_from_wire(message: wire::ProxyMessage) -> Result<FromProxy, WireErr
             wait: Duration::from_millis(r.wait_ms),
             session: r.session,
         }),
+        Body::Reserve(reserve) => Request::Reserve(reservations::reserve(reserve)?),
         Body::Check(c) => Request::Check(Check {
             xid: some_xid(&c.xid)?,
             resource: c.resource,
@@ -315,6 +326,7 @@ pub fn answer_to_wire(id: u64, answer: Answer) -> wire::CoordinatorMessage {
         }
         Answer::Refused(refusal) => refused(refusal_to_wire(refusal)),
         Answer::Done => answer::Body::Done(wire::Done {}),
+        Answer::Reserved { waited } => answer::Body::ReservedAfterWait(waited),
         Answer::Accepted => answer::Body::Accepted(wire::Done {}),
         Answer::Lease(lease) => answer::Body::Lease(lease.into()),
         Answer::ReadChecked { mark, again } => {
@@ -360,6 +372,7 @@ pub fn answer_from_wire(answer: wire::Answer) -> Result<Answer, WireError> {
         answer::Body::Registered(r) => Answer::Registered(r.sequence),
         answer::Body::Status(s) => Answer::Status(status(s.status)?, s.reason),
         answer::Body::Done(_) => Answer::Done,
+        answer::Body::ReservedAfterWait(waited) => Answer::Reserved { waited },
         answer::Body::Accepted(_) => Answer::Accepted,
         answer::Body::Lease(lease) => Answer::Lease(lease.into()),
         answer::Body::ReadChecked(r) => {
@@ -484,6 +497,7 @@ mod enlistment;
 mod inspection;
 mod open_branches;
 mod primaries;
+mod reservations;
 mod targets;
 #[cfg(test)]
 mod tests;

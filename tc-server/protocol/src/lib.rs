@@ -18,6 +18,7 @@ pub mod metrics;
 pub mod open_branches;
 pub mod planted;
 pub mod primaries;
+pub mod reservations;
 pub mod socket;
 mod status;
 pub mod targets;

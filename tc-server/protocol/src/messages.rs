@@ -4,6 +4,7 @@ use crate::activity::{Details, SessionInfo, SessionRequest};
 use crate::enlistment::{EnlistmentRequest, Lease};
 use crate::open_branches::{OpenBranch, OpenBranches, OpenKey};
 use crate::primaries::{Evidence, Verdict};
+use crate::reservations::{Reserve, Ticket};
 use crate::targets::{OutboxList, OutboxRequest, Policy, TargetRequest};
 use crate::{BranchId, Inspection, Lineage, LockKey, Refusal, TxStatus, UndoKey, Xid};
 use std::time::Duration;
@@ -205,6 +206,8 @@ pub enum Request {
         /// Its session has ended. Otherwise it has rolled back.
         lost: bool,
     },
+    /// Waits for keys before their row locks are taken.
+    Reserve(Reserve),
     /// Registers a branch before its local commit.
     Register(Register),
     /// Checks that keys are free.
@@ -274,6 +277,10 @@ pub enum FromProxy {
     },
     /// An open branch has committed, or has written nothing.
     Completed(OpenKey),
+    /// Reserves keys at once, because the session has their row locks.
+    Hold(Reserve),
+    /// Ends reservations.
+    Release(Vec<Ticket>),
     /// Follows the hello.
     OpenBranches(OpenBranches),
     /// The primary that a probe has just found.
@@ -322,6 +329,11 @@ pub enum Answer {
     /// This leader knows the transaction, and will answer again when its begin is logged. Without that answer, send the
     /// request to the next leader.
     Accepted,
+    /// The keys are reserved.
+    Reserved {
+        /// Others had them first, and may have changed their rows.
+        waited: bool,
+    },
     /// A lease on the enlisted tables.
     Lease(Lease),
     /// How a target is called.

@@ -2,6 +2,7 @@
 
 use super::Leader;
 use super::origins::{BranchRun, Origins, PastWait, Record};
+use super::reservations::{Blocker, Position, Reservations};
 use super::wait::{Connection, LockRequest, LockTable};
 use crate::state::{Effects, Lock, Millis, State, Totals, Transaction};
 use atone_protocol::Xid;
@@ -80,13 +81,43 @@ pub struct Finished {
     pub record: Record,
 }
 
+/// Where a waiter is queued.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    LockQueue(u64),
+    Reservation(Position),
+}
+
+/// The keys that a reservation waits for, each with its holders. A key without one has the waiters ahead instead.
+fn blockers_of<'a>(
+    reservations: &'a Reservations,
+    position: Position,
+    state: &'a State,
+) -> Vec<(&'a Lock, Vec<Actor>)> {
+    let all: Vec<_> = reservations.blockers(position, state).collect();
+    let actor = |(_, blocker): &(_, Blocker<'_>)| match blocker {
+        Blocker::Lock(xid, _) | Blocker::Parent(xid, _) => Actor { xid: Some(*xid), connection: None },
+        Blocker::Granted(other) | Blocker::Waiting(other) => {
+            Actor { xid: other.xid, connection: Some(other.connection.number) }
+        }
+    };
+    let by_key = all.chunk_by(|one, next| one.0 == next.0).take(MAX_KEYS_SHOWN);
+    by_key
+        .map(|of_key| {
+            let strongest =
+                of_key.iter().take_while(|(_, blocker)| blocker.strength() == of_key[0].1.strength());
+            (&of_key[0].0.lock, strongest.map(actor).collect())
+        })
+        .collect()
+}
+
 struct CurrentWait {
     kind: WaitKind,
     waiter: Actor,
     /// The first key that was in its way.
     want: LockRequest,
-    /// Its position in the lock queue, which has all its keys.
-    position: Option<u64>,
+    /// Its position in a queue, which has all its keys.
+    position: Option<Place>,
     since: Millis,
 }
 
@@ -150,7 +181,7 @@ impl Leader {
         kind: WaitKind,
         (xid, connection): (Option<Xid>, Option<&Connection>),
         want: LockRequest,
-        position: Option<u64>,
+        position: Option<Place>,
     ) -> ShownWait<'_> {
         let (waiter, since) = (Actor { xid, connection: connection.map(|one| one.number) }, self.now());
         let mut activity = self.activity();
@@ -190,7 +221,23 @@ impl Leader {
             let mut all = memory.waiters.graph.row_lock_waits();
             for CurrentWait { kind, waiter, want, position, since } in self.activity().waits.values() {
                 let holders = |want| state.others(want, waiter.xid).into_iter().map(|(xid, _)| xid).collect();
-                let queued = position.and_then(|position| memory.waiters.by_id.get(&position));
+                let wait = |lock: &Lock, blockers| Wait {
+                    kind: *kind,
+                    resource: lock.resource.clone(),
+                    waiter: *waiter,
+                    lock: Some(lock.clone()),
+                    waited: Duration::from_millis(now.saturating_sub(*since)),
+                    blockers,
+                };
+                let queued = match position {
+                    Some(Place::Reservation(position)) => {
+                        let keys = blockers_of(&memory.waiters.reservations, *position, state);
+                        all.extend(keys.into_iter().map(|(lock, by)| wait(lock, by)));
+                        continue;
+                    }
+                    Some(Place::LockQueue(position)) => memory.waiters.by_id.get(position),
+                    None => None,
+                };
                 let wants = queued.map_or(std::slice::from_ref(want), |queued| &queued.wants);
                 let held = wants.iter().map(|want| (want, holders(want)));
                 let mut held: Vec<(_, BTreeSet<Xid>)> =
@@ -198,13 +245,11 @@ impl Leader {
                 if let (true, Some(queued)) = (held.is_empty(), queued) {
                     held.push((want, memory.waiters.queued_behind(queued.xid, state)));
                 }
-                all.extend(held.into_iter().filter(|(_, by)| !by.is_empty()).map(|(want, by)| Wait {
-                    kind: *kind,
-                    resource: want.lock.resource.clone(),
-                    waiter: *waiter,
-                    lock: Some(want.lock.clone()),
-                    waited: Duration::from_millis(now.saturating_sub(*since)),
-                    blockers: by.into_iter().map(|xid| Actor { xid: Some(xid), connection: None }).collect(),
+                all.extend(held.into_iter().filter(|(_, by)| !by.is_empty()).map(|(want, by)| {
+                    wait(
+                        &want.lock,
+                        by.into_iter().map(|xid| Actor { xid: Some(xid), connection: None }).collect(),
+                    )
                 }));
             }
             all

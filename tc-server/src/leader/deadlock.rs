@@ -254,13 +254,15 @@ impl Graph {
         }
     }
 
-    pub fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) {
-        let Some((want, wakeup)) = self.locals.remove(connection) else { return };
+    /// Returns whether the connection was waiting in a check.
+    pub fn fail_local(&mut self, connection: &Connection, cycle: &[Party], held: Held<'_>) -> bool {
+        let Some((want, wakeup)) = self.locals.remove(connection) else { return false };
         match held.others(&want, None).into_iter().next() {
             Some((holder, status)) => wakeup.fail(with_cycle(conflict(&want.lock, holder, status), cycle)),
             // The key has been released meanwhile.
             None => wakeup.wake(),
         }
+        true
     }
 }
 
@@ -287,6 +289,7 @@ impl Waiters {
         }
         let readings = graph.readers.get(who).into_iter().flat_map(BTreeMap::values);
         found.extend(readings.flat_map(|reading| &reading.behind).map(|xid| Party::Global(*xid)));
+        found.extend(self.reservations.waits_for(who, held));
         found.remove(who);
         found
     }
@@ -320,10 +323,15 @@ impl Waiters {
     /// interrupted.
     pub(super) fn choose_victim(&self, who: &Party, held: Held<'_>) -> Option<(Party, Vec<Party>)> {
         let mut cycle = self.cycle(who, held)?;
+        let reserves = |who: &Party| self.reservations.waits_for(who, held).next().is_some();
         let rank = |who: &Party| match who {
             _ if self.graph.only_reads(who) => Some((3, None)),
-            Party::Local(connection) => self.graph.locals.contains_key(connection).then_some((2, None)),
-            Party::Global(xid) if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) => {
+            Party::Local(connection) => {
+                (self.graph.locals.contains_key(connection) || reserves(who)).then_some((2, None))
+            }
+            Party::Global(xid)
+                if self.graph.readers.contains_key(who) || self.is_blocked(*xid, held) || reserves(who) =>
+            {
                 Some((1, Some(*xid)))
             }
             Party::Global(xid) => self.graph.row_waits_of(*xid).next().map(|_| (0, Some(*xid))),

@@ -107,7 +107,10 @@ impl Leader {
 
     /// Removes a proxy whose stream has ended.
     pub fn disconnect(&self, id: SessionId) {
-        let left = self.memory().disconnect(id);
+        let left = self.with(|state, memory| {
+            memory.waiters.reservations.disconnect(id, state);
+            memory.disconnect(id)
+        });
         self.node.metrics.count_retries(RetryReason::ProxyGone, left);
         self.inbox.wake.notify_one();
     }
@@ -287,5 +290,6 @@ fn absorb(state: &State, memory: &mut Memory, effects: Effects) {
     });
     let freed: Vec<Lock> = freed.collect();
     memory.waiters.wake_next(&freed, state);
+    memory.waiters.reservations.wake_next(&freed, state);
     freed.iter().for_each(|lock| memory.checks.freed(lock));
 }

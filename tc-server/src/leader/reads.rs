@@ -10,11 +10,11 @@
 use super::Leader;
 use super::activity::WaitKind;
 use super::deadlock::WaitingRead;
-use super::requests::MAX_LOCK_WAIT;
 use super::wait::{Connection, LockRequest, Party, Wakeup, conflict};
 use super::waiters::MAX_WAITERS;
 use crate::state::{Decision, Key, Lock, State, Transaction};
 use atone_protocol::messages::Answer;
+use atone_protocol::reservations::{MAX_WAIT, MAX_WAIT_WITH_ROW_LOCKS};
 use atone_protocol::{CheckRead, Refusal, TxStatus, UndoMark, Xid, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -166,7 +166,8 @@ impl Leader {
             let why = format!("{} tables in one check exceed the limit of {MAX_TABLES}", check.tables.len());
             return Answer::Refused(Refusal::Invalid(why));
         }
-        let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
+        let deadline = Instant::now()
+            + check.wait.min(if check.holds_rows { MAX_WAIT_WITH_ROW_LOCKS } else { MAX_WAIT });
         failpoint::reach("tc.before_check_read").await;
         if let Err(why) = self.node.linearize().await {
             return Answer::Unavailable(why);

@@ -1,7 +1,7 @@
 //! Handlers for the requests of proxies and operators. Answers come only from applied entries.
 
 use super::Leader;
-use super::activity::WaitKind;
+use super::activity::{Place, WaitKind};
 use super::checks::Waiting;
 use super::deadlock::WaitingRead;
 use super::wait::{Connection, LockRequest, LockTable, Party, conflict};
@@ -9,14 +9,12 @@ use super::waiters::QueuePosition;
 use crate::raft::ProposeError;
 use crate::state::{Entry, Lock, Reply, State, Transaction};
 use atone_protocol::messages::{Answer, Request};
+use atone_protocol::reservations::MAX_WAIT_WITH_ROW_LOCKS;
 use atone_protocol::{Check, LockKey, Refusal, Register, TxStatus, Xid, failpoint};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The maximum lock wait.
-pub(super) const MAX_LOCK_WAIT: Duration = Duration::from_secs(3);
 /// Maximum keys in one branch.
 const MAX_KEYS: usize = 100_000;
 
@@ -134,6 +132,8 @@ impl Leader {
                 failpoint::reach("tc.after_register").await;
                 answer
             }
+            // It could not be queued.
+            Request::Reserve(_) => Answer::Reserved { waited: false },
             Request::Check(check) => self.check(check).await,
             Request::CheckRead(check) => self.check_read(check).await,
             Request::Failed { xid, branch } => {
@@ -187,7 +187,7 @@ impl Leader {
             let why = format!("{count} locks in one branch exceed the limit of {MAX_KEYS}");
             return Answer::Refused(Refusal::Invalid(why));
         }
-        let deadline = Instant::now() + wait.min(MAX_LOCK_WAIT);
+        let deadline = Instant::now() + wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         let connection = Connection::new(&resource, session);
         let wants = || wants(&resource, &keys, &shared).collect();
         let at = (resource.clone(), keys.clone(), shared.clone());
@@ -266,7 +266,8 @@ impl Leader {
             Err(refusal) => return Answer::Refused(*refusal),
         };
         let who = (Some(xid), connection.as_ref());
-        let _shown = first.map(|want| self.show_wait(WaitKind::Lock, who, want, Some(ticket.place.id)));
+        let _shown = first
+            .map(|want| self.show_wait(WaitKind::Lock, who, want, Some(Place::LockQueue(ticket.place.id))));
         loop {
             match tokio::time::timeout_at(deadline, ticket.place.wakeup.woken()).await {
                 Ok(Some(refusal)) => return Answer::Refused(refusal),
@@ -296,7 +297,7 @@ impl Leader {
             let why = format!("{count} keys in one check exceed the limit of {MAX_KEYS}");
             return Answer::Refused(Refusal::Invalid(why));
         }
-        let deadline = Instant::now() + check.wait.min(MAX_LOCK_WAIT);
+        let deadline = Instant::now() + check.wait.min(MAX_WAIT_WITH_ROW_LOCKS);
         let connection = Connection::new(&check.resource, check.session);
         let tables = check.everything || !check.tables.is_empty() || !check.referred.is_empty();
         let more = tables || count > 1;
@@ -371,7 +372,11 @@ fn new_fence<'a>(answer: &'a Answer, wants: &[LockRequest]) -> Option<&'a LockKe
     (key.is_fence() && wants.iter().all(|want| want.lock.key != *key)).then_some(key)
 }
 
-fn wants(resource: &str, keys: &[LockKey], shared: &[LockKey]) -> impl Iterator<Item = LockRequest> {
+pub(super) fn wants(
+    resource: &str,
+    keys: &[LockKey],
+    shared: &[LockKey],
+) -> impl Iterator<Item = LockRequest> {
     let want = move |key: &LockKey, shared| {
         let lock = Lock { resource: resource.to_owned(), key: key.clone() };
         LockRequest { lock, shared }

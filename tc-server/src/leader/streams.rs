@@ -1,4 +1,4 @@
-//! The part of a request that depends on the stream it came on: its proxy's open branches, and its proxy's server.
+//! The part of a request that depends on the stream it came on: its proxy's open branches and reservations, and its proxy's server.
 
 use super::{Leader, SessionId};
 use atone_protocol::Xid;
@@ -19,8 +19,18 @@ impl Leader {
             memory.open.open(stream, branch.clone());
             memory.notify(branch.key.0);
         }
+        let queued = if let Request::Reserve(reserve) = &request
+            && !self.is_foreign(&tenant, reserve.xid)
+        {
+            self.queue_reservation(stream, reserve).zip(Some(reserve.wait))
+        } else {
+            None
+        };
         let leader = Arc::clone(self);
         async move {
+            if let Some((position, wait)) = queued {
+                return leader.explain_conflict(&tenant, leader.await_reservation(position, wait).await);
+            }
             let branch = registration(&request);
             if let Some((_, resource, _)) = &branch
                 && let Err(refusal) = leader.require_primary(stream, resource).await

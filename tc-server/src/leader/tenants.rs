@@ -21,7 +21,7 @@ impl Leader {
 
     /// Tells a waiter why the holder's rollback is blocked, as far as that concerns the table that it waits for. It may
     /// have no rights on the others.
-    fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
+    pub(super) fn explain_conflict(&self, tenant: &str, mut answer: Answer) -> Answer {
         if let Answer::Refused(Refusal::Conflict {
             key,
             holder,
@@ -48,7 +48,7 @@ impl Leader {
 
     /// A local read is enough: a transaction's tenant never changes, and the leader knows every begun
     /// transaction.
-    fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
+    pub(super) fn is_foreign(&self, tenant: &str, xid: Option<Xid>) -> bool {
         let Some(xid) = xid else { return false };
         self.node.read(|state| match state.transaction(xid) {
             Some(tx) => tx.tenant != tenant,
@@ -63,6 +63,7 @@ fn xid_of_request(request: &Request) -> Option<Xid> {
     match request {
         Request::Register(register) => Some(register.xid),
         Request::Target(request) => request.xid(),
+        Request::Reserve(reserve) => reserve.xid,
         Request::Check(check) => check.xid,
         Request::CheckRead(check) => check.xid,
         Request::Enlistment(_) => None,
@@ -83,12 +84,14 @@ fn xid_of_message(message: &FromProxy) -> Option<Xid> {
         FromProxy::Request(_, request) => xid_of_request(request),
         FromProxy::BranchReport { xid, .. } => Some(*xid),
         FromProxy::RowLockWait(stuck) => stuck.xid,
+        FromProxy::Hold(reserve) => reserve.xid,
         FromProxy::Bound(bound) => bound.xid,
         FromProxy::Details(details) => Some(details.xid),
         FromProxy::Hello { .. }
         | FromProxy::Completed(_)
         | FromProxy::OpenBranches(_)
         | FromProxy::GiveUp(_)
+        | FromProxy::Release(_)
         | FromProxy::Sessions(..)
         | FromProxy::Outbox(_)
         | FromProxy::Primary(_)

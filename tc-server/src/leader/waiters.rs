@@ -4,6 +4,7 @@
 //! waits behind it, unless its transaction already holds the key or both requests are shared.
 
 use super::deadlock::Graph;
+use super::reservations::Reservations;
 use super::wait::{Connection, Held, LockRequest, Party, Wakeup, conflict, with_cycle};
 use crate::state::Lock;
 use atone_protocol::{LockKey, Refusal, TxStatus, Xid};
@@ -29,7 +30,9 @@ pub(super) struct Waiters {
     /// Queue positions in order of arrival, each with whether the request is shared.
     by_lock: BTreeMap<Lock, BTreeMap<u64, bool>>,
     pub by_xid: BTreeMap<Xid, BTreeSet<u64>>,
-    /// The waits outside this queue.
+    /// The sessions that have no row locks on their keys yet.
+    pub reservations: Reservations,
+    /// The waits outside both queues.
     pub graph: Graph,
 }
 
@@ -42,15 +45,16 @@ pub(super) struct QueuePosition {
 
 impl Waiters {
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.by_id.len() + self.reservations.len()
     }
 
     /// The number of waiters for a key.
     pub fn waiting_for(&self, resource: &str, key: &LockKey) -> usize {
-        if self.by_lock.is_empty() {
+        if self.len() == 0 {
             return 0;
         }
-        self.by_lock.get(&Lock { resource: resource.to_owned(), key: key.clone() }).map_or(0, BTreeMap::len)
+        let lock = Lock { resource: resource.to_owned(), key: key.clone() };
+        self.by_lock.get(&lock).map_or(0, BTreeMap::len) + self.reservations.waiting_for(&lock)
     }
 
     /// What keeps `xid` from these locks now: another holder, or a waiter ahead of position `before`.
@@ -196,7 +200,10 @@ impl Waiters {
     /// Fails victims until no cycle passes through `who`.
     pub fn break_cycles_of(&mut self, who: &Party, held: Held<'_>) {
         while let Some((victim, cycle)) = self.choose_victim(who, held) {
-            if self.graph.fail_readers(&victim, &cycle) {
+            if self.reservations.overtake(&cycle, held)
+                || self.reservations.fail_victim(&cycle, held)
+                || self.graph.fail_readers(&victim, &cycle)
+            {
                 continue;
             }
             match victim {
@@ -206,7 +213,11 @@ impl Waiters {
                         return;
                     }
                 }
-                Party::Local(connection) => self.graph.fail_local(&connection, &cycle, held),
+                Party::Local(connection) => {
+                    if !self.graph.fail_local(&connection, &cycle, held) {
+                        return;
+                    }
+                }
             }
         }
     }

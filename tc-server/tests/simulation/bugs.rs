@@ -11,6 +11,8 @@ pub enum Bug {
     CommitBeforeRegister,
     /// A local writer checks global locks before it has locked the row.
     CheckBeforeRowLock,
+    /// A local writer that has requested a reservation skips the lock check.
+    ReservationTrusted,
     /// A local writer's lock check reads the state of any node, not the leader's.
     CheckAnyNode,
     /// Guards are removed although an older local transaction is still open.
@@ -100,6 +102,7 @@ pub const BUGS: &[(&str, Bug)] = &[
     ("doubt_is_failure", Bug::DoubtIsFailure),
     ("commit_before_register", Bug::CommitBeforeRegister),
     ("check_before_row_lock", Bug::CheckBeforeRowLock),
+    ("reservation_trusted", Bug::ReservationTrusted),
     ("check_any_node", Bug::CheckAnyNode),
     ("sweep_early", Bug::SweepEarly),
     ("record_apart", Bug::RecordApart),

@@ -254,8 +254,8 @@ impl CoordinatorClient {
     fn request(&self, stream: &Arc<Stream>, request: Request) -> oneshot::Receiver<Answer> {
         let (reply, answer) = oneshot::channel();
         let twice = !self.env.faults_stopped() && self.env.with_percent(5);
-        // An Open counts only on the current stream, which keeps order.
-        if twice && !matches!(request, Request::Open(_)) {
+        // An Open or a Reserve counts only on the current stream, which keeps order.
+        if twice && !matches!(request, Request::Open(_) | Request::Reserve(_)) {
             // A duplicate: a frame from a broken connection that is still read later.
             let (env, late, request) = (Arc::clone(&self.env), Arc::clone(stream), request.clone());
             tokio::spawn(async move {

@@ -7,6 +7,7 @@ mod open_branch;
 mod outbox;
 mod phase_two;
 mod primaries;
+mod reservations;
 mod xa;
 
 use crate::bugs::Bug;
@@ -19,6 +20,7 @@ use atone_protocol::messages::{Answer, Request, ToProxy};
 use atone_protocol::{BranchId, Lineage, Register, TxStatus, UndoMark, Xid};
 use enlistment::Enlistment;
 use primaries::Seen;
+use reservations::Reservations;
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -184,7 +186,8 @@ impl Proxy {
 
     /// Runs an AT or an XA branch that writes these rows, and sometimes publishes a message.
     pub async fn branch(&self, of: Branch, database: usize, rows: &[usize]) -> Ended {
-        match self.write_rows(of, database, rows).await {
+        let mut reservations = Reservations::new(self, Some(of.0), of.1.as_u64());
+        match self.write_rows(of, database, rows, &mut reservations).await {
             Some(written) => self.phase_one(of, database, written).await,
             None => Ended::Failed,
         }
@@ -196,12 +199,17 @@ impl Proxy {
         of: Branch,
         database: usize,
         rows: &[usize],
+        reservations: &mut Reservations<'_>,
     ) -> Option<(Connection, Vec<Image>)> {
         let connection = self.databases[database].begin(self.number).await.ok()?;
         let mut images = Vec::new();
         for row in rows {
             if self.env.mix.leases && self.env.with_percent(80) {
                 self.enlistments[database].enlist(&self.client, table(*row)).await;
+            }
+            if !reservations.reserve(database, *row).await {
+                connection.roll_back().await;
+                return None;
             }
             let Ok(before) = connection.lock(*row).await else {
                 connection.roll_back().await;

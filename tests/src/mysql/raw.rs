@@ -48,12 +48,6 @@ impl Raw {
         Ok(raw)
     }
 
-    /// Whether the greeting is MariaDB's.
-    pub(super) fn is_mariadb(&self) -> bool {
-        let version = self.greeting.first().map_or(&[][..], |greeting| &greeting.body);
-        version.windows(7).any(|word| word == b"MariaDB")
-    }
-
     /// Sends a command. A closed connection shows only when the response is read.
     pub async fn command(&mut self, payload: &[u8]) -> Result<()> {
         match self.writer.write_all(&framed(0, payload)).await {

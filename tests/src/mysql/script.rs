@@ -45,19 +45,19 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
         }
         log.push(format!("{number} {line}"));
         let session = &mut sessions[number - 1];
-        let answers = session.say(line).await.or_fail(format!("{line}, after {log:#?}"))?;
+        let answers = session.say(line).await.or_fail(format_args!("{line}, after {log:#?}"))?;
         session.file_wanted = answers.last().is_some_and(|packet| packet.kind() == response::FILE);
-        log.extend(answers.iter().map(|packet| format!("  {}", session.masked(line, packet))));
+        log.extend(answers.iter().map(|packet| format!("  {}", Session::masked(line, packet))));
     }
     Ok(log)
 }
 
 impl Session {
-    /// A packet as text. MariaDB numbers prepared statements across sessions, so statement ids are masked, also in
-    /// errors.
-    fn masked(&self, line: &str, packet: &Packet) -> Packet {
+    /// A packet as text. Statement ids are masked, also in errors: MariaDB numbers them across sessions, and the
+    /// proxy's own prepared statements take numbers too.
+    fn masked(line: &str, packet: &Packet) -> Packet {
         let mut packet = packet.clone();
-        if self.raw.is_mariadb() && packet.body.len() > 4 {
+        if packet.body.len() > 4 {
             if line.starts_with("P ") && packet.number == 1 && packet.kind() == 0 {
                 packet.body[1..5].fill(b'?');
             }

@@ -47,10 +47,21 @@ impl PgFixture {
         Self::start_only([kind], Profile::Debug, Durability::Lazy).expect("the servers start")
     }
 
+    /// Like [`Self::private`]. See [`Proxy::lose_reservations`].
+    pub fn without_reservations(kind: Kind) -> Self {
+        let mut fixture = Self::private(kind);
+        fixture.proxy.lose_reservations().expect("the proxy restarts");
+        fixture
+    }
+
     /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
         load::enter();
-        SHARED.get_or_init(|| Self::start(Profile::Debug, Durability::Lazy).expect("the servers start"))
+        SHARED.get_or_init(|| {
+            let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
+            fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
+            fixture
+        })
     }
 
     /// The database of this kind.

@@ -26,7 +26,7 @@ pub async fn play(script: &str, connect: impl AsyncFn() -> Result<Raw>) -> Resul
         }
         log.push(format!("{number} {line}"));
         let session = &mut sessions[number - 1];
-        let answers = say(session, line).await.or_fail(format!("{line}, after {log:#?}"))?;
+        let answers = say(session, line).await.or_fail(format_args!("{line}, after {log:#?}"))?;
         log.extend(answers.iter().map(|message| format!("  {message}")));
     }
     Ok(log)

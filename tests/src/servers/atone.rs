@@ -326,6 +326,20 @@ impl Proxy {
         Ok(Self(service, listeners))
     }
 
+    /// Restarts it with a short default lock wait, for tests that expect timeouts. A session that must not time out sets its own.
+    pub fn shorten_lock_wait(&mut self) -> Result<()> {
+        let text = std::fs::read_to_string(self.config()).or_fail("the configuration")?;
+        std::fs::write(self.config(), format!("lock_wait_timeout_ms = 500\n{text}"))
+            .or_fail("the configuration")?;
+        self.restart()
+    }
+
+    /// The same, and without reservations. Statements then meet global locks at their commit, as after a failover.
+    pub fn lose_reservations(&mut self) -> Result<()> {
+        self.shorten_lock_wait()?;
+        self.restart_with("proxy.reserve=fail")
+    }
+
     /// Restarts a proxy that embeds its coordinator, with other sections for the same databases.
     pub fn reconfigure(&mut self, databases: &[Section]) -> Result<()> {
         let config = self.config();

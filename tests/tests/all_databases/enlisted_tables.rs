@@ -1,6 +1,6 @@
 //! Local writes are relayed until a global transaction writes their table, and checked from then on.
 
-use crate::shop::Shop;
+use crate::{lock_waits::Tagged, shop::Shop};
 use atone_tests::servers::{Kind, RoundTripCounter};
 use atone_tests::session::Session;
 use atone_tests::wait;
@@ -58,6 +58,7 @@ async fn on(kind: Kind) {
     let mut shop = Shop::start(kind).await;
     let counter = RoundTripCounter::to(shop.database().port()).unwrap();
     shop.restart_at(counter.port(), "");
+    shop.proxy.shorten_lock_wait().unwrap();
     let mut direct = shop.direct().await;
     let trigger: &[&str] = match kind.is_postgres() {
         true => &[
@@ -136,5 +137,44 @@ async fn a_running_write_delays_the_first_lock(shop: &Shop, local: &mut Counted<
     if trips == 1 {
         let (_, why) = result.unwrap_err();
         assert!(why.contains("table t gets its first global lock"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn a_table_that_a_join_or_trigger_reaches_is_enlisted_before_its_rows_are_locked() {
+    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+        let mut shop = Shop::start(kind).await;
+        let counter = RoundTripCounter::to(shop.database().port()).unwrap();
+        let mut direct = Tagged { session: shop.direct().await, xid: String::new() };
+        direct
+            .run("CREATE TABLE stats (id INT PRIMARY KEY, n INT) | INSERT INTO stats VALUES (1, 0)")
+            .await
+            .unwrap();
+        let write = if kind.is_postgres() {
+            direct.run("CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE stats SET n = 100; RETURN NULL; END'").await.unwrap();
+            direct.run("CREATE TRIGGER f AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION f()").await.unwrap();
+            "BEGIN | UPDATE t SET v = 0 WHERE id = 1"
+        } else {
+            "BEGIN | UPDATE t JOIN stats USING (id) SET v = 0, n = 100"
+        };
+        shop.restart_at(counter.port(), "");
+        let mut local = Counted::open(&shop, &counter).await;
+        local.until_relayed("UPDATE stats SET n = 0 WHERE id = 1").await;
+        let mut global = Tagged::holding(&shop, write).await;
+        let commit = async {
+            let waits = if kind.is_postgres() {
+                "SELECT 1 FROM pg_locks WHERE NOT granted"
+            } else {
+                "SELECT 1 FROM information_schema.processlist WHERE user = 'app' AND info LIKE '%n + 1%'"
+            };
+            wait::until("the local write waits", async || {
+                shop.admin().await.query(waits).await.unwrap().pop().ok_or("no wait")
+            })
+            .await;
+            global.run("COMMIT").await.unwrap();
+        };
+        let (code, why) =
+            tokio::join!(local.app.query("UPDATE stats SET n = n + 1 WHERE id = 1"), commit).0.unwrap_err();
+        assert!(["1205", "55P03"].contains(&code.as_str()), "{kind:?}: {why}");
     }
 }

@@ -61,7 +61,8 @@ impl Place {
             dba.query(compiled).await.unwrap();
         }
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        proxy.lose_reservations().unwrap();
         Self { kind, postgres, database, coordinator, proxy }
     }
 

@@ -100,7 +100,8 @@ impl Place {
         let mut dba = Session::open_as(SERVICE, kind, database.port(), home).await.unwrap();
         dba.query(&format!("CREATE SCHEMA shop {owner}")).await.unwrap();
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        proxy.shorten_lock_wait().unwrap();
         let place = Self { kind, database, _coordinator: coordinator, proxy };
         place.direct("CREATE TABLE t (id INT PRIMARY KEY, v INT)").await;
         place.direct("INSERT INTO t VALUES (1, 10), (2, 20)").await;

@@ -76,7 +76,8 @@ impl Place {
     fn new(kind: Kind) -> Self {
         let database = Database::lease(kind).unwrap();
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
-        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+        proxy.shorten_lock_wait().unwrap();
         Self { kind, postgres: kind.is_postgres(), database, _coordinator: coordinator, proxy }
     }
 

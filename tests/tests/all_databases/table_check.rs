@@ -15,7 +15,10 @@ async fn check(kind: Kind, tables: &[&str]) {
     assert!(code == 0 && report.contains("1 of 1 tables are fully protected"), "{report}");
 
     let mut owner = if kind.is_postgres() { shop.direct().await } else { shop.admin().await };
-    for statement in tables.iter().chain(&["INSERT INTO child VALUES (1, 1)"]) {
+    for statement in tables
+        .iter()
+        .chain(&["INSERT INTO child VALUES (1, 1)", "CREATE TABLE qrtz_locks (id INT PRIMARY KEY)"])
+    {
         owner.query(statement).await.expect(statement);
     }
     shop.restart_with("exclude_tables = [\"log\", \"missing\"]");
@@ -24,6 +27,7 @@ async fn check(kind: Kind, tables: &[&str]) {
         code == 1 && report.contains("shop.t: DELETE\n      why: ") && report.contains("named missing"),
         "{report}"
     );
+    assert!(report.contains("add shop.qrtz_locks to exclude_tables"), "{report}");
     let (code, report, _) = run(&["--json"]);
     let report: Value = serde_json::from_str(&report).unwrap();
     let gaps = report["databases"][0]["gaps"].as_array().unwrap();

@@ -104,7 +104,8 @@ fn of_mysql() -> Case {
 async fn on(kind: Kind, own: Vec<Case>) {
     let database = Database::lease(kind).unwrap();
     let coordinator = Coordinator::start(Profile::Debug).unwrap();
-    let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &[&database]).unwrap();
+    proxy.shorten_lock_wait().unwrap();
     let (home, owner, hurry) = match kind.is_postgres() {
         true => ("public", "AUTHORIZATION app", "SET atone.lock_wait = 0"),
         false => ("mysql", "", "SET @atone_lock_wait_ms = 0"),

@@ -43,6 +43,9 @@ pub async fn transactions(mut one: Session, mut other: Session) {
         assert_eq!(rows(&mut other).await, before, "prepared: {prepared}, explicit: {explicit}");
     }
 
+    let setting =
+        if matches!(other, Session::Postgres(_)) { "atone.lock_wait" } else { "@atone_lock_wait_ms" };
+    run(&mut other, &format!("SET {setting} = 500")).await;
     let contested = "UPDATE customer SET due = due + 1 WHERE id = 1";
     run(&mut one, &format!("SELECT atone_begin(); {contested}")).await;
     assert_eq!(other.query(contested).await.unwrap_err().0, lock_timeout, "a local write");

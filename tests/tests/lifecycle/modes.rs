@@ -410,3 +410,17 @@ async fn only_its_own_refusal_rolls_back_a_step_without_a_compensation() {
         assert_eq!(refunds(), 0);
     }
 }
+
+#[tokio::test]
+async fn a_message_with_the_trace_of_a_committed_transaction_is_delivered() {
+    for kind in [Kind::Maria, Kind::Pg15] {
+        let mut all = setup(kind).await;
+        let Setup { target, session, .. } = &mut all;
+        let xid = run(session, "SELECT atone_create()").await;
+        let publish = format!("SELECT atone_publish('events', 'k', 'late') /*tracestate='atone%3D{xid}'*/");
+        for sql in [&format!("SELECT atone_commit('{xid}')"), &publish, "BEGIN", &publish, "COMMIT"] {
+            run(session, sql).await;
+        }
+        assert_eq!(bodies(&target.until("/events", 2).await), ["late"; 2]);
+    }
+}

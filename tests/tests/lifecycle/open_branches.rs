@@ -46,19 +46,19 @@ impl Shop {
         Self { direct, writer, other, target, coordinator, database }
     }
 
-    /// Takes stock in one branch, and runs `statement` in a local transaction that stays open.
+    /// Runs `statement` in a local transaction that stays open, and takes stock in another branch.
     async fn order(&mut self, statement: &str) -> (String, Session) {
         run(&mut self.direct, "UPDATE shop.t SET v = 0").await;
         let kind = self.database.kind();
         let (mut stock, mut sale) = (app(kind, port(&self.other)).await, app(kind, port(&self.writer)).await);
         let xid = run(&mut stock, "SELECT atone_create()").await;
-        run(&mut stock, &format!("UPDATE t SET v = v - 1 WHERE id = 1 /*atone_xid='{xid}'*/")).await;
         run(&mut sale, "BEGIN").await;
         let tagged = format!("{statement} /*atone_xid='{xid}'*/");
         match tagged.strip_prefix("prepared ") {
             Some(sql) => sale.execute(sql).await.unwrap(),
             None => drop(run(&mut sale, &tagged).await),
         }
+        run(&mut stock, &format!("UPDATE t SET v = v - 1 WHERE id = 1 /*atone_xid='{xid}'*/")).await;
         (xid, sale)
     }
 

@@ -44,7 +44,11 @@ impl Broker {
             ("RABBITMQ_NODE_IP_ADDRESS", "127.0.0.1"),
             ("RABBITMQ_NODE_PORT", &port.to_string()),
             ("RABBITMQ_DIST_PORT", &node_port),
-            ("ERL_FLAGS", "-kernel inet_dist_use_interface {127,0,0,1}"),
+            // Schedulers that spin make it start very slowly on a busy machine.
+            (
+                "ERL_FLAGS",
+                "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none -kernel inet_dist_use_interface {127,0,0,1}",
+            ),
         ]);
         let server = Process::start("rabbitmq", &mut server, &directory.join("rabbitmq.log")).unwrap();
         Self { server, _epmd: epmd, _directory: directory }

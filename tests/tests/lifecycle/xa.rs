@@ -32,8 +32,10 @@ impl Setup {
     }
 
     fn proxy(&self, mode: &str) -> Proxy {
-        let section =
-            format!("max_rows = 50\n{}mode = \"{mode}\"\noutbox = true\n", section(&self.database.url()));
+        let section = format!(
+            "lock_wait_timeout_ms = 500\nmax_rows = 50\n{}mode = \"{mode}\"\noutbox = true\n",
+            section(&self.database.url())
+        );
         Proxy::start_at(Profile::Debug, Some(&self.coordinator.grpc()), &[], &section).unwrap()
     }
 

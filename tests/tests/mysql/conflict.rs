@@ -1,6 +1,7 @@
 //! Two global transactions that write the same row.
 
 use crate::case::{both, error_of, inside, schema};
+use atone_tests::fixture::Fixture;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};
 use mysql_async::prelude::Queryable;
@@ -195,12 +196,14 @@ async fn a_unique_value_that_was_deleted_is_still_taken() {
 
 #[tokio::test]
 async fn a_disconnected_client_leaves_the_queue() {
-    let schema = schema("conflict_gone", TABLES).await;
+    let fixture = Fixture::without_reservations();
+    let schema = fixture.schema("conflict_gone", TABLES).await;
     let api = schema.fixture.api();
     for kind in Kind::MYSQL_FAMILY {
         let (mut first, mut second) = (schema.app(kind).await, schema.app(kind).await);
         let holder = sql::begin(&mut first).await.unwrap();
         first.query_drop("UPDATE t SET v = 1 WHERE id = 1").await.unwrap();
+        second.query_drop("SET @atone_lock_wait_ms = 3000").await.unwrap();
         let gone = sql::begin(&mut second).await.unwrap();
         let waiting = tokio::spawn(async move { second.query_drop("UPDATE t SET v = 2 WHERE id = 1").await });
         wait::until("it waits", async || {

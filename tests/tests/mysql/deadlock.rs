@@ -1,6 +1,7 @@
 //! Deadlocks between a wait in the database and a wait at the coordinator, and lock wait timeouts.
 
 use crate::case::schema;
+use atone_tests::fixture::Fixture;
 use atone_tests::fixture::Schema;
 use atone_tests::servers::Kind;
 use atone_tests::{sql, wait};
@@ -23,8 +24,9 @@ async fn waited_for(schema: &Schema<'_>, xid: &str) {
 
 #[tokio::test]
 async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
+    let fixture = Fixture::without_reservations();
     for (kind, global) in Kind::MYSQL_FAMILY.into_iter().flat_map(|kind| [(kind, true), (kind, false)]) {
-        let schema = schema("deadlock_mixed", TABLES).await;
+        let schema = fixture.schema("deadlock_mixed", TABLES).await;
         let (mut one, mut two) = (schema.app(kind).await, schema.app(kind).await);
         let first = sql::begin(&mut one).await.unwrap();
         one.query_drop("UPDATE t SET v = 11 WHERE id = 1").await.unwrap();
@@ -107,13 +109,13 @@ async fn a_session_can_set_its_lock_wait() {
         two.query_drop("SET @atone_lock_wait_ms = 0").await.unwrap();
         let (code, message) = sql::error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await;
         assert_eq!(code, 1205, "{kind:?}: {message}");
-        for wrong in ["'5s'", "'soon'"] {
+        for wrong in ["'601s'", "'soon'"] {
             let (code, said) = sql::error_of(&mut two, &format!("SET @atone_lock_wait_ms = {wrong}")).await;
-            assert!(code == 1231 && said.contains(wrong) && said.contains("3000"), "{kind:?}: {said}");
+            assert!(code == 1231 && said.contains(wrong) && said.contains("600000"), "{kind:?}: {said}");
             // A computed value is read when it is needed.
             two.query_drop(format!("SET @atone_lock_wait_ms = CONCAT({wrong})")).await.unwrap();
             let (_, message) = sql::error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 2").await;
-            assert!(message.contains(wrong) && message.contains("3000"), "{kind:?}: {message}");
+            assert!(message.contains(wrong) && message.contains("600000"), "{kind:?}: {message}");
         }
         // Long enough for the first transaction to end.
         two.query_drop("SET @atone_lock_wait_ms = 3000").await.unwrap();

@@ -205,8 +205,9 @@ async fn many_columns_and_parameters() {
     (1..3000).for_each(|n| write!(columns, ", {n} AS c{n}").unwrap());
     let marks = vec!["?"; 2000].join(", ");
     let values = (0..2000).map(|n| n.to_string()).collect::<Vec<_>>().join(" | ");
-    let script = format!("Q {columns}\nP c {columns}\nE c\nP p SELECT {marks}\nE p {values}\nE p 1");
+    let script = format!("Q {columns}\nP c {columns}\nE c\nP p SELECT {marks}\nE p {values}");
+    let short = format!("P p SELECT {marks}\nE p {values}\nE p 1");
     for kind in Kind::MYSQL_FAMILY {
-        differential(kind, "differential_wide", &[("wide", &script)]).await;
+        differential(kind, "differential_wide", &[("wide", &script), (MALFORMED[0], &short)]).await;
     }
 }

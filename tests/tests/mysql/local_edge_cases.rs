@@ -4,6 +4,7 @@
 use crate::case::{error_of, inside, schema};
 use crate::differential::connect;
 use crate::local_writes::{TABLES, holding, refused, value};
+use atone_tests::fixture::Fixture;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::script::play;
 use atone_tests::servers::Kind;
@@ -153,8 +154,9 @@ async fn a_prepared_read_after_begin_skips_locked_rows() {
 /// with.
 #[tokio::test]
 async fn an_insert_that_returns_waits_for_its_own_rows() {
+    let fixture = Fixture::without_reservations();
     let kind = Kind::Maria;
-    let schema = schema("corner_returning", TABLES).await;
+    let schema = fixture.schema("corner_returning", TABLES).await;
     for (held, local, free) in [
         (
             "DELETE FROM a WHERE id = 1",

@@ -1,6 +1,7 @@
 //! Local transactions that end unexpectedly, and diagnostics after a write.
 
 use crate::case::schema;
+use atone_tests::fixture::Fixture;
 use atone_tests::{servers::Kind, sql, wait};
 use mysql_async::{Conn, Row, prelude::Queryable};
 
@@ -71,7 +72,8 @@ async fn an_idle_local_transaction_does_not_hold_up_the_rollback() {
 /// It has no branch, so no phase-two task refers to it.
 #[tokio::test]
 async fn an_idle_local_transaction_ends_with_its_global_one() {
-    let schema = schema("idle_other", TABLES).await;
+    let fixture = Fixture::without_reservations();
+    let schema = fixture.schema("idle_other", TABLES).await;
     for kind in Kind::MYSQL_FAMILY {
         let (mut app, mut idle) = (schema.app(kind).await, schema.app(kind).await);
         let xid = sql::begin(&mut app).await.unwrap();

@@ -3,6 +3,7 @@
 
 use crate::case::{error_of, schema};
 use crate::differential::connect;
+use atone_tests::fixture::Fixture;
 use atone_tests::fixture::Schema;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::script::play;
@@ -54,6 +55,7 @@ pub async fn value(conn: &mut Conn, query: &str) -> String {
 
 #[tokio::test]
 async fn a_locked_row_is_never_overwritten() {
+    let fixture = Fixture::without_reservations();
     let held = "UPDATE t SET v = 5 WHERE id = 1";
     for (held, local, free) in [
         (held, "UPDATE t SET v = v + 1 WHERE id = 1", "UPDATE t SET v = v + 1 WHERE id = 2"),
@@ -146,7 +148,7 @@ async fn a_locked_row_is_never_overwritten() {
         ("UPDATE k SET v = 1 WHERE id = 1", "DELETE FROM p WHERE id = 1", "INSERT INTO p VALUES (3)"),
         ("UPDATE log SET n = 5 WHERE id = 1", "UPDATE f SET v = 1", "UPDATE t SET v = 2"),
     ] {
-        let schema = schema("local_over", TABLES).await;
+        let schema = fixture.schema("local_over", TABLES).await;
         for kind in Kind::MYSQL_FAMILY {
             let place = format!("{kind:?}: {held} || {local}");
             let mut writer = schema.app(kind).await;
@@ -171,8 +173,9 @@ pub fn refused(statements: &str) -> u16 {
 
 #[tokio::test]
 async fn a_commit_that_meets_a_lock_rolls_back() {
+    let fixture = Fixture::without_reservations();
     for kind in Kind::MYSQL_FAMILY {
-        let schema = schema("local_block", TABLES).await;
+        let schema = fixture.schema("local_block", TABLES).await;
         let mut holder = holding(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.app(kind).await;
         let script = "BEGIN | UPDATE t SET v = 7 WHERE id = 2 | UPDATE t SET v = 8 WHERE id = 1 | SELECT 1";

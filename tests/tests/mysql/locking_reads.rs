@@ -3,6 +3,7 @@
 
 use crate::case::{error_of, inside, schema};
 use crate::differential::connect;
+use atone_tests::fixture::Fixture;
 use atone_tests::mysql::raw::Capabilities;
 use atone_tests::mysql::script::play;
 use atone_tests::servers::Kind;
@@ -169,8 +170,9 @@ async fn what_is_returned_is_never_undone() {
 /// Outside a global transaction, a locking read is easy to miss.
 #[tokio::test]
 async fn a_read_is_checked_at_any_position() {
+    let fixture = Fixture::without_reservations();
     for kind in Kind::mysql_servers() {
-        let schema = schema("read_hidden", TABLES).await;
+        let schema = fixture.schema("read_hidden", TABLES).await;
         let mut holder = inside(&schema, kind, "UPDATE t SET v = 5 WHERE id = 1").await;
         for (before, read, code) in [
             ("SELECT 1", "SELECT v FROM t WHERE id = 1 FOR UPDATE;\n", 1205),

@@ -169,6 +169,7 @@ async fn every_acknowledged_claim_is_stored() {
         direct.query_drop(format!("INSERT INTO coupon (id) VALUES {}", more.join(", "))).await.unwrap();
         let work = async |worker| {
             let (mut app, mut claimed) = (schema.app(kind).await, 0);
+            app.query_drop("SET @atone_lock_wait_ms = 10000").await.unwrap();
             while claimed < each {
                 let xid = create(&mut app).await;
                 let claim = format!("UPDATE coupon c JOIN {NEXT} USING (id) SET c.owner = {worker}");

@@ -1,6 +1,7 @@
 //! Two global transactions that write the same row.
 
 use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::Raw;
 use atone_tests::servers::Kind;
 use atone_tests::wait::until;
@@ -272,11 +273,13 @@ async fn two_hundred_clients_on_one_row() {
 #[tokio::test]
 async fn a_disconnected_client_leaves_the_queue() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "conflict_leaves", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "conflict_leaves", TABLE).await;
         let api = schema.fixture.api();
         let (mut first, mut second) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let holder = first.one("SELECT atone_begin()").await.unwrap();
         assert_eq!(error_of(&mut first, "UPDATE t SET v = 1 WHERE id = 1").await, Default::default());
+        second.query("SET atone.lock_wait = 3000").await.unwrap();
         let gone = second.one("SELECT atone_begin()").await.unwrap();
         let waiting =
             tokio::spawn(async move { error_of(&mut second, "UPDATE t SET v = 2 WHERE id = 1").await });

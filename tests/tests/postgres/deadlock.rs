@@ -1,6 +1,7 @@
 //! Deadlocks between a wait in the database and a wait at the coordinator, and lock wait timeouts.
 
 use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
@@ -50,8 +51,9 @@ fn query(sql: &str) -> Vec<u8> {
 #[tokio::test]
 async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
     for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::without_reservations(kind);
         for global in [true, false] {
-            let schema = schema(kind, "deadlock_mixed", TABLE).await;
+            let schema = fixture.schema(kind, "deadlock_mixed", TABLE).await;
             let (mut one, mut two, [first, second]) = facing(&schema, global).await;
             let begun = Instant::now();
             one.send(&query("UPDATE t SET v = 21 WHERE id = 2")).await.unwrap();
@@ -118,14 +120,14 @@ async fn a_session_can_set_its_lock_wait() {
         assert_eq!(error_of(&mut two, "SET atone.lock_wait = 0").await, Default::default());
         let (state, message) = error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 1").await;
         assert_eq!(state, "55P03", "{kind:?}: {message}");
-        for (value, wrong) in [("5s", "'5s'"), ("soon", "'soon'")] {
+        for (value, wrong) in [("601s", "'601s'"), ("soon", "'soon'")] {
             let (state, said) = error_of(&mut two, &format!("SET atone.lock_wait = '{value}'")).await;
-            assert!(state == "22023" && said.contains(wrong) && said.contains("3000"), "{kind:?}: {said}");
+            assert!(state == "22023" && said.contains(wrong) && said.contains("600000"), "{kind:?}: {said}");
             // A value set by a function is read when it is needed.
             let sets = format!("SELECT set_config('atone.lock_wait', '{value}', false)");
             assert_eq!(error_of(&mut two, &sets).await, Default::default());
             let (_, message) = error_of(&mut two, "UPDATE t SET v = 12 WHERE id = 2").await;
-            assert!(message.contains(wrong) && message.contains("3000"), "{kind:?}: {message}");
+            assert!(message.contains(wrong) && message.contains("600000"), "{kind:?}: {message}");
         }
         // Long enough for the first transaction to end.
         assert_eq!(error_of(&mut two, "SET atone.lock_wait TO '3s'").await, Default::default());

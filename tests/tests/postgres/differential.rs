@@ -95,7 +95,8 @@ async fn compare_inside(schema: &PgSchema<'_>, name: &str, script: &str) -> Resu
 /// Plays all sessions in a global transaction. Exactly those in `refused` must be refused or differ, with the
 /// given reason.
 async fn differential_global(kind: Kind, sessions: &[(&str, &str)], refused: &[(&str, &str)]) {
-    let fixture = PgFixture::private(kind);
+    let mut fixture = PgFixture::private(kind);
+    fixture.proxy.shorten_lock_wait().unwrap();
     let schema = PgSchema::new(&fixture, kind, "differential");
     let mut failed = Vec::new();
     for (name, script) in sessions {

@@ -3,6 +3,7 @@
 
 use crate::case::{TABLE, error_of, schema};
 use crate::local_writes::holding;
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::message::{bind, execute, line, message, parse, texts};
 use atone_tests::postgres::script::play;
 use atone_tests::servers::Kind;
@@ -43,8 +44,9 @@ async fn writes_without_returned_rows_are_found_after_other_writes() {
 #[tokio::test]
 async fn a_refusal_at_the_sync_leaves_statements_as_the_client_thinks() {
     for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::without_reservations(kind);
         let late = "CREATE TABLE late (id int, t_id int REFERENCES t DEFERRABLE INITIALLY DEFERRED)";
-        let schema = schema(kind, "corner_prepared", &format!("{TABLE}; {late}")).await;
+        let schema = fixture.schema(kind, "corner_prepared", &format!("{TABLE}; {late}")).await;
         let mut holder = holding(&schema, HELD).await;
         let script = "Q SET atone.lock_wait = '50ms'\nP u UPDATE t SET v = 7 WHERE id = 1\nB - u\nE -\nP later SELECT 4321\nB - later\nE -\nS
             P later SELECT 1234\nB - later\nE -\nB - u\nS\nQ SELECT 'end'";

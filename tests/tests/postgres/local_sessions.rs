@@ -148,7 +148,7 @@ async fn settings_that_come_back_are_noted() {
         }
         // The proxy adds no error after the client's own.
         let wrong = error_of(&mut raw, "SET atone.lock_wait = '1 hour'").await;
-        assert!(wrong.0 == "22023" && wrong.1.contains("from 0 to 3000"), "{wrong:?}");
+        assert!(wrong.0 == "22023" && wrong.1.contains("from 0 to 600000"), "{wrong:?}");
         raw.query("SELECT set_config('atone.lock_wait', '1 hour', false)").await.unwrap();
         let fails =
             "MERGE INTO t USING (SELECT 2 AS id) n ON t.id = n.id WHEN MATCHED THEN UPDATE SET v = 1 / 0";

@@ -1,6 +1,7 @@
 //! Local transactions in a global one: their responses and their branches.
 
 use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::message::{self, line};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
@@ -178,7 +179,8 @@ async fn a_client_that_goes_away_leaves_nothing() {
 #[tokio::test]
 async fn an_idle_one_ends_with_its_global_transaction() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_idle_other", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "local_idle_other", TABLE).await;
         let before = schema.dump().await;
         let (mut raw, mut idle) = (schema.raw(true).await.unwrap(), schema.raw(true).await.unwrap());
         let xid = raw.one("SELECT atone_begin()").await.unwrap();

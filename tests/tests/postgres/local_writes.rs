@@ -2,6 +2,7 @@
 //! overwrite a row that may be undone.
 
 use crate::case::{TABLE, error_in, error_of, schema};
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, Raw, message};
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::APP;
@@ -40,6 +41,7 @@ pub async fn holding(schema: &PgSchema<'_>, write: &str) -> Raw {
 #[tokio::test]
 async fn a_locked_row_is_never_overwritten() {
     for kind in Kind::postgres_versions() {
+        let fixture = PgFixture::without_reservations(kind);
         for (held, local, free) in [
             (
                 "UPDATE t SET v = 5 WHERE id = 1",
@@ -138,7 +140,7 @@ async fn a_locked_row_is_never_overwritten() {
             ),
         ] {
             let place = format!("{kind:?}: {held} | {local}");
-            let schema = schema(kind, "local_over", &tables()).await;
+            let schema = fixture.schema(kind, "local_over", &tables()).await;
             let mut writer = schema.raw(true).await.unwrap();
             let mut holder = holding(&schema, held).await;
             let (state, message) = error_of(&mut writer, local).await;
@@ -158,7 +160,8 @@ async fn a_locked_row_is_never_overwritten() {
 #[tokio::test]
 async fn a_commit_that_meets_a_lock_rolls_back() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_block", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "local_block", TABLE).await;
         let mut holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.raw(true).await.unwrap();
         for sql in [
@@ -287,7 +290,8 @@ async fn checks_can_be_disabled_and_fail_without_a_coordinator() {
 #[tokio::test]
 async fn whatever_ends_a_pipeline_is_checked() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_pipeline", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "local_pipeline", TABLE).await;
         let before = schema.raw(false).await.unwrap().one("SELECT v FROM t WHERE id = 2").await.unwrap();
         let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let update = |id: u8| {
@@ -349,7 +353,8 @@ async fn one_prepared_statement_serves_outside_and_inside() {
 #[tokio::test]
 async fn a_transaction_that_is_prepared_is_checked_before() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "local_phases", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "local_phases", TABLE).await;
         let _holder = holding(&schema, "UPDATE t SET v = 5 WHERE id = 1").await;
         let mut writer = schema.raw(true).await.unwrap();
         for sql in ["BEGIN", "UPDATE t SET v = 6 WHERE id = 1"] {

@@ -39,8 +39,9 @@ const SHAPES: &[(&str, usize)] = &[
     ("Q BEGIN\nQ SELECT v FROM t WHERE id = #\nQ COMMIT", 0),
     // Autocommit.
     ("Q UPDATE t SET v = 5 WHERE id = #", 1),
-    ("Q UPDATE s SET name = 'm#' WHERE name = 'n#'", 1),
-    ("Q UPDATE f SET s = 'k#' WHERE w = 1", 1),
+    // Without the primary key, one more reads the keys to reserve.
+    ("Q UPDATE s SET name = 'm#' WHERE name = 'n#'", 2),
+    ("Q UPDATE f SET s = 'k#' WHERE w = 1", 2),
     ("Q DELETE FROM t WHERE id = #", 1),
     ("Q UPDATE e SET name = 'M#', w = -# WHERE id = #", 1),
     ("Q BEGIN\nQ UPDATE e SET name = 'M#' WHERE id = #\nQ DELETE FROM e WHERE id = #\nQ COMMIT", 0),
@@ -61,11 +62,11 @@ const SHAPES: &[(&str, usize)] = &[
     // Prepared, autocommit.
     ("B - ut #\nE -\nS", 1),
     ("B - is m# | m#\nE -\nS", 1),
-    ("P - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 1),
+    ("P - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 2),
     // Within a local transaction.
     (
         "Q BEGIN\nQ UPDATE t SET v = 5 WHERE id = #\nQ UPDATE t SET v = 6 WHERE w = #\nQ DELETE FROM s WHERE code = 'k#'\nQ COMMIT",
-        0,
+        1,
     ),
     ("Q BEGIN\nQ INSERT INTO s VALUES ('m#', 0, 'm#')\nQ INSERT INTO n (v) VALUES (#)\nQ COMMIT", 0),
     ("Q BEGIN\nB - ut #\nE -\nS\nB - is m# | m#\nE -\nS\nQ COMMIT", 0),
@@ -88,7 +89,7 @@ const SHAPES: &[(&str, usize)] = &[
     ),
     ("Q SET search_path = shop_round_trips\nQ UPDATE t SET v = 5 WHERE id = #", 1),
     ("Q SET search_path = shop_round_trips\nB - ut #\nE -\nS", 1),
-    ("Q SET search_path = shop_round_trips\nP - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 1),
+    ("Q SET search_path = shop_round_trips\nP - UPDATE t SET v = 5 WHERE w = #\nB - -\nD P -\nE -\nS", 2),
     ("Q SET search_path = shop_round_trips\nQ UPDATE tv SET v = 5 WHERE id = #", 1),
     ("Q SET ROLE NONE\nQ UPDATE g SET v = 5 WHERE id = #", 1),
     ("Q RESET ALL\nQ UPDATE t SET v = 5 WHERE id = #", 1),

@@ -155,7 +155,7 @@ async fn workers_of_global_transactions_take_different_jobs() {
 #[tokio::test]
 async fn after_other_statements_it_fails_with_a_reason() {
     for kind in Kind::postgres_versions() {
-        let fixture = PgFixture::private(kind);
+        let fixture = PgFixture::without_reservations(kind);
         let schema = fixture.schema(kind, "skip_behind", TABLES).await;
         let _holder = inside(&schema, "UPDATE jobs SET state = 'held' WHERE id = 1").await;
         for bound in [false, true] {

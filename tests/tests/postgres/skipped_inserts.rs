@@ -2,6 +2,7 @@
 
 use crate::case::schema;
 use atone_tests::form::tagged;
+use atone_tests::postgres::PgFixture;
 use atone_tests::postgres::{PgSchema, sql};
 use atone_tests::servers::Kind;
 use atone_tests::wait;
@@ -129,7 +130,8 @@ async fn the_row_exists_however_its_holder_ends() {
 #[tokio::test]
 async fn an_undo_during_the_statement_is_noticed() {
     for kind in Kind::postgres_versions() {
-        let schema = schema(kind, "skipped_insert_undone", TABLE).await;
+        let fixture = PgFixture::without_reservations(kind);
+        let schema = fixture.schema(kind, "skipped_insert_undone", TABLE).await;
         let (first, second, blocker) = (schema.app().await, schema.app().await, schema.direct().await);
         for level in ["READ COMMITTED", "REPEATABLE READ"] {
             for (id, state) in [(-2, "40001"), (-1, "")] {

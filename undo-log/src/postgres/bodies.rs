@@ -2,7 +2,7 @@
 
 use super::lexer::tokens;
 use crate::token::Kind;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 /// How a body uses FOR UPDATE or FOR SHARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +39,26 @@ pub(super) fn locks(body: &str) -> Locks {
 /// Whether a write contains a locking read that does not name the written table.
 pub fn locks_beside_write(sql: &str) -> bool {
     locks_by(sql, false) != Locks::Nothing
+}
+
+/// A statement without its strings, its comments and the name of its `target`. The body of a DO stays.
+pub fn code_without(sql: &str, standard: bool, target: Range<usize>) -> String {
+    let Ok(all) = tokens(sql.as_bytes(), standard) else { return sql.to_owned() };
+    let is_block = all.first().is_some_and(|first| sql[first.span()].eq_ignore_ascii_case("do"));
+    let code = all.iter().filter(|token| is_block || token.kind != Kind::String).map(|token| token.span());
+    let parts = code.map(|span| if target.contains(&span.start) { "_" } else { &sql[span] });
+    parts.collect::<Vec<_>>().join(" ").replace(" . ", ".")
+}
+
+/// Whether SQL may search a table: it names it other than as the target of an INSERT, or runs dynamic SQL.
+pub fn may_search(sql: &str, table: &str) -> bool {
+    let (sql, table) = (sql.to_lowercase().replace('"', ""), table.to_lowercase().replace('"', ""));
+    let paths = sql.split(|c| !in_name(c) && c != '.').filter(|path| !path.is_empty());
+    let names: Vec<&str> = paths.filter_map(|path| path.rsplit('.').next()).collect();
+    let is_searched = |at: usize| names[at] == table && !names[..at].ends_with(&["insert", "into"]);
+    names.contains(&"execute")
+        || (0..names.len()).any(is_searched)
+        || !table.chars().all(in_name) && sql.contains(&table)
 }
 
 fn locks_by(body: &str, strings: bool) -> Locks {

@@ -33,7 +33,7 @@ impl Tokens<'_> {
     }
 
     /// Whether this name before a parenthesis may be a user function.
-    fn is_unknown(&self, at: usize) -> bool {
+    pub(super) fn is_unknown(&self, at: usize) -> bool {
         let quoted = match self.tokens[at].kind {
             Kind::Word => false,
             Kind::Quoted => self.tokens[at].text(self.sql).first() != Some(&b'\''),

@@ -217,7 +217,7 @@ impl Layout {
 
     /// A key's canonical value. None if it contains a NULL. `across` widens integers, because the two sides
     /// of a foreign key may differ in size.
-    fn canonical(
+    pub(super) fn canonical(
         &self,
         table: &Table,
         key: &Key,
@@ -339,9 +339,8 @@ pub const FOLD: &str = "SELECT pg_catalog.lower(v COLLATE pg_catalog.\"default\"
 
 /// The query that reads rows by key: `keys` of them, each key's values as parameters in turn, cast to the columns' types.
 /// Its columns are the table or partition of the row, and the row in binary form.
-pub fn before_images(table: &Table, keys: usize, lock: bool) -> String {
-    let lock = if lock { " FOR UPDATE" } else { "" };
-    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}{lock}", rows_by_key(table, keys))
+pub fn before_images(table: &Table, keys: usize) -> String {
+    format!("SELECT t.tableoid, pg_catalog.record_send(t.*) {}", rows_by_key(table, keys))
 }
 
 /// The query that locks the rows with these keys with SKIP LOCKED, and reads no data. Its locks conflict with

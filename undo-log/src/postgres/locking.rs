@@ -28,7 +28,7 @@ pub struct Locking {
     from: usize,
     /// Its select list is empty.
     bare: bool,
-    derived: Option<Derived>,
+    pub(super) derived: Option<Derived>,
 }
 
 /// Whether a read locks rows.

@@ -12,6 +12,7 @@ mod constants;
 mod contained;
 mod control;
 mod derived;
+mod expected;
 mod folds;
 mod functions;
 mod index_values;
@@ -35,8 +36,9 @@ mod write;
 
 pub use analyze::{Class, Counted, Verb, Write, classify, classify_either_way};
 pub use binary::{record, record_values};
-pub use bodies::locks_beside_write;
+pub use bodies::{code_without, locks_beside_write, may_search};
 pub use comparison::Form;
+pub use expected::{Argument, ExpectedRows};
 pub use folds::{Folds, IndexNames};
 pub use index_values::{IndexValues, KeyParts, index_value, is_index_value};
 pub(crate) use layout::target;

@@ -110,7 +110,7 @@ impl Tokens<'_> {
         })
     }
 
-    fn column_list(&self, range: Range<usize>) -> Option<Vec<String>> {
+    pub(super) fn column_list(&self, range: Range<usize>) -> Option<Vec<String>> {
         self.tuple(range)?.iter().map(|name| self.name(name.start).filter(|_| name.len() == 1)).collect()
     }
 

@@ -20,8 +20,11 @@ impl Write {
         let sql = &sql.as_bytes()[..self.end];
         let all = tokens(sql, standard).ok().filter(|all| all.len() < LISTED)?;
         let words = Tokens { sql, tokens: &all };
-        let pinned: BTreeMap<String, u64> =
-            words.column_conditions(self)?.into_iter().filter_map(|range| words.equality(range)).collect();
+        let pinned: BTreeMap<String, u64> = words
+            .column_conditions(&self.reference)?
+            .into_iter()
+            .filter_map(|range| words.equality(range))
+            .collect();
         let combinations = |key: &Key| {
             key.parts
                 .iter()
@@ -37,7 +40,7 @@ impl Write {
         let all = tokens(text, standard).ok().filter(|all| all.len() < LISTED)?;
         let words = Tokens { sql: text, tokens: &all };
         let (mut parts, mut params) = (Vec::new(), Vec::new());
-        for range in words.column_conditions(self)? {
+        for range in words.column_conditions(&self.reference)? {
             // The first use of a parameter decides its type, and so how the client encodes it.
             let reused = |token: &Token| {
                 token.kind == Kind::Param
@@ -56,10 +59,12 @@ impl Write {
 
 impl Tokens<'_> {
     /// The conjuncts of the WHERE clause that may start with a column of the written table, without its qualifier.
-    fn column_conditions(&self, write: &Write) -> Option<Vec<Range<usize>>> {
-        let reference = self.name(self.tokens.iter().position(|token| token.span() == write.reference)?)?;
+    pub(super) fn column_conditions(&self, reference: &Range<usize>) -> Option<Vec<Range<usize>>> {
+        let reference = self.name(self.tokens.iter().position(|token| token.span() == *reference)?)?;
         let clause = |word| self.top_level(0..self.tokens.len()).find(|at| self.is(*at, word));
-        let condition = clause("WHERE")? + 1..clause("RETURNING").unwrap_or(self.tokens.len());
+        let end =
+            ["RETURNING", "ORDER", "LIMIT", "OFFSET", "FETCH", "FOR"].into_iter().filter_map(clause).min();
+        let condition = clause("WHERE")? + 1..end.unwrap_or(self.tokens.len());
         let (mut found, mut open) = (Vec::new(), vec![condition]);
         for _ in 0..MAX_CONDITIONS {
             let Some(range) = open.pop() else { break };

@@ -74,6 +74,8 @@ pub struct SideEffects {
     locking: Routes,
     /// The subset that locks rows without writing them.
     only_locking: Routes,
+    /// Routines with SKIP LOCKED.
+    claiming: Routes,
 }
 
 /// The tokens through which a statement reaches a set of objects.
@@ -116,7 +118,17 @@ impl SideEffects {
             let first = locking.iter().filter(|(locks, _)| *locks >= least).map(|(_, object)| *object);
             Routes::to(with_users(first.collect(), objects, &saying, &calling))
         };
-        Self { writing, all_writing, locking: lockers(Locks::ToWrite), only_locking: lockers(Locks::ToRead) }
+        let skips = |object: &&Object| {
+            saying.get("locked").is_some_and(|all| all.iter().any(|other| other.oid == object.oid))
+        };
+        let claimers = saying.get("skip").into_iter().flatten().copied().filter(skips).collect();
+        Self {
+            writing,
+            all_writing,
+            claiming: Routes::to(with_users(claimers, objects, &saying, &calling)),
+            locking: lockers(Locks::ToWrite),
+            only_locking: lockers(Locks::ToRead),
+        }
     }
 
     /// The hidden side effects of this SQL. `inside` a global transaction, locks on written rows do not
@@ -128,6 +140,11 @@ impl SideEffects {
     /// Whether the SQL reaches a routine that is known to write, explicitly or not.
     pub fn lead_to_a_write(&self, sql: &[u8]) -> bool {
         self.all_writing.within(sql)
+    }
+
+    /// Whether the SQL reaches a routine with SKIP LOCKED, as the claim of a job does.
+    pub fn lead_to_a_claim(&self, sql: &[u8]) -> bool {
+        self.claiming.within(sql)
     }
 
     /// The hidden side effects of a DO, whose body is a string.

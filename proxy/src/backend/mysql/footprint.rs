@@ -69,6 +69,22 @@ impl Footprint {
         Reach::Tables(found)
     }
 
+    /// Whether a statement with these names may reach a SELECT or UPDATE in a view, routine or trigger.
+    pub fn runs_queries(&self, names: &Names, schema: Option<&str>) -> bool {
+        let (mut seen, mut open) = (BTreeSet::new(), Vec::new());
+        let mut is_plain = self.name(names, schema, true, &mut open);
+        while is_plain && let Some((named, _)) = open.pop() {
+            is_plain = !seen.insert(named.clone())
+                || self.bodies.get(&named).into_iter().flatten().all(|body| {
+                    body.as_ref().is_some_and(|names| {
+                        !names.all.iter().any(|name| name == "select" || name == "update")
+                            && self.name(names, Some(&named.0), true, &mut open)
+                    })
+                });
+        }
+        !is_plain
+    }
+
     /// Whether a statement with these names may call a procedure that commits.
     pub fn commits(&self, names: &Names) -> bool {
         // The only procedure in `sys` that runs arbitrary SQL.

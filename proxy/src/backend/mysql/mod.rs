@@ -212,6 +212,11 @@ impl MySql {
         }
     }
 
+    /// Whether a statement with these names may reach a SELECT or UPDATE in a view, routine or trigger.
+    pub async fn runs_queries(&self, names: &Names, schema: Option<&str>) -> Result<bool, BackendError> {
+        Ok(self.footprint(names, schema).await?.runs_queries(names, schema))
+    }
+
     /// Whether a statement with these names may call a procedure that commits. True if the catalog cannot be
     /// read.
     pub async fn calls_commit(&self, names: &Names, schema: Option<&str>) -> bool {

@@ -1,10 +1,11 @@
-//! Reads of applications' rows during phase one.
+//! Reads of applications' rows before a write and during phase one.
 //!
 //! They take no locks. On the session's own connection a locking read of a missing row would lock a gap, and make
 //! concurrent inserts deadlock. A plain read there would fix the session's snapshot too early.
 
 use super::{MySql, tx::bytes};
 use crate::backend::BackendError;
+use atone_undo_log::mysql::sql::identifier;
 use mysql_async::prelude::Queryable;
 
 /// In seconds. An ALTER TABLE that waits for the session also blocks these reads, and the server cannot see that cycle.
@@ -20,6 +21,47 @@ pub enum Visibility {
 }
 
 impl MySql {
+    /// Up to `most` rows of a SELECT in `schema`, uncommitted ones included. It stops after a second. Text from a client
+    /// must have been written anew by `ExpectedRows`, and the client must be allowed to run it.
+    pub async fn read_expected(
+        &self,
+        schema: &str,
+        query: &str,
+        most: usize,
+    ) -> Result<Vec<Vec<Option<Vec<u8>>>>, BackendError> {
+        let query = match self.mariadb {
+            true => format!(
+                "SET STATEMENT max_statement_time = 1, lock_wait_timeout = 1, sql_select_limit = {most} FOR {query}"
+            ),
+            false => query.replacen(
+                "SELECT",
+                &format!("SELECT /*+ MAX_EXECUTION_TIME(1000) SET_VAR(sql_select_limit = {most}) */"),
+                1,
+            ),
+        };
+        let schema = identifier(schema);
+        let (mut conn, _) = self.query_connection().await?;
+        // After an error, the isolation level would apply to the next user of the connection.
+        conn.reset_connection(true);
+        let read = async {
+            let mut result = conn.query_iter(format!("USE {schema}; SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED, READ ONLY; {query}; COMMIT AND NO CHAIN NO RELEASE")).await?;
+            let mut rows = Vec::new();
+            while !result.is_empty() {
+                result
+                    .for_each(|row| {
+                        if rows.len() < most {
+                            rows.push(row.unwrap().into_iter().map(bytes).collect());
+                        }
+                    })
+                    .await?;
+            }
+            result.drop_result().await.map(|()| rows)
+        };
+        let rows = read.await;
+        conn.reset_connection(rows.is_err());
+        rows.map_err(|error| self.wrap(error))
+    }
+
     /// Runs SELECTs, and returns the rows of each. They must contain no SQL from a client.
     pub async fn read_rows(
         &self,

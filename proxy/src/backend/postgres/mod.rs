@@ -209,7 +209,7 @@ impl Postgres {
         let (mut session, owner) = self.reader(entry, (&table.schema, &table.name)).await?;
         let mut found = Vec::with_capacity(wanted.len());
         for keys in wanted.chunks(tx::keys_per_query(table, owner.is_some())) {
-            let (sql, params) = (before_images(table, keys.len(), false), tx::parameters(entry, keys));
+            let (sql, params) = (before_images(table, keys.len()), tx::parameters(entry, keys));
             let query = Query { sql: &sql, params: &tx::bound(&params), columns: &["oid", "bytea"] };
             found.extend(session.query_as(owner.as_deref(), query).await?);
         }

@@ -279,11 +279,17 @@ impl Tx {
         &mut self,
         entry: &Entry,
         keys: &[Vec<Vec<u8>>],
+        keeps_keys: bool,
     ) -> Result<Option<Vec<Captured>>, BackendError> {
+        let lock = match (self.reading, keeps_keys) {
+            (true, _) => "",
+            (false, true) => " FOR NO KEY UPDATE",
+            (false, false) => " FOR UPDATE",
+        };
         let Ok(table) = &entry.table else { return Ok(None) };
         let (role, mut found) = (self.role((&table.schema, &table.name), "ROW SHARE").await?, Vec::new());
         for keys in keys.chunks(keys_per_query(table, role.is_some())) {
-            let (sql, params) = (before_images(table, keys.len(), !self.reading), parameters(entry, keys));
+            let (sql, params) = (before_images(table, keys.len()) + lock, parameters(entry, keys));
             let query = Query { sql: &sql, params: &bound(&params), columns: &["oid", "bytea"] };
             let rows = self.query_as(role.as_deref(), query).await?;
             let Some(rows) = self.decode(entry, &rows).await? else { return Ok(None) };

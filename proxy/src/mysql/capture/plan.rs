@@ -221,6 +221,9 @@ pub async fn plan_write(
     }
     // A system variable such as `@@warning_count` would see the effect of the proxy's queries.
     if scope.keys_only() && (!write.stable || sql.contains("@@")) {
+        if !write.has_query && !sql.contains("@@") {
+            return Err(NoPlan::Compared);
+        }
         return Err(Unsupported::new("a statement that may match other rows the second time").into());
     }
     let (mysql, mut level) = (&conn.frontend.mysql, IsolationLevel::Unknown);

@@ -80,7 +80,8 @@ impl Local for LocalTransaction<'_> {
             )
         };
         let mut inserts: Vec<String> = undo.parts.iter().enumerate().map(insert).collect();
-        let first = inserts.remove(0);
+        // A late write has no record.
+        let first = if inserts.is_empty() { "DO 0".to_owned() } else { inserts.remove(0) };
         for rest in inserts {
             match self.server.query_one(&rest).await {
                 Ok(QueryResult::Ok(..)) => {}
@@ -198,7 +199,7 @@ pub async fn commit_branch(
     let Some(xid) = binding.xid() else { return Err(End::Done) };
     // The name of the XA transaction holds the branch's id.
     branch.id = conn.server.xa.as_ref().map_or(branch.id, |xa| xa.branch);
-    binding.start_phase_one();
+    binding.set_paused(true);
     conn.server.close_gate().await?;
     let settings = conn.settings().await?;
     let max_allowed_packet = settings.max_allowed_packet;
@@ -214,6 +215,7 @@ pub async fn commit_branch(
     };
     let mut phase_one = PhaseOne {
         activity: binding.activity(),
+        inherited: binding.inherited,
         local: &mut local,
         backend: &resource.backend,
         coordinator: &resource.coordinator,

@@ -1,4 +1,4 @@
-//! Keeps an uncaptured UPDATE from passing over the rows of a prepared XA branch of its own global transaction.
+//! Keeps a write from passing over the rows of a prepared XA branch of its own global transaction.
 //!
 //! At READ COMMITTED, InnoDB's UPDATE skips a locked row unless its last committed version matches. A locking read with
 //! the same condition waits for the row, as a DELETE does. `PreparedWait` then ends that wait with an error.
@@ -15,20 +15,47 @@ use crate::{
     },
     txn::ClientError,
     wire::{
-        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params, scan::first_word},
+        mysql::{capability::QUERY_ATTRIBUTES, command::STMT_EXECUTE, params},
         text::mentions,
     },
 };
 use atone_protocol::Xid;
 use atone_undo_log::mysql::{
-    analyze::{Selection, Verb, Write, analyze_write},
+    analyze::{Selection, Verb, Write, analyze_write, names_in},
     capture::lock_matching,
 };
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Locks the rows that the statement will change, if it could otherwise miss such a row. The rows of a CALL are not
-/// known, so it is refused.
+/// Refuses a write with a join, subquery, trigger or routine that could miss such rows. They cannot be locked ahead.
+pub async fn refuse_indirect_reads(
+    conn: &mut Connection,
+    xid: Option<Xid>,
+    text: &Bytes,
+    settings: &Arc<Settings>,
+) -> Result<(), WriteError> {
+    let (mysql, text) = (conn.frontend.mysql.clone(), settings.in_utf8(text));
+    if !conn.settings.isolation.may_be_read_committed(&mut conn.server, settings, mysql.is_mariadb()).await? {
+        return Ok(());
+    }
+    let write = conn
+        .frontend
+        .analyses
+        .get(&text, settings.mode, || analyze_write(&text, settings.mode).map(Arc::new));
+    let has_query =
+        write.map_or(true, |write| write.has_query || write.join.is_some() || write.rows.query.is_some());
+    let schema = settings.schema.as_ref().map(|schema| schema.to_lowercase());
+    let reads = match names_in(&text, settings.mode) {
+        Some(names) if !has_query => mysql.runs_queries(&names, schema.as_deref()).await?,
+        _ => true,
+    };
+    if reads && has_prepared_branch(conn, xid).await? {
+        return Err(StatementError::Refused(ClientError::behind_prepared_branch()).into());
+    }
+    Ok(())
+}
+
+/// Locks the rows that an uncaptured statement will change, if it could otherwise miss such a row.
 pub async fn lock_ahead(
     conn: &mut Connection,
     xid: Option<Xid>,
@@ -37,13 +64,7 @@ pub async fn lock_ahead(
     settings: &Arc<Settings>,
 ) -> Result<(), WriteError> {
     let mysql = conn.frontend.mysql.clone();
-    if first_word(text).eq_ignore_ascii_case(b"CALL")
-        && conn.settings.isolation.session_default(&mut conn.server, settings, mysql.is_mariadb()).await?
-            == IsolationLevel::ReadCommitted
-        && has_prepared_branch(conn, xid).await?
-    {
-        return Err(StatementError::Refused(ClientError::behind_prepared_branch()).into());
-    }
+    refuse_indirect_reads(conn, xid, text, settings).await?;
     if !mentions(text, b"UPDATE")
         || conn.settings.isolation.level(&mut conn.server, settings, mysql.is_mariadb()).await?
             == IsolationLevel::RepeatableRead

@@ -24,6 +24,8 @@ use crate::{
             row_locks::{LockFailure, lock_and_wait},
         },
         multi_statement::trimmed,
+        reserve::reserve_read,
+        write::Writer,
     },
     txn::{Branch, Change, ClientError},
     wire::mysql::reply::OkPacket,
@@ -116,6 +118,9 @@ async fn lock_and_read(
     }
     for (entry, _) in read.tables.iter().flatten() {
         conn.resource.enlist(&entry.name).await;
+    }
+    if !reserve_read(conn, &mut Writer::Global(global), &read, settings).await? {
+        return Ok(());
     }
     let most = conn.resource.max_rows.saturating_sub(global.branch.as_ref().map_or(0, Branch::rows));
     let taken = match lock_and_wait(conn, &read, autocommit, most).await? {

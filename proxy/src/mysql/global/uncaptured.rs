@@ -84,7 +84,6 @@ pub async fn run_uncaptured(
         global.branch = Some(branch);
         return global.report_server_error(conn, error, false).await;
     }
-    global.binding.finish_write(true);
     if autocommit {
         return run_and_prepare(conn, global, branch, command).await;
     }

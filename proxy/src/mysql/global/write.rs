@@ -12,13 +12,14 @@ use crate::{
         autocommit::outside,
         capture::{
             computed_keys::save_diagnostics,
-            plan::{NoPlan, Plan},
+            plan::NoPlan,
             returning::{end_of, send_autocommit_reply, send_rows},
             write::{Attempt, Job, Ran, capture_and_run},
             write_error::{StatementError, WriteError, failure},
         },
         diagnostics::NO_ROWS,
         multi_statement::{SYNTAX, code_of, syntax_error},
+        reserve::await_keys,
         statement::parts::may_be_multi_statement,
     },
     txn::{Branch, ClientError, Retry},
@@ -35,6 +36,26 @@ pub async fn execute_global(
     global: &mut GlobalState,
     job: Job<'_>,
 ) -> Result<(), End> {
+    let write = &job.plan.write;
+    if conn.resource.backend.mode().may_prepare()
+        && (write.has_query || write.join.is_some() || write.rows.query.is_some())
+    {
+        let settings = conn.settings().await?;
+        match Box::pin(super::prepared_rows::refuse_indirect_reads(
+            conn,
+            global.binding.xid(),
+            job.text,
+            &settings,
+        ))
+        .await
+        {
+            Ok(()) => {}
+            Err(WriteError::End(end)) => return Err(end),
+            Err(WriteError::StatementError(stopped)) => {
+                return stop_write(conn, global, stopped, job.autocommit).await;
+            }
+        }
+    }
     let command = job.command;
     // The server discards long data with the first execution.
     let long = || conn.statements.long_parameters(&command.payload).is_none_or(|long| long.contains(&true));
@@ -43,18 +64,6 @@ pub async fn execute_global(
     while attempt_write(conn, global, job).await? == Attempt::Repeat {}
     global.binding.retry = Retry::default();
     Ok(())
-}
-
-/// Waits for admission, if this is the first statement of its local transaction.
-pub async fn take_turn(conn: &mut Connection, global: &mut GlobalState, plan: &Plan) -> Result<(), End> {
-    let begins = global.branch.is_none() && (conn.state.autocommits() || conn.transaction_start.begins());
-    if plan.image.is_none() || !begins {
-        return Ok(());
-    }
-    // The image query contains the condition with its parameter values.
-    let condition = (&plan.entry.name, &plan.image);
-    let there = global.binding.take_turn(condition, conn.client.gone()).await;
-    if there { Ok(()) } else { Err(End::Done) }
 }
 
 async fn attempt_write(
@@ -87,7 +96,6 @@ pub async fn finish_write(
     opened_before: bool,
     autocommit: bool,
 ) -> Result<Attempt, End> {
-    global.binding.finish_write(!branch.is_empty());
     match ran {
         Ok(ran) if !autocommit => {
             conn.state.status = ran.ok.status;
@@ -134,8 +142,9 @@ async fn commit_autocommit_write(
             Err(End::Done)
         }
         Err((failure, lost)) => {
-            let lock_wait = conn.lock_wait();
-            if global.binding.retry.is_due(&conn.resource.coordinator, lock_wait).await {
+            if let Some((locks, begun)) = global.binding.retry.due(conn.lock_wait())
+                && Box::pin(await_keys(conn, global.binding.xid(), locks, begun)).await?
+            {
                 return Ok(Attempt::Repeat);
             }
             conn.fail(&failure).await?;

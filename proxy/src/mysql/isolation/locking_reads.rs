@@ -25,8 +25,10 @@ use crate::{
             write::Execution,
         },
         relay,
+        reserve::reserve_read,
         server_errors::report_failure,
         statement::read_kind::{reads_more, surely_free},
+        write::Writer,
     },
     wire::mysql::{command, params, reply::OkPacket},
 };
@@ -87,6 +89,9 @@ pub async fn run_local_locking_read(
     }
     let reader = ReadContext { xid: None, has_written: !writes.is_clear() };
     let read = match analyze_read(conn, reader, text, &command, execution.as_ref(), &settings).await? {
+        Ok(Some(read)) if !reserve_read(conn, &mut Writer::Local(writes), &read, &settings).await? => {
+            return Ok(Next::Done);
+        }
         Ok(Some(read)) if read.tables.is_ok() && !read.only_drifts() => read,
         Ok(None) => return Ok(Next::Pass(command)),
         Ok(Some(_)) | Err(_) => {

@@ -9,7 +9,10 @@ use crate::{
     },
     wire::mysql::scan::first_word,
 };
-use atone_undo_log::mysql::{analyze::names_in, sql::SqlMode};
+use atone_undo_log::mysql::{
+    analyze::{names_in, objects_in},
+    sql::SqlMode,
+};
 use bytes::Bytes;
 
 /// What a read may do through the functions and views that it names.
@@ -96,7 +99,12 @@ pub async fn reach_by(conn: &Connection, settings: &Settings, text: &Bytes, comm
     if reads && !conn.frontend.mysql.catalog.had_writing_views() {
         return Reach::only([].into());
     }
-    let names = names_in(text, settings.mode);
+    // In Oracle mode a function is called without parentheses.
+    let names = if settings.unreadable.is_none() {
+        objects_in(text, settings.mode)
+    } else {
+        names_in(text, settings.mode)
+    };
     let names = names.filter(|names| settings.is_utf8() || names.all.iter().all(|n| n.is_ascii()));
     let Some(names) = names else { return Reach::Everything };
     let schema = schema.as_ref().map(|schema| schema.to_lowercase());

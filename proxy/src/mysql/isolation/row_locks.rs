@@ -47,18 +47,27 @@ pub async fn lock_and_wait(
     autocommit: bool,
     most: usize,
 ) -> Result<Result<Taken, LockFailure>, End> {
-    if read.locking.skips {
-        return Box::pin(skip_locked(conn, read, autocommit, most)).await;
-    }
-    Ok(match lock_bounded(conn, read, autocommit, most, &[]).await? {
-        Ok(taken) => {
-            let free =
-                await_free(conn, read.reader.xid, wanted(read, &taken), read.wait_limit(conn.lock_wait()))
-                    .await;
-            free.map(|()| taken).map_err(LockFailure::Refused)
+    let taken = if read.locking.skips {
+        Box::pin(skip_locked(conn, read, autocommit, most)).await?
+    } else {
+        match lock_bounded(conn, read, autocommit, most, &[]).await? {
+            Ok(taken) => {
+                let free = await_free(
+                    conn,
+                    read.reader.xid,
+                    wanted(read, &taken),
+                    read.wait_limit(conn.lock_wait()),
+                )
+                .await;
+                free.map(|()| taken).map_err(LockFailure::Refused)
+            }
+            not => not,
         }
-        not => not,
-    })
+    };
+    if let Ok(taken) = &taken {
+        conn.reservations.keep(read.reader.xid, wanted(read, taken).locks);
+    }
+    Ok(taken)
 }
 
 /// Locks the rows. Fails above `most`, which is set if each row needs its own global lock.

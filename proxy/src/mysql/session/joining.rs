@@ -8,6 +8,7 @@ use crate::{
         capture::plan::Planner,
         global::GlobalState,
         isolation::reach::calls_writers,
+        reserve::release_if_ended,
         statement::{
             read_kind::may_lock,
             role::{Role, role_of},
@@ -64,7 +65,7 @@ impl Session {
             Ok(_) if role == Role::Begin => return Ok(Ok(role)),
             Ok(tag) => tag,
         };
-        let joins = tag.or(self.global.binding.joined()).is_some();
+        let joins = tag.is_some() || self.global.binding.joined().is_some();
         let unbound = !self.global.binding.is_bound();
         let checks_calls =
             unbound && role == Role::Read && (joins || self.conn.resource.rules.may_require_xid());
@@ -79,8 +80,12 @@ impl Session {
         // A read under `read_committed` must know which uncommitted rows are its own transaction's.
         let enters =
             writes || role == Role::Other || role == Role::Read && (self.reads.enabled || may_lock(text));
-        match tag::follow(self, tag, enters).await {
-            Ok(()) => Ok(Ok(role)),
+        let requires_xid = unbound && enters && requires_xid(&mut self.conn).await?;
+        match tag::follow(self, tag, enters, requires_xid).await {
+            Ok(()) => {
+                self.joining.written |= role >= Role::Other && !self.global.binding.is_bound();
+                Ok(Ok(role))
+            }
             Err(ControlError::Refused(failure)) => Ok(Err(failure)),
             Err(ControlError::End(end)) => Err(end),
         }
@@ -89,6 +94,10 @@ impl Session {
     /// Ends the binding of a local transaction that has ended.
     pub(super) fn after_statement(&mut self, role: Role) {
         let ends = matches!(role, Role::Begin | Role::Commit | Role::Rollback);
+        if ends {
+            self.conn.reservations.release();
+        }
+        release_if_ended(&mut self.conn, &self.global);
         let continues = self.global.branch.is_some() || self.conn.state.in_transaction();
         let writes = self.global.branch.as_ref().is_some_and(Branch::has_writes);
         self.global.binding.open_branch.after_statement(continues, writes, &mut self.conn.client);

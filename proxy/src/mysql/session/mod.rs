@@ -20,6 +20,7 @@ use super::{
         read_committed::inspect_settings,
     },
     prepared::Statements,
+    reserve::release_if_ended,
     session_settings::SessionSettings,
     state::ProtocolState,
     statement::parts::without_outer_comments,
@@ -74,6 +75,7 @@ impl Session {
             statements: Statements::default(),
             diagnostics: DiagnosticsArea::default(),
             transaction_start: TransactionStart::default(),
+            reservations: resource.reservations(number),
             resource,
             frontend,
         };
@@ -192,6 +194,7 @@ impl Session {
     /// the client.
     async fn wait_for_command(&mut self, stop: &CancellationToken) -> Result<(), End> {
         while self.conn.client.arrived().len() < packet::HEADER {
+            release_if_ended(&mut self.conn, &self.global);
             let idle = !self.conn.state.in_transaction() && self.global.branch.is_none();
             tokio::select! {
                 more = self.conn.client.fill() => if !more? { return Err(End::Done) },

@@ -91,7 +91,7 @@ pub async fn run_commit(
     }
     let failed = conn.state.failed();
     let branch = txn.writes.branch.take().filter(|b| !b.is_empty() && !failed);
-    txn.binding.finish_write(branch.is_some());
+
     let Some(branch) = branch else {
         // Nothing was written, or the transaction has failed. The server's COMMIT or ROLLBACK tag is
         // passed on.
@@ -168,13 +168,13 @@ pub async fn commit_branch(
 ) -> Result<Result<Vec<u8>, FailedCommit>, End> {
     txn.writes.prepared_level = None;
     let Some(xid) = txn.binding.xid() else { return commit_checked(conn, txn, branch, commit).await };
-    txn.binding.start_phase_one();
+    txn.binding.set_paused(true);
     let resource = conn.resource.clone();
     conn.close_gate().await;
     // From here on a cancel request would hit the proxy's own statements.
     let _ours = conn.server.cancellable.ours().await;
     let (primary, number, lock_wait) = (conn.server.identity.clone(), conn.server.id, conn.lock_wait());
-    let activity = txn.binding.activity().clone();
+    let (activity, inherited) = (txn.binding.activity().clone(), txn.binding.inherited);
     let mut local_commit = LocalCommit { conn, txn, commit };
     let mut phase_one = PhaseOne {
         local: &mut local_commit,
@@ -185,11 +185,13 @@ pub async fn commit_branch(
         xid,
         lock_wait,
         session: number,
+        inherited,
         activity: &activity,
     };
     let outcome = Box::pin(phase_one.commit_branch(branch)).await;
     txn.binding.open_branch.after_phase_one(&outcome, &mut conn.client);
     txn.binding.set_paused(false);
+    txn.reservations.release();
     txn.writes.counters.forget();
     Ok(match outcome {
         Ok(CommitOutcome::Committed(reply)) => Ok(reply.to_vec()),

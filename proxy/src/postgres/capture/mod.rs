@@ -8,7 +8,6 @@ pub mod columns;
 pub mod commit;
 pub mod counters;
 pub mod counting;
-mod hot_rows;
 mod images;
 mod key_changes;
 pub mod portals;

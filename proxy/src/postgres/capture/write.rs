@@ -4,7 +4,6 @@
 use super::{
     columns::ADDED_COLUMNS,
     counting::begin_counting,
-    hot_rows::take_turn,
     uncounted::{needs_no_counters, queue_target},
     write_set::WriteSet,
 };
@@ -20,7 +19,6 @@ use crate::{
         missed_rows,
         prepared::Prepared,
         query::QUERY,
-        replay::note_for_replay,
         reply_action::ReplyAction,
         settings::SessionSettings,
         statements::Own,
@@ -119,14 +117,9 @@ pub async fn plan_write(
         return txn.refuse(conn, &ClientError::unsupported(&Unsupported::new(what))).await;
     }
     if bound {
-        note_for_replay(&mut conn.replay, prepared.class());
-        enlist_targets(&conn.resource, prepared).await;
+        enlist_targets(&conn.resource, &txn.targets, prepared).await;
     }
-    if let Class::Write(write) = prepared.class()
-        && bound
-    {
-        take_turn(&mut conn.client, txn, write, &prepared.text, bind).await?;
-    }
+
     let entries = targets_of(conn, txn, prepared).await;
     if planted(Bug::CheckBeforeRowLock)
         && reads == 0

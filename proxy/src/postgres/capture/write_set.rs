@@ -6,6 +6,7 @@ use crate::{
     postgres::missed_rows::{Pending, prepared_rows::Marks},
     txn::Branch,
 };
+use atone_protocol::BranchId;
 use atone_undo_log::postgres::Class;
 
 /// The three sources of that knowledge.
@@ -19,6 +20,8 @@ pub struct WriteSet {
     pub marks: Marks,
     /// The captured rows. Outside a global transaction only their keys are kept.
     pub branch: Option<Branch>,
+    /// The branch whose keys are reserved, and the number of its changes that they cover.
+    pub reserved: Option<(BranchId, usize)>,
     /// The server's row counters, which reveal uncaptured changes.
     pub counters: Counters,
     /// The isolation level of the transaction that phase one has just prepared, for COMMIT AND CHAIN.

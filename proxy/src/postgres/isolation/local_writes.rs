@@ -340,6 +340,7 @@ pub async fn commit_checked(
             }
         },
         Err(error) => {
+            local_commit.txn.binding.retry.note(&error);
             // The COMMIT's Parse and Bind get their replies before the error.
             let mut messages = Vec::new();
             let mut queued = local_commit.conn.pipeline.split();
@@ -350,6 +351,7 @@ pub async fn commit_checked(
             Err(FailedCommit { response: messages, lost, by_database: false })
         }
     };
+    txn.reservations.release();
     txn.writes.counters.forget();
     Ok(settled)
 }

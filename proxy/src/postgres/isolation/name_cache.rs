@@ -34,12 +34,19 @@ const LOOKUPS_AFTER_MISS: u8 = 8;
 /// How long "not a plain table" is cached. A stale entry is harmless, because the counters reveal the writes.
 const NON_PLAIN_TTL: Duration = Duration::from_secs(600);
 
+/// How long a name without a table gets no reservations.
+const NO_TABLE_TTL: Duration = Duration::from_secs(5);
+
 /// Resolutions by name context and table name.
-pub struct NameCache(Cache<(u64, String), Resolution>);
+pub struct NameCache {
+    resolutions: Cache<(u64, String), Resolution>,
+    /// The table whose keys to reserve, if any, and when that was looked up. It is never confirmed.
+    guesses: Cache<(u64, String), (Option<u32>, Instant)>,
+}
 
 impl Default for NameCache {
     fn default() -> Self {
-        Self(Cache::new(CAPACITY))
+        Self { resolutions: Cache::new(CAPACITY), guesses: Cache::new(CAPACITY) }
     }
 }
 
@@ -175,7 +182,7 @@ fn predict_plain(
         return None;
     }
     let key = (txn.targets.context.key(), name.to_owned());
-    let resolution = txn.targets.shared.0.get(&key)?;
+    let resolution = txn.targets.shared.resolutions.get(&key)?;
     let Some(number) = resolution.number else {
         // This is not stored in the session: a locking read that relied on it would go unchecked.
         return (resolution.resolved_at.elapsed() < NON_PLAIN_TTL).then_some(false);
@@ -209,11 +216,27 @@ fn predict_plain(
     Some(true)
 }
 
+/// The table that a name probably means; `Some(None)` if it recently meant none.
+pub fn guess(targets: &Targets, name: &str) -> Option<Option<u32>> {
+    if let Some(oid) = targets.written.peek(name).copied().or(targets.number(name)) {
+        return Some(Some(oid));
+    }
+    let (oid, at) = targets.shared.guesses.get(&(targets.context.key(), name.to_owned()))?;
+    (oid.is_some() || at.elapsed() < NO_TABLE_TTL).then_some(oid)
+}
+
+pub fn cache_guess(targets: &Targets, name: &str, oid: Option<u32>) {
+    targets.shared.guesses.insert((targets.context.key(), name.to_owned()), (oid, Instant::now()));
+}
+
 /// Caches the result of a real lookup.
 pub fn cache_resolution(targets: &mut Targets, name: &str, number: Option<u32>, waits: bool) {
     let context = &mut targets.context;
     context.forced_lookups = context.forced_lookups.saturating_sub(1);
-    let (all, key) = (&targets.shared.0, (context.key(), name.to_owned()));
+    if number.is_some() {
+        targets.shared.guesses.insert((context.key(), name.to_owned()), (number, Instant::now()));
+    }
+    let (all, key) = (&targets.shared.resolutions, (context.key(), name.to_owned()));
 
     all.insert(key, Resolution { number, waits, resolved_at: Instant::now() });
 }

@@ -364,7 +364,7 @@ async fn run_checked_read(
     let mut since = reading.since;
     for round in 1.. {
         let Some(held) = run_held(conn, txn).await? else { return Ok(()) };
-        let undone = match examine(conn, &txn.binding, reads, &reading, &held, since).await? {
+        let undone = match examine(conn, &mut txn.binding, reads, &reading, &held, since).await? {
             Ok(None) => {
                 let at = conn.reply.bytes.len();
                 conn.reply.complete = held.complete.map(|complete| at + complete).or(conn.reply.complete);
@@ -411,7 +411,7 @@ async fn run_held(conn: &mut Connection, txn: &mut Transaction) -> Result<Option
 /// Checks a buffered read. `Ok(None)`: it may be sent. `Ok(Some)`: its rows may have been undone.
 async fn examine(
     conn: &mut Connection,
-    binding: &Binding,
+    binding: &mut Binding,
     reads: &Reads,
     reading: &Reading<'_>,
     held: &Held,
@@ -437,6 +437,9 @@ async fn examine(
     if !context.committed {
         let wait = if reading.nowait() { Duration::ZERO } else { conn.lock_wait() };
         let checked = await_holders(conn, binding, context.locked, wait).await;
+        if let Err(CheckError::Call(error)) = &checked {
+            binding.retry.note_call(error);
+        }
         return Ok(checked.map(|()| None).map_err(|error| lock_error(binding, &error)));
     }
     if let Some(what) = context.unclear {

@@ -1,6 +1,7 @@
 //! Lets local writes that reach no enlisted table pass without a lock check, in the relay where possible.
 
-use super::read_committed::Reads;
+use super::{name_cache::guess, read_committed::Reads, targets::Targets};
+use crate::backend::Follow;
 use crate::{
     isolation::enlistment::Unchecked,
     postgres::{
@@ -17,12 +18,15 @@ use crate::{
     },
 };
 use atone_undo_log::{
-    postgres::{Class, Hidden, classify_either_way, stream},
+    postgres::{Class, Hidden, Verb, classify_either_way, stream},
     token::Kind,
 };
+use std::collections::BTreeSet;
 
 /// The server truncates longer identifiers.
 const MAX_NAME: usize = 63;
+/// The most words of a statement that are followed to tables.
+const MAX_WORDS: usize = 256;
 
 /// What the relay does with a message that may write, or begin or end a block.
 pub enum Passage {
@@ -170,8 +174,8 @@ pub fn execute_unchecked(
     conn.pipeline.pass(frame, Expected::Execute);
 }
 
-/// Enlists the tables that a statement of a global transaction names, before it locks their rows.
-pub async fn enlist_targets(resource: &Resource, prepared: &Prepared) {
+/// Enlists the tables that a statement of a global transaction names or may reach, before it locks their rows.
+pub async fn enlist_targets(resource: &Resource, targets: &Targets, prepared: &Prepared) {
     let enlist = async |name: &std::ops::Range<usize>| {
         resource.enlist(&prepared.text[name.clone()].replace('"', "")).await;
     };
@@ -184,6 +188,32 @@ pub async fn enlist_targets(resource: &Resource, prepared: &Prepared) {
         }
         _ => {}
     }
+    let (text, Some(backend)) = (prepared.text.as_bytes(), resource.backend.postgres()) else { return };
+    let names = match prepared.class() {
+        _ if prepared.calls() => {
+            let tokens = stream(text, prepared.standard_strings())
+                .map_while(Result::ok)
+                .filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted));
+            Vec::from_iter(
+                tokens.take(MAX_WORDS).map(|token| &prepared.text[token.span()]).collect::<BTreeSet<_>>(),
+            )
+            .join(" ")
+        }
+        Class::Write(write) => {
+            let Some(oid) = guess(targets, &prepared.text[write.table.clone()]).flatten() else { return };
+            let entry = backend.entry(oid).await.ok().flatten();
+            let Some(entry) =
+                entry.filter(|entry| entry.fires || write.verb == Verb::Delete && !entry.cascades.is_empty())
+            else {
+                return;
+            };
+            entry.name.clone()
+        }
+        _ => return,
+    };
+    let reach = backend.reach(&names, None, Follow::Writes);
+    Box::pin(resource.enlistment.enlist_reach(&resource.coordinator, resource.backend.name(), &names, reach))
+        .await;
 }
 
 #[cfg(test)]

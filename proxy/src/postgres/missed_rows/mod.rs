@@ -2,8 +2,9 @@
 //!
 //! A statement is noted when it is queued. It is checked after it has run, before the client has its result.
 
+mod indirect_reads;
 pub mod prepared_rows;
-mod queries;
+pub mod queries;
 mod skipped_inserts;
 
 use super::{Connection, End, Transaction, prepared::Prepared, run_result::Completion};
@@ -25,6 +26,7 @@ enum Check {
     /// With the statement's parameters, and the undo mark from before it ran.
     SkippedInserts(Bind, Option<UndoMark>),
     PreparedRows(Bind),
+    IndirectReads,
 }
 
 /// Notes the statement that was queued last.
@@ -40,6 +42,7 @@ pub async fn note(conn: &mut Connection, txn: &mut Transaction, statement: &Arc<
         txn.writes.marks.note_statement(statement.class());
     }
     let mut checks = Vec::from_iter((matches_rows && may_prepare).then(|| Check::PreparedRows(bind.clone())));
+    checks.extend(may_prepare.then_some(Check::IndirectReads));
     let may_insert = !matches_rows || matches!(statement.class(), Class::Counted(_));
     if may_insert && !statement.skipping_inserts().is_empty() {
         checks.push(Check::SkippedInserts(
@@ -77,6 +80,7 @@ pub async fn check(
             Check::SkippedInserts(bind, mark) => {
                 skipped_inserts::check(conn, txn, &statement, &bind, completion.rows, mark).await
             }
+            Check::IndirectReads => indirect_reads::check(conn, txn, &statement).await,
             Check::PreparedRows(bind) => {
                 prepared_rows::check(conn, txn, &statement, &bind, completion.rows).await
             }

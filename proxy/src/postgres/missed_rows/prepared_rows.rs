@@ -2,8 +2,8 @@
 //! fails if it may have missed such a row of its own global transaction.
 //!
 //! A branch marks the tables that it has written with advisory locks on (hash of the xid XOR mark, table). The mark is
-//! 0 for inserts, -1 for updates, and the column's number for an assigned key column. The prepared transaction keeps
-//! these locks until its end, so every proxy sees them, also after a restart of the server.
+//! 0 for inserts, -1 for updates, -2 for deletes, and the column's number for an assigned key column. The prepared
+//! transaction keeps these locks until its end, so every proxy sees them, also after a restart of the server.
 
 use super::{
     queries,
@@ -19,12 +19,12 @@ use atone_undo_log::postgres::{Class, Verb, Write};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
-/// The tables with inserted or updated rows. The counts include earlier transactions.
+/// The tables with written rows. The counts include earlier transactions.
 macro_rules! counts {
     () => {
         "(SELECT oid, mark, oid || ':' || mark || ':' || n || ',' AS entry FROM pg_catalog.pg_class, LATERAL (VALUES \
-         (0, pg_catalog.pg_stat_get_xact_tuples_inserted(oid)), (-1, pg_catalog.pg_stat_get_xact_tuples_updated(oid))) \
-         v(mark, n) WHERE relkind = 'r' AND n > 0) counts"
+         (0, pg_catalog.pg_stat_get_xact_tuples_inserted(oid)), (-1, pg_catalog.pg_stat_get_xact_tuples_updated(oid)), \
+         (-2, pg_catalog.pg_stat_get_xact_tuples_deleted(oid))) v(mark, n) WHERE relkind = 'r' AND n > 0) counts"
     };
 }
 
@@ -42,7 +42,8 @@ pub const MARK: &str = concat!(
     counts!(),
     " WHERE pg_catalog.strpos(nullif(pg_catalog.current_setting('atone.written', true), ''), ',' || entry) = 0 \
      UNION ALL SELECT pg_catalog.unnest($2::pg_catalog.text::pg_catalog.oid[]), 0 \
-     UNION ALL SELECT pg_catalog.unnest($3::pg_catalog.text::pg_catalog.oid[]), -1) written) roots, \
+     UNION ALL SELECT pg_catalog.unnest($3::pg_catalog.text::pg_catalog.oid[]), -1 \
+     UNION ALL SELECT pg_catalog.unnest($5::pg_catalog.text::pg_catalog.oid[]), -2) written) roots, \
      LATERAL (SELECT mark UNION ALL SELECT attnum FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute \
      ON attrelid = indrelid AND attnum = ANY (indkey) WHERE mark = -1 AND indrelid = root AND indisunique \
      AND (attgenerated <> '' OR $4::pg_catalog.text::pg_catalog.jsonb ? attname::pg_catalog.text) IS NOT FALSE) marks(m)"
@@ -84,6 +85,8 @@ pub struct Marks {
     inserted: BTreeSet<u32>,
     /// The same for updates.
     updated: BTreeSet<u32>,
+    /// The same for deletes.
+    deleted: BTreeSet<u32>,
     /// The names of the assigned columns, in any table.
     assigned: BTreeSet<String>,
     /// A statement may have assigned any column.
@@ -98,11 +101,15 @@ impl Marks {
         }
     }
 
+    pub fn note_opaque(&mut self) {
+        self.opaque = true;
+    }
+
     pub fn note_captured(&mut self, verb: Verb, table: u32) {
         match verb {
             Verb::Insert => self.inserted.insert(table),
             Verb::Update => self.updated.insert(table),
-            Verb::Delete => return,
+            Verb::Delete => self.deleted.insert(table),
         };
     }
 
@@ -117,6 +124,7 @@ impl Marks {
             Some(array(self.inserted).into()),
             Some(array(self.updated).into()),
             assigned,
+            Some(array(self.deleted).into()),
         ]
     }
 }
@@ -125,6 +133,10 @@ impl Marks {
 fn lock_class(xid: Xid) -> [u8; 4] {
     let hash = Sha256::digest(xid.as_u128().to_be_bytes());
     std::array::from_fn(|at| hash[at])
+}
+
+pub(super) fn class_param(xid: Xid) -> Param {
+    Param { kind: 0, format: 1, value: Some(lock_class(xid).into()) }
 }
 
 /// Checks an UPDATE or DELETE that reported `count` rows.
@@ -142,8 +154,8 @@ pub(super) async fn check(
     if found_all(conn, known, (statement, write), count).await? {
         return Ok(());
     }
-    let class = Param { kind: 0, format: 1, value: Some(lock_class(xid).into()) };
-    let rows = queries::run(conn, READ_MARKS, &[Param::text(name), class]).await?;
+
+    let rows = queries::run(conn, READ_MARKS, &[Param::text(name), class_param(xid)]).await?;
     let column = |at| text(rows.first()?, at);
     let Some(oid) = column(0).and_then(|oid| oid.parse().ok()) else { return Ok(()) };
     if column(4) == Some("t") {
@@ -183,8 +195,8 @@ async fn refuse_after_any_write(conn: &mut Connection, xid: Xid) -> Result<(), F
     const ANY_MARK: &str = "SELECT FROM pg_catalog.pg_locks WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 \
         AND (classid::pg_catalog.int4 # $1::pg_catalog.int4) IN (0, -1) \
         AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()) LIMIT 1";
-    let class = Param { kind: 0, format: 1, value: Some(lock_class(xid).into()) };
-    if queries::run(conn, ANY_MARK, &[class]).await?.is_empty() {
+
+    if queries::run(conn, ANY_MARK, &[class_param(xid)]).await?.is_empty() {
         return Ok(());
     }
     Err(Failure::Refused(ClientError::behind_prepared_branch()))

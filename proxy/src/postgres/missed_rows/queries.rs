@@ -49,8 +49,9 @@ impl Param {
     }
 }
 
-pub async fn run(conn: &mut Connection, sql: &str, params: &[Param]) -> Result<Vec<Row>, Failure> {
-    let (mut pipeline, name) = (Pipeline::default(), conn.server.own_name());
+/// Queues a query for at most `most` rows, or all if that is 0.
+pub fn queue(conn: &mut Connection, pipeline: &mut Pipeline, sql: &str, params: &[Param], most: usize) {
+    let name = conn.server.own_name();
     let bind = Bind {
         portal: name.clone().into_bytes(),
         statement: name.clone().into_bytes(),
@@ -60,9 +61,14 @@ pub async fn run(conn: &mut Connection, sql: &str, params: &[Param]) -> Result<V
     };
     pipeline.parse(&name, sql, &Vec::from_iter(params.iter().map(|param| param.kind)), ReplyAction::Drop);
     pipeline.bind(&bind, ReplyAction::Drop);
-    pipeline.execute(&name, ReplyAction::Keep);
+    pipeline.execute_some(&name, most, ReplyAction::Keep);
     pipeline.close(b'P', &name);
     pipeline.close(b'S', &name);
+}
+
+pub async fn run(conn: &mut Connection, sql: &str, params: &[Param]) -> Result<Vec<Row>, Failure> {
+    let mut pipeline = Pipeline::default();
+    queue(conn, &mut pipeline, sql, params, 0);
     // In a block the client's own Sync may have been sent already. Outside one, a Sync would commit.
     let synced = conn.state.block && !conn.state.pipelined();
     if synced {

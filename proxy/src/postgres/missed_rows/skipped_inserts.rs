@@ -26,7 +26,7 @@ use crate::{
         },
         prepared::Prepared,
     },
-    txn::{ClientError, CommitError, ErrorKind},
+    txn::{ClientError, ErrorKind},
     wire::postgres::Bind,
 };
 use atone_protocol::{CallError, Refusal, UndoMark};
@@ -205,7 +205,7 @@ impl Check<'_> {
     fn refusal(&mut self, error: CheckError) -> Failure {
         let failure = lock_error(&self.txn.binding, &error);
         if let CheckError::Call(call) = error {
-            self.txn.binding.retry.note(&CommitError::Call(call));
+            self.txn.binding.retry.note_call(&call);
         }
         Failure::Refused(failure)
     }

@@ -23,7 +23,9 @@ use crate::{
         missed_rows,
         prepared::Prepared,
         query::{QUERY, runs_first},
+        replay::note_for_replay,
         reply_action::{Expected, ReplyAction},
+        reserve::reserve,
         route::{Route, route},
         rules::write_with_rules,
     },
@@ -78,6 +80,27 @@ impl Session {
             return execute_control(conn, txn, &mut self.joining, &prepared, &bind).await;
         }
         conn.state.unsynced = true;
+        if !done {
+            if matches!(route, Route::Write(_))
+                && most == 0
+                && let Some(admitted) =
+                    admit_unchecked(conn, txn, &self.reads, prepared.text.as_bytes(), Some(&prepared), true)
+            {
+                execute_unchecked(
+                    conn,
+                    &mut self.joining,
+                    &mut self.unchecked,
+                    admitted,
+                    portal,
+                    &message.frame,
+                );
+                return Ok(());
+            }
+            note_for_replay(conn, &prepared);
+            if !reserve(conn, txn, &prepared, &bind, usize::try_from(most).unwrap_or(0)).await? {
+                return Ok(());
+            }
+        }
         if let Route::LockingRead(locking) = route
             && (bound
                 || done
@@ -103,21 +126,6 @@ impl Session {
             return Ok(());
         }
         if let Route::Write(write) = route {
-            if !done
-                && most == 0
-                && let Some(admitted) =
-                    admit_unchecked(conn, txn, &self.reads, prepared.text.as_bytes(), Some(&prepared), true)
-            {
-                execute_unchecked(
-                    conn,
-                    &mut self.joining,
-                    &mut self.unchecked,
-                    admitted,
-                    portal,
-                    &message.frame,
-                );
-                return Ok(());
-            }
             let table = &prepared.text[write.table.clone()];
             if bound && !done && !returns_images(conn, txn, table).await? {
                 run_unchanged(conn, txn, &prepared, &message.frame).await?;
@@ -147,6 +155,10 @@ impl Session {
             results: Vec::new(),
         };
         let route = route(prepared, txn.route_state(conn));
+        note_for_replay(conn, prepared);
+        if !reserve(conn, txn, prepared, &none, 0).await? {
+            return Ok(());
+        }
         match route {
             Route::Control => return simple_control(conn, txn, &mut self.joining, prepared).await,
             Route::Write(write)

@@ -60,6 +60,7 @@ impl Session {
         let txn = Transaction {
             binding: Binding::new(resource.clone(), id),
             writes: WriteSet::default(),
+            reservations: resource.reservations(id),
             targets: Targets::new(&startup, frontend.name_cache.clone()),
             skip_locked: SkipLocked::default(),
         };

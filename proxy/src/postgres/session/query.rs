@@ -192,6 +192,7 @@ impl Session {
             return self.on_sync().await;
         }
         (self.conn.state.status, self.conn.state.querying, self.conn.state.queried) = (OPEN, false, true);
+        self.conn.state.has_queried = true;
         build::ready(&mut self.conn.reply.bytes, OPEN);
         self.conn.flush_reply().await
     }

@@ -11,7 +11,7 @@ use crate::{
             unenlisted::{Passage, passage_of},
         },
         joining::{Relaying, relaying, writes_unchecked},
-        scan, statements,
+        scan, statements, trailing_tag,
     },
     wire::postgres::{
         header,
@@ -84,7 +84,9 @@ impl Session {
                     false if conn.statements.moves_block(tag, body) => Passage::Intercept,
                     true | false => Passage::Pass,
                 };
-                if matches!(passage, Passage::Intercept) {
+                if matches!(passage, Passage::Intercept)
+                    || tag == b'B' && trailing_tag::is_possible(conn, body, &arrived[length..])
+                {
                     return Ok(true);
                 }
                 match relaying(conn, txn, &self.joining, &self.relay, tag, body) {
@@ -228,6 +230,7 @@ impl Session {
         self.conn.state.block = self.conn.state.status != IDLE && !pipelined;
         self.conn.state.executed &= self.conn.state.status != IDLE;
         self.conn.state.queried = message.tag == b'Q' && pipelined && self.conn.query_continues_pipeline();
+        self.conn.state.has_queried |= self.conn.state.queried;
         Ok(())
     }
 }

@@ -22,6 +22,7 @@ use crate::{
         multi_statement::queue_block_commit,
         replay::queue_replay,
         reply_action::ReplyAction,
+        reserve::keep_locked,
         state::Due,
     },
     wire::postgres::{Bind, build, header, message::Message},
@@ -132,7 +133,7 @@ impl Session {
     /// Commits an implicit transaction that has written.
     async fn commit_at_sync(&mut self) -> Result<(), End> {
         let Self { conn, txn, .. } = self;
-        txn.binding.finish_write(txn.writes.branch.is_some());
+
         let Some(branch) = txn.writes.branch.take() else { return self.sync().await };
         // The client gets the last statement's result only after the commit.
         let mut held = std::mem::take(&mut conn.reply.bytes);
@@ -149,7 +150,7 @@ impl Session {
                 after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
             }
             Err(FailedCommit { response, lost, by_database }) => {
-                if !lost && queue_replay(conn, &mut txn.binding).await {
+                if !lost && queue_replay(conn, txn).await? {
                     after_sync(conn, txn, &mut self.unchecked, Some(IDLE));
                     conn.state.querying = false;
                     return Ok(());
@@ -218,7 +219,7 @@ impl Session {
         }
         if self.conn.state.skipping
             && ready == Some(IDLE)
-            && queue_replay(&mut self.conn, &mut self.txn.binding).await
+            && queue_replay(&mut self.conn, &mut self.txn).await?
         {
             self.conn.reply.bytes.clear();
             self.conn.reply.complete = None;
@@ -241,6 +242,10 @@ fn after_sync(
 ) {
     conn.state.synchronized(ready);
     unchecked.clear();
+    conn.pipeline.unsynced = false;
+    if conn.replay.queued.is_empty() {
+        keep_locked(conn, txn);
+    }
     note_ddl_end(conn, &mut txn.targets);
     conn.statements.behind.clear();
     conn.statements.pending_names.clear();

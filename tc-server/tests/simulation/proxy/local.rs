@@ -1,6 +1,6 @@
 //! Readers and writers outside global transactions, which respect global locks.
 
-use super::{Ended, LOCK_WAIT, Proxy, READ_ATTEMPTS};
+use super::{Ended, LOCK_WAIT, Proxy, READ_ATTEMPTS, Reservations};
 use crate::bugs::Bug;
 use crate::checker::key;
 use crate::client::BUDGET;
@@ -42,13 +42,20 @@ impl Proxy {
         }
         let Ok(connection) = self.databases[database].begin(self.number).await else { return Ended::Failed };
         let unchecked = self.enlistments[database].admit(table(row));
+        let mut reservations = Reservations::new(self, None, self.env.random(1..u64::MAX));
+        if unchecked.is_none() && !reservations.reserve(database, row).await {
+            connection.roll_back().await;
+            return Ended::Failed;
+        }
         // The statement runs for a while before it reaches the row.
         if unchecked.is_some() && self.env.with_percent(50) {
             sleep(self.env.ms(1..600)).await;
         }
         let Ok(mut value) = connection.lock(row).await else { return Ended::Failed };
         // The real proxy does not check a statement that outlasts its lease. That known limit is left out here.
-        let is_exempt = early || unchecked.is_some_and(|statement| statement.end());
+        let is_exempt = early
+            || reservations.is_used() && self.env.has(Bug::ReservationTrusted)
+            || unchecked.is_some_and(|statement| statement.end());
         value.push(Writer::Local(number));
         if connection.write(row, value).await.is_err() {
             return Ended::Failed;

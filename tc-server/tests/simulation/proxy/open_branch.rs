@@ -1,6 +1,6 @@
 //! A branch whose service responds before it commits. It follows the proxy's `txn::open_branch` module.
 
-use super::{Ended, Proxy};
+use super::{Ended, Proxy, Reservations};
 use crate::bugs::Bug;
 use crate::database::Branch;
 use atone_protocol::open_branches::{BranchEnd, OpenBranch};
@@ -26,7 +26,8 @@ impl Proxy {
                 open.as_mut().await;
             }
         };
-        let (written, ()) = tokio::join!(self.write_rows(of, database, &rows), beside);
+        let mut reservations = Reservations::new(self, Some(of.0), of.1.as_u64());
+        let (written, ()) = tokio::join!(self.write_rows(of, database, &rows, &mut reservations), beside);
         let Some(written) = written.filter(|_| open.as_mut().output_mut().is_none_or(|opened| *opened))
         else {
             return self.client.close_branch(of, BranchEnd::Completed).await;

@@ -27,7 +27,8 @@ impl Servers {
         }
         let coordinator = Coordinator::start(Profile::Debug)?;
         let all: Vec<&Database> = databases.iter().collect();
-        let proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &all)?;
+        let mut proxy = Proxy::start(Profile::Debug, Some(&coordinator.grpc()), &all)?;
+        proxy.shorten_lock_wait()?;
         Ok(Self { databases, proxy, _coordinator: coordinator })
     }
 

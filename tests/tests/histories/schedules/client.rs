@@ -27,9 +27,9 @@ impl Client {
         let mut client = Self { session, id: 0, level: "" };
         // The executor ends every wait. No timeout should do so on a busy machine.
         let (id, timeouts) = if kind.is_postgres() {
-            ("SELECT pg_backend_pid()", "SET atone.lock_wait = '3s'")
+            ("SELECT pg_backend_pid()", "SET atone.lock_wait = '30s'")
         } else {
-            ("SELECT CONNECTION_ID()", "SET @atone_lock_wait_ms = 3000")
+            ("SELECT CONNECTION_ID()", "SET @atone_lock_wait_ms = 30000")
         };
         client.id = client.must(id).await[0][0].parse().expect("an id is a number");
         client.must(timeouts).await;

@@ -8,12 +8,15 @@ use rand::prelude::*;
 use std::collections::VecDeque;
 
 const MAX_ID: u32 = 5;
+const LEVELS: [&str; 2] = ["READ COMMITTED", "REPEATABLE READ"];
 
 pub fn schedule(kind: Kind, seed: u64) -> Schedule {
     let mut generator = Generator::new(kind, seed);
     let setup = TABLES.map(|table| generator.rows(table)).to_vec();
     let sessions = generator.rng.random_range(2..=MAX_SESSIONS);
-    let levels = (0..sessions).map(|_| generator.pick(&["READ COMMITTED", "REPEATABLE READ"])).collect();
+    let acyclic = generator.theme == Theme::Undecided;
+    let default = LEVELS[usize::from(!kind.is_postgres())];
+    let levels = (0..sessions).map(|_| if acyclic { default } else { generator.pick(&LEVELS) }).collect();
     let mut scripts: Vec<_> = (0..sessions).map(|session| generator.script(session)).collect();
     let mut steps = Vec::new();
     // A transaction that begins early has an old snapshot, or holds its locks for long.
@@ -29,7 +32,7 @@ pub fn schedule(kind: Kind, seed: u64) -> Schedule {
         steps.push(Step { id: steps.len(), transaction, action });
         scripts.retain(|script| !script.is_empty());
     }
-    Schedule { seed, setup, levels, steps }
+    Schedule { seed, acyclic, setup, levels, steps }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +42,8 @@ enum Theme {
     ChangedSource,
     /// The sessions compete to create one row, and the first transaction is rolled back.
     OneNewRow,
+    /// At the default isolation level, global transactions stay undecided, and half roll back under their waiters.
+    Undecided,
 }
 
 struct Generator {
@@ -60,6 +65,7 @@ impl Generator {
         let theme = match rng.random_range(0..25) {
             0 => Theme::OneNewRow,
             1..12 => Theme::ChangedSource,
+            19.. => Theme::Undecided,
             _ => Theme::Mixed,
         };
         let mut complex = statements::complex(kind);
@@ -69,7 +75,7 @@ impl Generator {
         let (pools, hot_id, rolled_back) = match theme {
             Theme::OneNewRow => ([statements::inserts_if_absent(kind); 3], MAX_ID, 1),
             Theme::ChangedSource => ([&complex[..]; 3], 1, rng.random_range(2..=20)),
-            Theme::Mixed => {
+            Theme::Mixed | Theme::Undecided => {
                 ([SIMPLE_WRITES, &complex, &complex], rng.random_range(1..=3), rng.random_range(1..=20))
             }
         };
@@ -84,8 +90,10 @@ impl Generator {
 
     fn rows(&mut self, table: &str) -> String {
         let missing = self.rng.random_range(2..=MAX_ID);
-        let ids = (1..MAX_ID).filter(|id| *id != missing);
-        let rows: Vec<_> = ids.map(|id| format!("({id}, {}, 0, {id})", self.pick(&[0, 0, 1, 2]))).collect();
+        let ids =
+            (1..MAX_ID).filter(|id| *id != missing || self.theme == Theme::Undecided).collect::<Vec<_>>();
+        let rows: Vec<_> =
+            ids.iter().map(|id| format!("({id}, {}, 0, {id})", self.pick(&[0, 0, 1, 2]))).collect();
         format!("INSERT INTO {table} VALUES {}", rows.join(", "))
     }
 
@@ -93,13 +101,15 @@ impl Generator {
         let mut script = VecDeque::new();
         for _ in 0..self.pick(&[1, 2, 2]) {
             self.number += 1;
-            let scope = if self.number == self.rolled_back {
+            let undecided = self.theme == Theme::Undecided;
+            let scope = if self.number == self.rolled_back || undecided && self.rng.random_ratio(2, 5) {
                 Scope::GlobalRollback
             } else {
                 self.pick(&[Scope::Local, Scope::GlobalCommit, Scope::GlobalCommit, Scope::GlobalCommit])
             };
-            let held = scope == Scope::GlobalRollback
-                && (self.theme == Theme::OneNewRow || self.rng.random_ratio(1, 4));
+            let held = undecided
+                || scope == Scope::GlobalRollback
+                    && (self.theme == Theme::OneNewRow || self.rng.random_ratio(1, 4));
             let autocommit = self.rng.random_ratio(2, 5);
             let transaction = Transaction { number: self.number, session, autocommit, scope, held };
             script.extend(self.actions(transaction).into_iter().map(|action| (transaction, action)));
@@ -112,7 +122,9 @@ impl Generator {
         let forms = if changes_source { statements::SOURCE_CHANGES.to_vec() } else { self.forms.clone() };
         let reads = if changes_source || self.theme == Theme::OneNewRow { 0.0 } else { 0.7 };
         let mut actions = Vec::new();
-        if transaction.autocommit {
+        if self.theme == Theme::Undecided {
+            actions = self.in_key_order(transaction.autocommit);
+        } else if transaction.autocommit {
             actions.push(self.statement(&forms));
         } else {
             actions.push(Action::Begin);
@@ -127,6 +139,18 @@ impl Generator {
             actions.push(Action::Decide);
         }
         actions
+    }
+
+    fn in_key_order(&mut self, autocommit: bool) -> Vec<Action> {
+        let count = if autocommit { 1 } else { self.rng.random_range(1..=3) };
+        let mut rows = (1..=3).choose_multiple(&mut self.rng, count);
+        rows.sort_unstable();
+        let statements = rows.into_iter().map(|row| {
+            let form = self.pick(if row < 3 { statements::BY_KEY } else { statements::BY_CHANGING_KEY });
+            self.statement(&[&form.replace('#', &row.to_string())])
+        });
+        let ends = |action| (!autocommit).then_some(action);
+        ends(Action::Begin).into_iter().chain(statements).chain(ends(Action::Commit)).collect()
     }
 
     fn statement(&mut self, forms: &[&str]) -> Action {

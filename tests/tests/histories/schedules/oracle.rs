@@ -75,11 +75,14 @@ pub async fn check(fixture: &mut Fixture, schedule: &Schedule) -> (Trace, Verdic
 
 async fn judge(fixture: &mut Fixture, schedule: &Schedule, trace: &Trace) -> Result<Verdict, Difference> {
     check_decisions(trace).map_err(|detail| Difference { detail, racy: false })?;
+    if schedule.acyclic && trace.refusals().next().is_some() {
+        return Err(Difference { detail: "-- A lock error without a cycle.".to_owned(), racy: false });
+    }
     let events: Vec<&Event> =
         trace.events.iter().filter(|event| event.step.action != Action::Decide).collect();
     let verdict = match find_replay(fixture, schedule, trace, &events).await {
         Ok(verdict) => verdict,
-        Err(_) if may_read_undecided(trace) => Verdict::ReadUndecided,
+        Err(_) if !schedule.acyclic && may_read_undecided(trace) => Verdict::ReadUndecided,
         Err(difference) => return Err(difference),
     };
     let Some(refusal) = trace.refusals().last() else { return Ok(verdict) };

@@ -11,6 +11,8 @@ pub const DEFINITIONS: [&str; 2] = [
 #[derive(Clone)]
 pub struct Schedule {
     pub seed: u64,
+    /// Its transactions name their rows by key, and lock them in one order. None may get a lock error.
+    pub acyclic: bool,
     /// The statements that fill the tables.
     pub setup: Vec<String>,
     /// The isolation level of each session.

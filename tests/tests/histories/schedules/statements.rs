@@ -35,6 +35,22 @@ pub const SIMPLE_WRITES: &[&str] = &[
     "INSERT INTO {t} VALUES {row}",
 ];
 
+/// Statements on a row that always exists. `#` is its key, and its unique value.
+pub const BY_KEY: &[&str] = &[
+    "UPDATE a SET n = n + 1, w = {w} WHERE id = [#]",
+    "UPDATE a SET n = 0, w = {w} WHERE id = [#] AND n > 0",
+    "UPDATE a SET n = n + 1, w = {w} WHERE u = [#]",
+    "SELECT id, n, w FROM a WHERE id = [#] FOR UPDATE",
+    "SELECT id, n, w FROM a WHERE id = [#] {share}",
+];
+
+/// Statements on a row that comes and goes.
+pub const BY_CHANGING_KEY: &[&str] = &[
+    "INSERT INTO b VALUES ([1], {n}, {w}, NULL)",
+    "DELETE FROM b WHERE id = [1]",
+    "UPDATE b SET n = n + 1, w = {w} WHERE id = [1]",
+];
+
 /// Writes that change the result of most queries on the first table.
 pub const SOURCE_CHANGES: &[&str] = &[
     "UPDATE a SET n = 1 - n, w = {w}",

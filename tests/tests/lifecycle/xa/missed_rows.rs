@@ -14,31 +14,65 @@ const MISSES: [&str; 5] = [
     "DELETE FROM t WHERE id IN (1, 3)",
 ];
 
+const INDIRECT_READS: [&str; 5] = [
+    "INSERT INTO clearing VALUES (1)",
+    "INSERT INTO side VALUES (cleared())",
+    "SELECT cleared()",
+    "INSERT INTO side SELECT id FROM t",
+    "UPDATE t SET v = (SELECT n FROM (SELECT COUNT(*) AS n FROM t) c) WHERE id = 2",
+];
+
 /// `first` runs XA branches. `later` may use another proxy.
 pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) {
     let postgres = setup.kind.is_postgres();
     let (scope, refused) =
         if postgres { ("SESSION CHARACTERISTICS AS", "55000") } else { ("SESSION", "1568") };
     run(later, &format!("SET {scope} TRANSACTION ISOLATION LEVEL READ COMMITTED")).await;
-    let (definition, indirect): (_, &[&str]) = match postgres {
+    let (definitions, indirect): (&[&str], &[&str]) = match postgres {
         true => (
-            "CREATE OR REPLACE VIEW all_t AS SELECT * FROM t",
+            &[
+                "CREATE OR REPLACE VIEW all_t AS SELECT * FROM t",
+                "CREATE OR REPLACE FUNCTION cleared() RETURNS int LANGUAGE sql AS 'UPDATE t SET v = 0 WHERE v = 30; SELECT 1'",
+                "CREATE OR REPLACE FUNCTION clears() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM cleared(); RETURN NEW; END'",
+                "CREATE OR REPLACE TRIGGER clears AFTER INSERT ON clearing FOR EACH ROW EXECUTE FUNCTION clears()",
+                "CREATE OR REPLACE FUNCTION moved() RETURNS int LANGUAGE sql AS 'UPDATE t SET id = 7 WHERE id = 1; SELECT 9'",
+                "CREATE OR REPLACE FUNCTION copies() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO side VALUES (NEW.id); RETURN NEW; END'",
+                "CREATE OR REPLACE TRIGGER copies AFTER INSERT ON copying FOR EACH ROW EXECUTE FUNCTION copies()",
+            ],
             &[
                 "UPDATE all_t SET v = 0 WHERE id = 3",
+                "INSERT INTO side SELECT id FROM all_t",
+                "DELETE FROM side USING t WHERE side.id = t.id",
                 "WITH w AS (DELETE FROM t WHERE id = 3) SELECT 1",
                 "MERGE INTO t USING (SELECT 3 AS id) s ON t.id = s.id WHEN MATCHED THEN DELETE",
                 "DO 'BEGIN DELETE FROM t WHERE id = 3; END'",
             ],
         ),
         false => (
-            "CREATE PROCEDURE IF NOT EXISTS clear_30() UPDATE t SET v = 0 WHERE v = 30",
+            &[
+                "CREATE PROCEDURE IF NOT EXISTS clear_30() UPDATE t SET v = 0 WHERE v = 30",
+                "CREATE FUNCTION IF NOT EXISTS cleared() RETURNS INT DETERMINISTIC BEGIN CALL clear_30(); RETURN 1; END",
+                "CREATE TRIGGER IF NOT EXISTS clears AFTER INSERT ON clearing FOR EACH ROW CALL clear_30()",
+                "CREATE TRIGGER IF NOT EXISTS copies AFTER INSERT ON copying FOR EACH ROW INSERT INTO side VALUES (NEW.id)",
+            ],
             &["CALL clear_30()"],
         ),
     };
-    run(first, definition).await;
+    for table in ["side", "clearing", "copying"] {
+        run(first, &format!("CREATE TABLE IF NOT EXISTS {table} (id INT PRIMARY KEY)")).await;
+    }
+    for definition in definitions {
+        first.query(definition).await.expect(definition);
+    }
     let xid = run(first, "SELECT atone_create()").await;
     run(first, &tagged("INSERT INTO t VALUES (3, 30)", &xid)).await;
-    for sql in indirect {
+    if !postgres {
+        run(first, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED").await;
+        run(first, "BEGIN").await;
+        assert_eq!(first.query(&tagged("CALL clear_30()", &xid)).await.unwrap_err().0, refused);
+        run(first, "ROLLBACK").await;
+    }
+    for sql in indirect.iter().chain(&INDIRECT_READS) {
         run(later, "BEGIN").await;
         assert_eq!(
             later.query(&format!("/*atone_xid='{xid}'*/ {sql}")).await.expect_err(sql).0,
@@ -56,6 +90,14 @@ pub async fn check(setup: &mut Setup, first: &mut Session, later: &mut Session) 
     run(later, &tagged("UPDATE t SET v = 11 WHERE (t.id = 1 AND v > 0)", &xid)).await;
     run(first, &format!("SELECT atone_commit('{xid}')")).await;
     assert_eq!(setup.values().await, "11 20 30");
+
+    // A trigger that only inserts misses nothing.
+    let xid = run(first, "SELECT atone_create()").await;
+    run(first, &tagged("INSERT INTO copying VALUES (1)", &xid)).await;
+    run(later, &tagged("INSERT INTO copying VALUES (2)", &xid)).await;
+    run(first, &tagged("DELETE FROM t WHERE id = 3", &xid)).await;
+    assert_eq!(later.query(&tagged("INSERT INTO side SELECT v FROM t", &xid)).await.unwrap_err().0, refused);
+    run(first, &format!("SELECT atone_rollback('{xid}')")).await;
 
     // Neither an update nor the insert of another transaction hides a row from this one.
     let (other, xid) = (run(first, "SELECT atone_create()").await, run(first, "SELECT atone_create()").await);
@@ -98,8 +140,11 @@ async fn after_update(setup: &mut Setup, first: &mut Session, later: &mut Sessio
         assert_eq!(setup.values().await, "5 21");
         setup.reset().await;
     }
-    for moves in ["UPDATE t SET id = 7 WHERE id = 1", "WITH w AS (UPDATE t SET id = 7 WHERE id = 1) SELECT 1"]
-    {
+    for moves in [
+        "INSERT INTO side VALUES (moved())",
+        "UPDATE t SET id = 7 WHERE id = 1",
+        "WITH w AS (UPDATE t SET id = 7 WHERE id = 1) SELECT 1",
+    ] {
         let xid = run(first, "SELECT atone_create()").await;
         run(first, &tagged(moves, &xid)).await;
         assert_eq!(

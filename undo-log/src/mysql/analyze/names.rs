@@ -21,7 +21,7 @@ impl std::fmt::Display for TableName {
 }
 
 /// A token's identifier, unquoted. None if it is not an identifier or not UTF-8.
-pub(super) fn name(sql: &[u8], token: &Token) -> Option<String> {
+pub(crate) fn name(sql: &[u8], token: &Token) -> Option<String> {
     let text = std::str::from_utf8(token.text(sql)).ok()?;
     match token.kind {
         Kind::Word => Some(text.to_owned()),

@@ -13,7 +13,7 @@ use crate::token::{Kind, Token};
 const OTHERWISE: [&str; 7] = ["OR", "XOR", "BETWEEN", "CASE", "ORDER", "LIMIT", "RETURNING"];
 
 /// The pinned columns, as written, and their values. `tail` begins with WHERE.
-pub(super) fn pinned(sql: &[u8], tail: &[Token], params_before: usize) -> Vec<(String, Value)> {
+pub(crate) fn pinned(sql: &[u8], tail: &[Token], params_before: usize) -> Vec<(String, Value)> {
     let [first, condition @ ..] = tail else { return Vec::new() };
     if !first.is_word(sql, "WHERE") || !only_ands(sql, condition) {
         return Vec::new();

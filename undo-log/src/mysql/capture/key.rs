@@ -53,7 +53,7 @@ pub(super) fn canonical_keys(table: &Table, row: Row, weights: &[Option<Vec<u8>>
     Some(row)
 }
 
-fn canonical<'w>(
+pub(super) fn canonical<'w>(
     table: &Table,
     key: &Key,
     row: &Row,

@@ -5,6 +5,7 @@
 
 mod column;
 mod derived;
+mod expected;
 mod joined;
 mod json;
 mod key;
@@ -13,8 +14,10 @@ mod locking_read;
 mod predicted;
 pub mod probe;
 mod query;
+mod restricted;
 mod whole_row;
 
+pub use expected::{ExpectedRows, GivenRow};
 pub use joined::{identifying, join_on_rows, keys_of_join};
 pub use json::restorable;
 pub use key::{KeyValue, key_literal, key_of_numbers, naming_literal, referenced_by_numbers};

@@ -117,7 +117,7 @@ fn types_of_extensions_bring_their_equality_along() {
     assert_eq!(equals("\"public\".\"citext\""), "OPERATOR(\"public\".=)");
     assert_eq!(equals("\"a\"\".\"\"b\".\"hstore\""), "OPERATOR(\"a\"\".\"\"b\".=)");
     let (table, _) = table();
-    let query = before_images(&table, 1, false);
+    let query = before_images(&table, 1);
     assert!(query.contains("t.\"id\" = $1::pg_catalog.int4"), "{query}");
     assert!(query.contains("t.\"a\" OPERATOR(\"Ext\".=) $2::\"Ext\".\"citext\""), "{query}");
     let hold = hold_rows(&table, 2, false);

@@ -1,6 +1,6 @@
-//! Local writes whose rows are known only by comparison: joins, cascades, most upserts, and tables without a key.
+//! Local writes whose rows are known only by comparison: joins, cascades, LIMIT, most upserts, and tables without a key.
 //!
-//! While their tables have no global lock, a check by table is enough and costs least. Otherwise they run with the
+//! While no global lock is expected in their tables, a check by table is enough and costs least. Otherwise they run with the
 //! plan of a global write, so that they wait only for their own rows.
 
 use super::{
@@ -35,11 +35,11 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Whether the plan runs the client's statement unchanged, and reads nothing from the session's snapshot.
+/// Whether the plan runs the client's statement unchanged or on the rows that it has selected, and reads nothing from the session's snapshot.
 fn is_transparent(plan: &Plan, sql: &[u8]) -> bool {
     let unchanged = match &plan.method {
-        Method::Direct => false,
-        Method::Matching(_) => true,
+        Method::Direct => !plan.write.stable && plan.key_change.is_none(),
+        Method::Matching(_) => plan.write.stable || plan.write.join.is_none(),
         Method::Given(given) => !given.pins(),
     };
     let queries = mentions(sql, b"SELECT") || plan.write.rows.query.is_some();
@@ -52,15 +52,13 @@ pub async fn plan_compared(
     command: &Command,
     params: &[Param],
 ) -> Result<LocalPlan, End> {
-    if !meets_locks(conn, text, command).await? {
+    if !expects_locks(conn, text, command).await? {
         return Ok(LocalPlan::Tables(None));
     }
     let settings = conn.settings().await?;
     let sql = settings.in_utf8(text);
     Ok(match plan_write(conn, &sql, params, &settings, Scope::LocalCompared).await {
-        Ok(plan) if plan.write.stable && is_transparent(&plan, &sql) => {
-            LocalPlan::Rows(Box::new(plan), settings)
-        }
+        Ok(plan) if is_transparent(&plan, &sql) => LocalPlan::Rows(Box::new(plan), settings),
         Ok(_) | Err(_) => LocalPlan::Tables(None),
     })
 }
@@ -81,6 +79,12 @@ pub async fn run_compared(conn: &mut Connection, writes: &mut WriteSet, job: Job
         Err(WriteError::StatementError(StatementError::Server(error))) if LOCKED.contains(&error.code) => {
             return report_failure(conn, error, autocommit).await;
         }
+        // The write may have run.
+        Err(WriteError::StatementError(StatementError::Aborted(failure)))
+            if matches!(job.plan.method, Method::Direct) =>
+        {
+            return abandon(conn, writes, reach, &failure).await;
+        }
         // It has not run. The account may lack the right to read a child table, for example.
         Err(WriteError::StatementError(_)) => {
             if autocommit {
@@ -98,11 +102,7 @@ pub async fn run_compared(conn: &mut Connection, writes: &mut WriteSet, job: Job
         Err(WriteError::End(end)) => return Err(end),
         Err(WriteError::StatementError(StatementError::Server(error))) if LOCKED.contains(&error.code) => {
             // The error may or may not have ended the transaction, and the write must not stay unchecked.
-            let mut written = std::mem::take(writes);
-            written.add(vec![WriteEntry::Reach(reach)]);
-            abandon_writes(conn, writes, written).await?;
-            let failure = ClientError::rolled_back(&error.message());
-            return conn.fail(&failure).await;
+            return abandon(conn, writes, reach, &ClientError::rolled_back(&error.message())).await;
         }
         Err(WriteError::StatementError(_)) => WriteEntry::Reach(reach),
     };
@@ -110,13 +110,32 @@ pub async fn run_compared(conn: &mut Connection, writes: &mut WriteSet, job: Job
     finish_local(conn, writes, job, ran, vec![entry]).await
 }
 
-/// Whether a table that the statement may reach has a global lock now.
-async fn meets_locks(conn: &mut Connection, text: &Bytes, command: &Command) -> Result<bool, End> {
-    let mut wanted = LockRequest::default();
-    wanted.reach(&match conn.predicted_settings() {
+async fn abandon(
+    conn: &mut Connection,
+    writes: &mut WriteSet,
+    reach: Reach,
+    failure: &ClientError,
+) -> Result<(), End> {
+    let mut written = std::mem::take(writes);
+    written.add(vec![WriteEntry::Reach(reach)]);
+    abandon_writes(conn, writes, written).await?;
+    conn.fail(failure).await
+}
+
+/// Whether a table that the statement may reach has a global lock now, or is likely to get one before a later COMMIT.
+async fn expects_locks(conn: &mut Connection, text: &Bytes, command: &Command) -> Result<bool, End> {
+    let reach = match conn.predicted_settings() {
         Some(predicted) => reach_by(conn, &predicted, text, command).await,
         None => reach_of(conn, text, command).await?,
-    });
+    };
+    if let Reach::Tables(tables) = &reach
+        && !conn.state.autocommits()
+        && tables.written.iter().any(|table| conn.resource.enlistment.is_enlisted(table))
+    {
+        return Ok(true);
+    }
+    let mut wanted = LockRequest::default();
+    wanted.reach(&reach);
     Ok(lock_check(conn, None)
         .await_free(wanted, Duration::ZERO)
         .await

@@ -1,0 +1,211 @@
+//! The reservations of a session's local transaction: its places in the leader's queue for keys.
+//!
+//! A statement reserves the keys that it is expected to lock, and waits for them without their row locks. Afterwards
+//! the keys that it did lock take their place. Without a coordinator nothing is reserved.
+
+use super::{deadlock::DeadlockMonitor, locks::Locks};
+use atone_protocol::{
+    CallError, Client, LockKey, Refusal, Xid, failpoint,
+    reservations::{MAX_WAIT, Reserve, Ticket},
+};
+use futures_util::future::BoxFuture;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// The most keys that a statement reserves, and the most that a local transaction keeps.
+pub const MAX_KEYS: usize = 10_000;
+/// How often a statement's rows are read and reserved. Other rows may match after each wait.
+pub const MAX_READS: usize = 4;
+/// Most requests are granted within this time. Only a longer wait reads the session's timeouts.
+const BRIEF_WAIT: Duration = Duration::from_millis(100);
+/// A wait ends when the coordinator has been unreachable for this many seconds, which outlasts an election.
+const OUTAGE_SECONDS: u32 = 4;
+
+/// One session's reservations. Dropping them releases them.
+pub struct Reservations {
+    coordinator: Client,
+    monitor: Arc<DeadlockMonitor>,
+    resource: String,
+    session: u64,
+    /// For the statements that have not finished.
+    expected: Reserved,
+    /// For those that have.
+    kept: Reserved,
+}
+
+#[derive(Default)]
+struct Reserved {
+    tickets: Vec<Ticket>,
+    locks: Locks,
+}
+
+/// The state of a request.
+pub enum Progress {
+    /// The statement may run. `waited`: others had its keys first.
+    Granted {
+        waited: bool,
+    },
+    Refused(Box<Refusal>),
+    Queued(Box<Queued>),
+}
+
+/// A request that waits.
+pub struct Queued {
+    request: Reserve,
+    answer: BoxFuture<'static, Result<bool, CallError>>,
+    coordinator: Client,
+    monitor: Arc<DeadlockMonitor>,
+}
+
+impl Reservations {
+    pub fn new(coordinator: Client, monitor: Arc<DeadlockMonitor>, resource: &str, session: u64) -> Self {
+        Self {
+            coordinator,
+            monitor,
+            resource: resource.to_owned(),
+            session,
+            expected: Reserved::default(),
+            kept: Reserved::default(),
+        }
+    }
+
+    /// Whether it is worth finding a statement's keys.
+    pub fn are_possible(&self) -> bool {
+        self.coordinator.connected() && failpoint::fail("proxy.reserve").is_ok()
+    }
+
+    fn request(&self, xid: Option<Xid>, locks: Locks) -> Reserve {
+        let [keys, shared] =
+            [locks.exclusive, locks.shared].map(|keys| keys.into_iter().take(MAX_KEYS).collect());
+        Reserve {
+            ticket: self.coordinator.ticket(),
+            xid,
+            resource: self.resource.clone(),
+            session: self.session,
+            keys,
+            shared,
+            parents: Vec::new(),
+            wait: MAX_WAIT,
+        }
+    }
+
+    /// Requests the keys that are not reserved yet, and waits briefly. `parents`: see [`Reserve::parents`].
+    pub async fn reserve(&mut self, xid: Option<Xid>, mut locks: Locks, parents: &[LockKey]) -> Progress {
+        let mut parents =
+            Locks { shared: parents.iter().take(MAX_KEYS).cloned().collect(), ..Locks::default() };
+        parents.subtract(&locks);
+        for wanted in [&mut locks, &mut parents] {
+            wanted.subtract(&self.kept.locks);
+            wanted.subtract(&self.expected.locks);
+        }
+        if locks.is_empty() && parents.is_empty()
+            || !self.coordinator.connected()
+            || self.expected.locks.len() >= MAX_KEYS
+        {
+            return Progress::Granted { waited: false };
+        }
+        self.expected.locks.extend(&locks);
+        self.expected.locks.extend(&parents);
+        let request = Reserve { parents: parents.shared.into_iter().collect(), ..self.request(xid, locks) };
+        self.expected.tickets.push(request.ticket);
+        let (coordinator, sent) = (self.coordinator.clone(), request.clone());
+        let mut answer: BoxFuture<'static, _> = Box::pin(async move { coordinator.reserve(sent).await });
+        self.monitor.set_paused(self.session, true);
+        let brief = tokio::time::timeout(BRIEF_WAIT, &mut answer).await;
+        self.monitor.set_paused(self.session, false);
+        match brief.map(outcome) {
+            Ok(Ok(waited)) => Progress::Granted { waited },
+            Ok(Err(refusal)) => Progress::Refused(refusal),
+            Err(_) => Progress::Queued(Box::new(Queued {
+                request,
+                answer,
+                coordinator: self.coordinator.clone(),
+                monitor: self.monitor.clone(),
+            })),
+        }
+    }
+
+    /// The keys that were reserved for the running statements.
+    pub fn expected(&self) -> &Locks {
+        &self.expected.locks
+    }
+
+    /// Statements have finished and the local transaction goes on. It keeps the keys that they have `locked`.
+    pub fn keep(&mut self, xid: Option<Xid>, mut locked: Locks) {
+        let mut expected = std::mem::take(&mut self.expected);
+        locked.subtract(&self.kept.locks);
+        if !locked.is_empty() && self.kept.locks.len() < MAX_KEYS && self.are_possible() {
+            self.kept.locks.extend(&locked);
+            if locked == expected.locks {
+                return self.kept.tickets.append(&mut expected.tickets);
+            }
+            let request = self.request(xid, locked);
+            self.kept.tickets.push(request.ticket);
+            self.coordinator.hold(request);
+        }
+        self.coordinator.release(expected.tickets);
+    }
+
+    /// Like [`Self::keep`], with all keys that the local transaction still has.
+    pub fn keep_only(&mut self, xid: Option<Xid>, locked: Locks) {
+        let former = std::mem::take(&mut self.kept);
+        self.keep(xid, locked);
+        self.coordinator.release(former.tickets);
+    }
+
+    /// The local transaction has ended.
+    pub fn release(&mut self) {
+        self.keep_only(None, Locks::default());
+    }
+}
+
+impl Drop for Reservations {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl Queued {
+    /// Waits until `limit` after the statement has `begun`. Returns whether its turn has come. It may run in either case.
+    pub async fn wait(self: Box<Self>, begun: Instant, limit: Duration) -> Result<bool, Box<Refusal>> {
+        let Self { request, answer, coordinator, monitor } = *self;
+        if limit.is_zero() {
+            coordinator.hold(request);
+            return Ok(false);
+        }
+        let _queued = monitor.queued(request.session);
+        tokio::select! {
+            answer = tokio::time::timeout_at((begun + limit).into(), answer) => {
+                if let Ok(answer) = answer {
+                    return outcome(answer);
+                }
+            }
+            () = outage(&coordinator) => {}
+        }
+        if !coordinator.connected() {
+            return Ok(false);
+        }
+        outcome(coordinator.reserve(Reserve { wait: Duration::ZERO, ..request }).await)
+    }
+}
+
+/// Other failures are left to Register and the lock check.
+fn outcome(answer: Result<bool, CallError>) -> Result<bool, Box<Refusal>> {
+    match answer {
+        Ok(waited) => Ok(waited),
+        Err(CallError::Refused(
+            refusal @ (Refusal::Conflict { .. } | Refusal::Finished { .. } | Refusal::RollbackOnly { .. }),
+        )) => Err(Box::new(refusal)),
+        Err(CallError::Refused(_) | CallError::Unavailable(_)) => Ok(false),
+    }
+}
+
+async fn outage(coordinator: &Client) {
+    let mut seconds = 0;
+    while seconds < OUTAGE_SECONDS {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        seconds = if coordinator.connected() { 0 } else { seconds + 1 };
+    }
+}

@@ -1,0 +1,259 @@
+//! Reserves the keys of a write or locking read, and waits for them before the statement takes a row lock.
+
+mod keys;
+
+pub use keys::KeyReads;
+
+use super::{
+    Connection, End, QueryResult, Settings,
+    capture::plan::Planner,
+    connection::DEADLOCK,
+    global::GlobalState,
+    isolation::{local_writes::commit::abandon_writes, locking_reads::Read},
+    write::Writer,
+};
+use crate::{
+    isolation::{
+        lock_wait,
+        locks::{Locks, lock_key},
+        reservations::{MAX_KEYS, MAX_READS, Progress},
+    },
+    txn::{Change, ClientError, ErrorKind},
+    wire::mysql::params::{self, Param},
+};
+use atone_protocol::{LockKey, Refusal, Xid};
+use atone_undo_log::{
+    mysql::{
+        analyze::{Source, Write, analyze_write},
+        capture::{ExpectedRows, LockingRead, key_of_numbers},
+        sql::identifier,
+    },
+    table::Table,
+};
+use bytes::Bytes;
+use keys::{Expected, Keyed};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+const TIMEOUTS: &str =
+    "SELECT CAST(@atone_lock_wait_ms AS BINARY), CAST(@@innodb_lock_wait_timeout * 1000 AS BINARY) LIMIT 1";
+
+/// How a wait ended.
+enum Waited {
+    /// The statement may run. `again`: others had its keys first.
+    Run {
+        again: bool,
+    },
+    Refused(Box<Refusal>),
+}
+
+/// Under LOCK TABLES no undo could finish, and a client that tracks its transaction would see the proxy's queries.
+fn may_reserve(conn: &Connection, writer: &Writer<'_>) -> bool {
+    let is_tracked = conn.state.tracked && writer.xid().is_none();
+    conn.reservations.are_possible() && !conn.state.tables_locked && !is_tracked
+}
+
+/// Returns whether the write may run. Otherwise the client has its error.
+pub async fn reserve_write(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    text: &Bytes,
+    params: &[Param],
+) -> Result<bool, End> {
+    if !may_reserve(conn, writer) || conn.state.read_only() {
+        return Ok(true);
+    }
+    let settings = match conn.predicted_settings() {
+        Some(predicted) => predicted,
+        None => conn.settings().await?,
+    };
+    let (text, mode, mysql) = (settings.in_utf8(text), settings.mode, conn.frontend.mysql.clone());
+    let write = conn.frontend.analyses.get(&text, mode, || analyze_write(&text, mode).map(Arc::new));
+    let (Ok(sql), Ok(write)) = (std::str::from_utf8(&text), write) else { return Ok(true) };
+    if params.len() != write.params.len() {
+        return Ok(true);
+    }
+    let (mut tables, mut references) = (Vec::new(), Vec::new());
+    let sources = write.join.as_ref().map_or(vec![None], |join| join.sources.iter().map(Some).collect());
+    for source in sources {
+        if let Ok((entry, Ok(table))) =
+            Planner::new(&mysql, &settings).keyed(source.map_or(&write.table, |source| &source.name)).await
+            && source
+                .zip(entry.table.as_ref().ok())
+                .is_none_or(|(source, whole)| is_target(&write, source, whole))
+        {
+            tables.push((entry, table));
+            references.push(source.map(|source| &sql[source.reference.clone()]));
+        }
+    }
+    let literals = params::literals(params, &write.params, write.limit, &settings.charset);
+    let qualified = tables.iter().map(|(_, table)| table).zip(references).collect();
+    let rows = ExpectedRows::of_write(sql, mode, &write, &literals, qualified, MAX_KEYS);
+    reserve(conn, writer, Expected { rows, tables: &tables, settings: &settings }).await
+}
+
+/// Whether a multi-table write changes this table of its join.
+fn is_target(write: &Write, source: &Source, table: &Table) -> bool {
+    let is_named = |name: &String| name.eq_ignore_ascii_case(&source.alias);
+    let mut assigned = write.assigned.iter().zip(&write.qualifiers);
+    write.join.iter().flat_map(|join| &join.deleted).any(is_named)
+        || assigned.any(|(column, qualifier)| {
+            qualifier.as_ref().map_or_else(|| table.column(column).is_some(), is_named)
+        })
+}
+
+/// Like [`reserve_write`], for a locking read.
+pub async fn reserve_read(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    read: &Read<'_>,
+    settings: &Settings,
+) -> Result<bool, End> {
+    let (Ok(sql), Ok(tables)) = (std::str::from_utf8(&read.sql), &read.tables) else { return Ok(true) };
+    if !read.locking.waits || !may_reserve(conn, writer) {
+        return Ok(true);
+    }
+    let read = LockingRead {
+        sql,
+        locking: &read.locking,
+        params: &read.literals,
+        tables: tables.iter().map(|(_, table)| table).collect(),
+    };
+    Box::pin(reserve(
+        conn,
+        writer,
+        Expected { rows: ExpectedRows::of_read(read, settings.mode), tables, settings },
+    ))
+    .await
+}
+
+async fn reserve(
+    conn: &mut Connection,
+    writer: &mut Writer<'_>,
+    expected: Expected<'_>,
+) -> Result<bool, End> {
+    let is_excluded = expected.tables.iter().all(|(entry, _)| conn.resource.rules.excludes(&entry.name));
+    if is_excluded
+        || expected.settings.lock_wait == Some(Duration::ZERO)
+        || expected.settings.unreadable.is_some()
+    {
+        return Ok(true);
+    }
+    let (begun, xid) = (Instant::now(), writer.xid());
+    // InnoDB locks a new row's parents until the local commit. During a later wait, that would hold up their undo.
+    let (given, parents) = expected.given(conn, xid.is_some() && !conn.state.autocommits()).await;
+    for _ in 0..MAX_READS {
+        let mut locks = given.clone();
+        if !expected.rows.complete {
+            locks.extend(&expected.read(conn).await?);
+        }
+        match wait(conn, xid, locks, &parents, begun, expected.tables).await? {
+            Waited::Run { again } if again && !expected.rows.complete => {}
+            Waited::Run { .. } => break,
+            Waited::Refused(refusal) => {
+                return fail(conn, writer, ClientError::reservation(xid, &refusal)).await.map(|()| false);
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Reserves keys between two attempts of an autocommit write. Returns whether it has got them.
+pub async fn await_keys(
+    conn: &mut Connection,
+    xid: Option<Xid>,
+    mut locks: Locks,
+    begun: Instant,
+) -> Result<bool, End> {
+    locks.extend(conn.reservations.expected());
+    conn.reservations.release();
+    Ok(matches!(wait(conn, xid, locks, &[], begun, &[]).await?, Waited::Run { .. }))
+}
+
+async fn wait(
+    conn: &mut Connection,
+    xid: Option<Xid>,
+    locks: Locks,
+    parents: &[LockKey],
+    begun: Instant,
+    tables: &[Keyed],
+) -> Result<Waited, End> {
+    let queued = match conn.reservations.reserve(xid, locks, parents).await {
+        Progress::Granted { waited } => return Ok(Waited::Run { again: waited }),
+        Progress::Refused(refusal) => Err(refusal),
+        Progress::Queued(queued) => Ok(queued),
+    };
+    let Some(limit) = wait_limit(conn, tables).await? else {
+        conn.reservations.keep(xid, Locks::default());
+        return Ok(Waited::Run { again: false });
+    };
+    tokio::select! {
+        granted = async { queued?.wait(begun, limit).await } => Ok(granted.map_or_else(Waited::Refused, |again| Waited::Run { again })),
+        () = conn.client.gone() => Err(End::Done),
+    }
+}
+
+/// How long the session waits. `None` if it has no right on one of these tables, means a temporary table, or is killed.
+async fn wait_limit(conn: &mut Connection, tables: &[Keyed]) -> Result<Option<Duration>, End> {
+    let unknown = tables.iter().filter(|(entry, _)| !conn.settings.real_tables.contains(&entry.name));
+    let shows = unknown.map(|(_, table)| {
+        format!("SHOW CREATE TABLE {}.{}", identifier(&table.schema), identifier(&table.name))
+    });
+    let queries: Vec<String> = shows.chain([TIMEOUTS.to_owned()]).collect();
+    let mut results = conn.server.query(&queries).await?;
+    let text = |result: &QueryResult, column: usize| {
+        let QueryResult::Rows(rows) = result else { return None };
+        Some(String::from_utf8_lossy(rows.first()?.get(column)?.as_deref()?).into_owned())
+    };
+    let Some(timeouts @ QueryResult::Rows(_)) = results.pop() else { return Ok(None) };
+    let setting = |column| lock_wait::read("", text(&timeouts, column).as_deref()).ok().flatten();
+    let are_real =
+        results.iter().all(|shown| text(shown, 1).is_some_and(|text| text.starts_with("CREATE TABLE")));
+    Ok(are_real
+        .then(|| setting(0).unwrap_or(conn.resource.lock_wait).min(setting(1).unwrap_or(Duration::MAX))))
+}
+
+/// As in InnoDB, a timeout fails the statement, and a deadlock its whole transaction.
+async fn fail(conn: &mut Connection, writer: &mut Writer<'_>, failure: ClientError) -> Result<(), End> {
+    if failure.kind() != ErrorKind::LockTimeout && !conn.state.autocommits() {
+        match writer {
+            Writer::Global(global) => return global.abort(conn, failure, false).await,
+            Writer::Local(writes) => {
+                let written = std::mem::take(*writes);
+                abandon_writes(conn, writes, written).await?;
+            }
+        }
+    }
+    conn.fail(&failure).await
+}
+
+/// Keeps the reservations of a write that has changed rows. `before` is [`Writer::recorded`] before it.
+pub fn keep_written(conn: &mut Connection, writer: &Writer<'_>, before: usize) {
+    if writer.recorded() <= before {
+        return;
+    }
+    let mut locks = conn.reservations.expected().clone();
+    if let Writer::Global(GlobalState { branch: Some(branch), .. }) = writer {
+        locks.extend(&Locks::since(branch, before));
+        for change in &branch.changes[before..] {
+            let (Change::Inserted(at, keys), Some(table)) = (change, branch.description(change.table()))
+            else {
+                continue;
+            };
+            let keys = keys.iter().take(MAX_KEYS).filter_map(|key| key_of_numbers(table, key));
+            locks.exclusive.extend(keys.map(|key| lock_key(&branch.tables[*at].name, &key)));
+        }
+    }
+    conn.reservations.keep(writer.xid(), locks);
+}
+
+/// Releases what the last statement has not kept, and everything if the local transaction has ended.
+pub fn release_if_ended(conn: &mut Connection, global: &GlobalState) {
+    let continues = match global.binding.is_bound() {
+        true => global.branch.is_some(),
+        false => conn.state.in_transaction() && conn.state.unverified_error != Some(DEADLOCK),
+    };
+    if continues { conn.reservations.keep(None, Locks::default()) } else { conn.reservations.release() }
+}

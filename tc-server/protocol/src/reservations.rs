@@ -1,0 +1,36 @@
+//! Reservations: a session waits for its keys at the leader before it takes their row locks.
+//!
+//! They are advice, and are lost with the leader or the stream. Register and the lock check decide.
+
+use crate::{LockKey, Xid};
+use std::time::Duration;
+
+/// The longest wait of a session that does not hold the row locks of the keys that it waits for.
+pub const MAX_WAIT: Duration = Duration::from_secs(600);
+/// The longest wait of one that does. It keeps the holder from writing those rows again.
+pub const MAX_WAIT_WITH_ROW_LOCKS: Duration = Duration::from_secs(3);
+
+/// Identifies a reservation among those of its proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+/// A request for keys. If it is sent again, it keeps its place in the queue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reserve {
+    /// Its id.
+    pub ticket: Ticket,
+    /// The session's global transaction, if any.
+    pub xid: Option<Xid>,
+    /// The resource name.
+    pub resource: String,
+    /// The database's id of the session's connection.
+    pub session: u64,
+    /// The keys to write.
+    pub keys: Vec<LockKey>,
+    /// The keys to share.
+    pub shared: Vec<LockKey>,
+    /// The rows that only the database will lock, to check foreign keys. They delay the request, but never fail it.
+    pub parents: Vec<LockKey>,
+    /// After this time it is refused if a global lock is in its way, and otherwise granted.
+    pub wait: Duration,
+}

@@ -1,0 +1,57 @@
+//! The reservations of a local transaction. It follows the proxy's `isolation::reservations` module.
+
+use super::Proxy;
+use crate::checker::key;
+use crate::client::BUDGET;
+use atone_protocol::Xid;
+use atone_protocol::messages::{Answer, Request};
+use atone_protocol::reservations::{Reserve, Ticket};
+
+/// Releases its reservations when it is dropped. A failover or a broken stream loses them earlier.
+pub(super) struct Reservations<'a> {
+    proxy: &'a Proxy,
+    xid: Option<Xid>,
+    session: u64,
+    tickets: Vec<Ticket>,
+}
+
+impl<'a> Reservations<'a> {
+    pub fn new(proxy: &'a Proxy, xid: Option<Xid>, session: u64) -> Self {
+        Self { proxy, xid, session, tickets: Vec::new() }
+    }
+
+    /// Waits for a row's key. Returns whether the statement may run. Half of the statements do not know their keys.
+    pub async fn reserve(&mut self, database: usize, row: usize) -> bool {
+        let Proxy { env, client, databases, .. } = self.proxy;
+        if client.leader().is_none() || env.with_percent(50) {
+            return true;
+        }
+        let (ticket, wait) = (Ticket(env.random(0..u64::MAX)), env.ms(100..1_500));
+        self.tickets.push(ticket);
+        let reserve = Reserve {
+            parents: Vec::new(),
+            ticket,
+            xid: self.xid,
+            resource: databases[database].name(),
+            session: self.session,
+            keys: vec![key(row)],
+            shared: Vec::new(),
+            wait,
+        };
+        !matches!(client.call(Request::Reserve(reserve), BUDGET + wait).await, Some(Answer::Refused(_)))
+    }
+
+    /// Whether a reservation was requested.
+    pub fn is_used(&self) -> bool {
+        !self.tickets.is_empty()
+    }
+}
+
+impl Drop for Reservations<'_> {
+    fn drop(&mut self) {
+        let tickets = std::mem::take(&mut self.tickets);
+        if !tickets.is_empty() && tokio::runtime::Handle::try_current().is_ok() {
+            self.proxy.client.send(move |leader, stream| leader.release(stream, &tickets));
+        }
+    }
+}

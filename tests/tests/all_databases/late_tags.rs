@@ -1,0 +1,117 @@
+//! Tags that come late: after their transaction's commit, after their statement, or after a locking read.
+
+use crate::{lock_waits::Tagged, shop::Shop};
+use atone_tests::postgres::Raw;
+use atone_tests::postgres::message::{bind, execute, line, message, parse};
+use atone_tests::servers::{Kind, database::APP, postgres::SHOP};
+
+const BUMP: &str = "UPDATE t SET v = v + 1 WHERE id = 1";
+
+fn trace(xid: &str) -> String {
+    format!("/*tracestate='atone%3D{xid}'*/")
+}
+
+#[tokio::test]
+async fn a_write_with_the_trace_of_a_committed_transaction_is_a_local_write() {
+    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+        let mut shop = Shop::start(kind).await;
+        shop.proxy.restart_with_hold_at("proxy.before_register").unwrap();
+        let (mut request, mut failed, mut job) = (
+            Tagged::open(&shop, true).await,
+            Tagged::open(&shop, true).await,
+            Tagged::open(&shop, false).await,
+        );
+        failed.decide("rollback").await;
+        let (tag, finished) = (trace(&request.xid), if kind.is_postgres() { "25006" } else { "1792" });
+        let write = format!("{BUMP} {tag}");
+        // The commit overtakes the first write.
+        shop.proxy.hold();
+        let commit = async {
+            shop.proxy.await_held(1).await;
+            request.decide("commit").await;
+            shop.proxy.release();
+        };
+        tokio::join!(job.run(&write), commit).0.unwrap();
+        job.run(&format!("{write} | BEGIN | SELECT 1 {tag} | {BUMP} | SELECT 1 {tag} | {BUMP} /*baggage='atone.xid%3D{}'*/ | COMMIT", request.xid)).await.unwrap();
+        let metrics = shop.proxy.http().get_text("/metrics").unwrap().1;
+        assert!(
+            metrics
+                .lines()
+                .any(|line| line.starts_with("atone_proxy_late_writes_total") && line.ends_with(" 4")),
+            "{metrics}"
+        );
+        for refused in [
+            format!("/*atone_xid='{}'*/", request.xid),
+            trace(&failed.xid),
+            trace("01ARZ3NDEKTSV4RRFFQ69G5FAV"),
+        ] {
+            assert_eq!(
+                job.run(&format!("{BUMP} {refused}")).await.unwrap_err().0,
+                finished,
+                "{kind:?}: {refused}"
+            );
+        }
+        for keys in ["late_writes = \"refuse\"", "require_xid = [\"app\"]"] {
+            shop.restart_with(keys);
+            assert_eq!(shop.app().await.query(&write).await.unwrap_err().0, finished, "{kind:?}: {keys}");
+        }
+        assert_eq!(shop.totals().await, "2 34", "{kind:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_tag_joins_after_a_semicolon_and_after_a_locking_read() {
+    for kind in Kind::postgres_versions() {
+        let mut shop = Shop::start(kind).await;
+        for keys in ["", "local_writes = \"pass\""] {
+            shop.restart_with(keys);
+            let mut global = Tagged::open(&shop, true).await;
+            let mut raw =
+                Raw::connect(shop.proxy.port(kind), APP, SHOP, &[("options", "-c search_path=shop")])
+                    .await
+                    .unwrap();
+            for sql in
+                ["BEGIN", "SELECT * FROM t FOR UPDATE", &format!("{BUMP} {}", trace(&global.xid)), "COMMIT"]
+            {
+                raw.query(sql).await.unwrap();
+            }
+            for sql in [BUMP, &trace(&global.xid)] {
+                raw.send(&[parse("", sql, &[]), bind("", "", &[], &[]), execute("", 0)].concat())
+                    .await
+                    .unwrap();
+            }
+            raw.send(&message(b'S', b"")).await.unwrap();
+            let reply = line(&raw.until(b'Z').await.unwrap());
+            assert_eq!(shop.totals().await, "2 32", "{kind:?}: {keys}: {reply}");
+            global.decide("rollback").await;
+            assert_eq!(shop.totals().await, "2 30", "{kind:?}: {keys}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_job_learns_that_its_request_was_rolled_back() {
+    for kind in Kind::mysql_servers().into_iter().chain(Kind::postgres_versions()) {
+        let mut shop = Shop::start(kind).await;
+        shop.proxy.restart_with_hold_at("proxy.before_local_commit").unwrap();
+        let (mut request, mut job) = (Tagged::holding(&shop, BUMP).await, Tagged::open(&shop, false).await);
+        let (write, finished) =
+            (format!("{BUMP} {}", trace(&request.xid)), if kind.is_postgres() { "25006" } else { "1792" });
+        job.run(&format!("BEGIN | {write}")).await.unwrap();
+        request.decide("rollback").await;
+        assert_eq!(job.session.execute(&write).await.unwrap_err().0, finished, "{kind:?}");
+        job.run("ROLLBACK | BEGIN").await.unwrap();
+        assert_eq!(job.run(&write).await.unwrap_err().0, finished, "{kind:?}");
+
+        // The rollback overtakes the local commit of a registered branch.
+        let mut request = Tagged::open(&shop, true).await;
+        let write = format!("ROLLBACK | {BUMP} {}", trace(&request.xid));
+        shop.proxy.hold();
+        let rollback = async {
+            shop.proxy.await_held(1).await;
+            request.decide("rollback").await;
+            shop.proxy.release();
+        };
+        assert_eq!(tokio::join!(job.run(&write), rollback).0.unwrap_err().0, finished, "{kind:?}");
+    }
+}

@@ -1,0 +1,113 @@
+//! Writes a query with a client's condition anew, token by token, so that the service account can run it.
+//!
+//! The result has only listed keywords and functions, quoted names that are never called, operators, numbers and strings
+//! without escapes. It has no comment, variable, locking clause or second statement, and lexes alike in every `sql_mode`.
+
+use crate::{
+    mysql::{
+        analyze::name,
+        sql::{SqlMode, content, hex, identifier, quoted, stream},
+    },
+    token::{Kind, Token},
+};
+
+/// The longest query.
+const MAX_LENGTH: usize = 256 << 10;
+/// Reserved words, which no unquoted name can be.
+const RESERVED: &str = "ALL AND AS ASC BETWEEN BINARY BY CASE CHAR COLLATE CONVERT CROSS CURRENT_DATE CURRENT_TIMESTAMP \
+    DECIMAL DESC DISTINCT DIV DOUBLE ELSE EXISTS FALSE FORCE FROM GROUP HAVING IF IGNORE IN INDEX INNER INTERVAL IS JOIN \
+    LEFT LIKE LIMIT MOD NATURAL NOT NULL ON OR ORDER OUTER PRIMARY REGEXP RIGHT SELECT THEN TRAILING TRUE UNION UNSIGNED \
+    USE USING WHEN WHERE XOR";
+/// Other keywords. A stored function may have such a name.
+const KEYWORDS: &str = "DATE DAY END ESCAPE HOUR MICROSECOND MINUTE MONTH OFFSET SECOND SIGNED TIME TIMESTAMP WEEK YEAR \
+    _BINARY _LATIN1 _UTF8 _UTF8MB3 _UTF8MB4";
+/// Built-in functions without side effects, in every supported server.
+const FUNCTIONS: &str = "ABS AVG CAST CEIL CHAR_LENGTH COALESCE CONCAT COUNT CURDATE DATE DATE_ADD DATE_SUB FIND_IN_SET \
+    FLOOR GREATEST HEX IFNULL ISNULL JSON_CONTAINS JSON_EXTRACT JSON_UNQUOTE LEAST LENGTH LOWER MAX MIN MONTH NOW NULLIF \
+    ROUND SUBSTR SUBSTRING SUM TRIM UNHEX UNIX_TIMESTAMP UPPER UTC_TIMESTAMP WEIGHT_STRING YEAR";
+
+/// `None` if the text has anything else.
+pub(super) fn restricted(sql: &str, mode: SqlMode) -> Option<String> {
+    let sql = Some(sql.as_bytes()).filter(|sql| sql.len() <= MAX_LENGTH)?;
+    let tokens: Vec<Token> = stream(sql, mode).collect::<Result<_, _>>().ok()?;
+    let mut out = String::with_capacity(sql.len() * 2);
+    for (at, token) in tokens.iter().enumerate() {
+        let (before, next) = (at.checked_sub(1).map(|at| &tokens[at]), tokens.get(at + 1));
+        let is = |token: Option<&Token>, signs: &[u8]| {
+            token.is_some_and(|token| signs.iter().any(|sign| token.is_punct(sql, *sign)))
+        };
+        let (called, qualified) = (is(next, b"("), is(before, b".") || is(next, b"."));
+        let listed =
+            |list: &str| !qualified && list.split_ascii_whitespace().any(|word| token.is_word(sql, word));
+        let text = std::str::from_utf8(token.text(sql)).ok()?;
+        match token.kind {
+            Kind::Word if listed(RESERVED) || listed(if called { FUNCTIONS } else { KEYWORDS }) => {
+                out += text
+            }
+            Kind::Word | Kind::Quoted if !called => {
+                out += &identifier(&name(sql, token).filter(|name| name.is_ascii())?)
+            }
+            Kind::Number if is_number(text) && !called => out += text,
+            Kind::String => {
+                let value = String::from_utf8(content(text.as_bytes(), mode)?).ok()?;
+                let introduced = before.is_some_and(|before| before.text(sql).starts_with(b"_"));
+                out += &quoted(&value).unwrap_or_else(|| {
+                    format!("{}{}", if introduced { "" } else { "_utf8mb4 " }, hex(value.as_bytes()))
+                });
+            }
+            Kind::Punct if is(Some(token), b"(),.<=>!+-*/%&^~") => out += text,
+            Kind::Word | Kind::Quoted | Kind::Number | Kind::Punct | Kind::Param | Kind::Variable => {
+                return None;
+            }
+        }
+        // With a space before its parenthesis, a built-in function's name could mean a stored function.
+        let joined = token.kind == Kind::Word && called
+            || is(Some(token), b"<=>!") && is(next, b"=>")
+            || is(Some(token), b"-") && is(next, b">");
+        if !joined {
+            out.push(' ');
+        }
+    }
+    Some(out)
+}
+
+fn is_number(text: &str) -> bool {
+    let digits = text
+        .strip_prefix("0x")
+        .or_else(|| text.strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\''));
+    digits.map_or_else(
+        || text.parse::<f64>().is_ok(),
+        |digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_conditions_pass() {
+        let of = |sql| restricted(sql, SqlMode::default());
+        assert_eq!(
+            of("t.a<=lower ('it''s') /* c */ AND b--1").unwrap(),
+            "`t` . `a` <= lower( _utf8mb4 x'69742773' ) AND `b` - - 1 "
+        );
+        assert_eq!(of("1 INTO OUTFILE 'f' FOR UPDATE").unwrap(), "1 `INTO` `OUTFILE` 'f' `FOR` `UPDATE` ");
+        for sql in [
+            "f(1)",
+            "`abs`(1)",
+            "s.abs(1)",
+            "s.if(1)",
+            "end(1)",
+            "LOAD_FILE('f')",
+            "SLEEP(1)",
+            "@a",
+            "@@version",
+            "1; DO 1",
+            "a := 1",
+            "?",
+        ] {
+            assert_eq!(of(sql), None, "{sql}");
+        }
+    }
+}

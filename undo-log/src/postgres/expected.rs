@@ -1,0 +1,385 @@
+//! The rows that a write or locking read is expected to lock, before it runs. This is a prediction: it may miss rows.
+
+use super::{
+    analyze::{Class, Tokens, Verb, Write, sent},
+    folds::Folds,
+    index_values::KeyParts,
+    layout::Layout,
+    lexer::tokens,
+    locking::Locking,
+    on_conflict::renumbered,
+};
+use crate::{
+    table::{ColumnKind, GivenKeys, Intent, Key, Row, Table},
+    token::{Kind, LISTED, Token},
+};
+use std::{collections::BTreeMap, ops::Range};
+
+/// The most combinations of listed values.
+const MAX_COMBINATIONS: usize = 1000;
+/// Parts of the names of built-in functions that must not run twice, or would not give the same rows.
+const VOLATILE: [&str; 7] = ["advisory", "nextval", "pg_sleep", "random", "set_config", "setseed", "setval"];
+
+/// A parameter that is not NULL, as the client sent it.
+pub struct Argument {
+    /// The OID of its declared type, or 0.
+    pub kind: u32,
+    /// It is in binary format.
+    pub binary: bool,
+    /// Its bytes.
+    pub value: Vec<u8>,
+}
+
+type Arguments<'a> = &'a dyn Fn(usize) -> Option<Argument>;
+
+#[derive(Debug)]
+enum Constant {
+    Literal(String),
+    Parameter(usize),
+}
+
+/// What the text of a statement says of its rows.
+#[derive(Debug)]
+pub struct ExpectedRows {
+    /// The tables as written.
+    pub tables: Vec<Range<usize>>,
+    /// What happens to the rows.
+    pub intent: Intent,
+    /// The values that the WHERE clause allows for a column.
+    conditions: BTreeMap<String, Vec<Constant>>,
+    /// The columns of `values`. Empty for an INSERT without a column list.
+    columns: Vec<String>,
+    /// The inserted rows, or the assignments of an UPDATE.
+    values: Vec<Vec<Option<Constant>>>,
+    class: Class,
+    standard: bool,
+}
+
+impl ExpectedRows {
+    /// `None` for a statement that waits for no rows, or whose tables are unknown.
+    pub fn of(sql: &str, standard: bool, class: &Class) -> Option<Self> {
+        let (tables, intent) = match class {
+            Class::Write(write) => (
+                vec![write.table.clone()],
+                match write.verb {
+                    Verb::Insert => Intent::Insert,
+                    Verb::Update => Intent::Update,
+                    Verb::Delete => Intent::Delete,
+                },
+            ),
+            Class::Locking(Some(locking)) if locking.waits => (
+                locking.tables.iter().map(|(name, _)| name.clone()).collect(),
+                if locking.exclusive { Intent::Update } else { Intent::Share },
+            ),
+            _ => return None,
+        };
+        let all = statement_tokens(sql, standard)?;
+        let words = Tokens { sql: sql.as_bytes(), tokens: &all };
+        let (reference, values) = match class {
+            Class::Write(write) if write.verb == Verb::Insert => (None, words.inserted(write)),
+            Class::Write(write) => (Some(&write.reference), words.assignments()),
+            Class::Locking(Some(Locking { tables, derived: None, .. })) if tables.len() == 1 => {
+                (Some(&tables[0].1), None)
+            }
+            _ => (None, None),
+        };
+        let conditions =
+            reference.filter(|_| all.len() < LISTED).and_then(|reference| words.column_conditions(reference));
+        let mut conditions: BTreeMap<_, _> =
+            conditions.into_iter().flatten().filter_map(|range| words.alternatives(range)).collect();
+        // A limit may spare most of the listed rows.
+        conditions.retain(|_, values| values.len() == 1 || !(words.has("LIMIT") || words.has("FETCH")));
+        let (columns, values) = values.unwrap_or_default();
+        Some(Self { tables, intent, conditions, columns, values, class: class.clone(), standard })
+    }
+
+    /// Whether it is a locking read.
+    pub fn is_read(&self) -> bool {
+        matches!(self.class, Class::Locking(_))
+    }
+
+    /// The keys that consist of integers, strings and UUIDs in the statement, and whether they name all rows that it can match.
+    pub fn given_keys(&self, table: &Table, layout: &Layout, arguments: Arguments<'_>) -> (GivenKeys, bool) {
+        let canonical = |key: &Key, row: &Row, across| {
+            let is_given = !key.parts.is_empty() && key.parts.iter().all(|part| row.0[part.column].is_some());
+            is_given.then(|| layout.canonical(table, key, row, &Folds::default(), across))?
+        };
+        let mut given = GivenKeys::default();
+        let mut complete = self.intent == Intent::Insert;
+        let keys = || Some(&table.key).filter(|_| !table.is_keyless()).into_iter().chain(&table.uniques);
+        for key in keys() {
+            for row in self.matching(table, key, arguments).unwrap_or_default() {
+                let Some(value) = canonical(key, &row, false) else { continue };
+                given.own.push(value);
+                complete |= *key == table.key;
+                if self.intent == Intent::Delete {
+                    given.own.extend(table.referenced.iter().filter_map(|key| canonical(key, &row, true)));
+                }
+            }
+        }
+        let names = if self.columns.is_empty() { &table.insert_order } else { &self.columns };
+        let columns: Vec<_> = layout
+            .key_columns(table)
+            .into_iter()
+            .filter_map(|column| {
+                Some((column, names.iter().position(|name| *name == table.columns[column].name)?))
+            })
+            .collect();
+        for values in &self.values {
+            let mut row = Row(vec![None; table.columns.len()]);
+            for (column, at) in &columns {
+                row.0[*column] = values
+                    .get(*at)
+                    .and_then(|value| value.as_ref()?.binary(&table.columns[*column].kind, arguments));
+            }
+            given.own.extend(keys().filter_map(|key| canonical(key, &row, false)));
+            given.parents.extend(
+                table
+                    .parents
+                    .iter()
+                    .filter_map(|parent| Some((parent.table.clone(), canonical(&parent.key, &row, true)?))),
+            );
+        }
+        (given, complete)
+    }
+
+    /// All values of a key that the WHERE clause allows, each in a row of its own.
+    fn matching(&self, table: &Table, key: &Key, arguments: Arguments<'_>) -> Option<Vec<Row>> {
+        let mut rows = vec![Row(vec![None; table.columns.len()])];
+        for part in &key.parts {
+            let column = &table.columns[part.column];
+            let values = self
+                .conditions
+                .get(&column.name)
+                .filter(|values| values.len() * rows.len() <= MAX_COMBINATIONS)?;
+            let mut combined = Vec::new();
+            for value in values {
+                let value = value.binary(&column.kind, arguments)?;
+                for mut row in rows.iter().cloned() {
+                    row.0[part.column] = Some(value.clone());
+                    combined.push(row);
+                }
+            }
+            rows = combined;
+        }
+        Some(rows)
+    }
+
+    /// The query for the rows that match, which waits for no row lock, and the indexes of the parameters in it. It ends with
+    /// the columns of [`Locking::with_rows`]. `None` if the condition cannot be evaluated twice.
+    pub fn query(&self, sql: &str, keys: &[Option<KeyParts<'_>>]) -> Option<(String, Vec<usize>)> {
+        let select = match &self.class {
+            Class::Locking(Some(locking)) => locking.with_rows(sql, keys),
+            Class::Write(write) => {
+                Tokens { sql: sql.as_bytes(), tokens: &statement_tokens(sql, self.standard)? }.as_select(
+                    sql,
+                    write,
+                    keys.first()?.as_ref(),
+                )?
+            }
+            _ => return None,
+        };
+        let original = statement_tokens(sql, self.standard)?;
+        let original = Tokens { sql: sql.as_bytes(), tokens: &original };
+        if !original.is_repeatable(&self.class) {
+            return None;
+        }
+        let all = statement_tokens(&select, self.standard)?;
+        let unlocked = Tokens { sql: select.as_bytes(), tokens: &all }.without_waits(&select);
+        let mut params = Vec::new();
+        Some((renumbered(&unlocked, &statement_tokens(&unlocked, self.standard)?, &mut params)?, params))
+    }
+}
+
+fn statement_tokens(sql: &str, standard: bool) -> Option<Vec<Token>> {
+    let mut all = tokens(sql.as_bytes(), standard).ok()?;
+    all.retain(|token| !token.is_punct(sql.as_bytes(), b';'));
+    Some(all)
+}
+
+impl Constant {
+    /// The value in the binary format of a column's type.
+    fn binary(&self, kind: &ColumnKind, arguments: Arguments<'_>) -> Option<Vec<u8>> {
+        let ColumnKind::Postgres(name) = kind else { return None };
+        let Argument { kind, binary, value } = match self {
+            Self::Literal(text) => Argument { kind: 0, binary: false, value: text.clone().into_bytes() },
+            Self::Parameter(at) => arguments(*at)?,
+        };
+        let text = || std::str::from_utf8(&value).ok().map(str::trim);
+        let integer = || match (binary, kind, value.len()) {
+            (false, ..) => text()?.parse().ok(),
+            (true, 0 | 21, 2) | (true, 0 | 23, 4) | (true, 0 | 20, 8) => Some(
+                value[1..]
+                    .iter()
+                    .fold(i64::from(value[0].cast_signed()), |sum, byte| sum << 8 | i64::from(*byte)),
+            ),
+            (true, ..) => None,
+        };
+        Some(match name.strip_prefix("pg_catalog.")? {
+            "int2" => i16::try_from(integer()?).ok()?.to_be_bytes().into(),
+            "int4" => i32::try_from(integer()?).ok()?.to_be_bytes().into(),
+            "int8" => integer()?.to_be_bytes().into(),
+            "uuid" if !binary || value.len() != 16 => {
+                u128::from_str_radix(&text()?.replace('-', ""), 16).ok()?.to_be_bytes().into()
+            }
+            "uuid" | "text" | "varchar" | "bpchar" => value,
+            _ => return None,
+        })
+    }
+}
+
+type Values = (Vec<String>, Vec<Vec<Option<Constant>>>);
+
+impl Tokens<'_> {
+    /// The first top-level token from `start` on that is one of these words, or the end.
+    fn next_clause(&self, start: usize, words: &[&str]) -> usize {
+        let opens = |at: &usize| {
+            words.iter().any(|word| self.is(*at, word)) && (*at == 0 || !self.is(at - 1, "DISTINCT"))
+        };
+        self.top_level(start..self.tokens.len()).find(opens).unwrap_or(self.tokens.len())
+    }
+
+    /// A number, plain string or parameter, perhaps in parentheses and with a cast.
+    fn constant(&self, range: Range<usize>) -> Option<Constant> {
+        let mut rest = range.clone().skip_while(|at| self.is_punct(*at, b'(')).peekable();
+        let sign = if rest.next_if(|at| self.is_punct(*at, b'-')).is_some() { "-" } else { "" };
+        let token = self.tokens.get(rest.next()?)?;
+        let is_cast =
+            |at: usize| self.is_punct(at, b':') || self.is_punct(at, b')') || self.name(at).is_some();
+        if !rest.all(is_cast) || !self.is_constant(range) {
+            return None;
+        }
+        let text = std::str::from_utf8(token.text(self.sql)).ok()?;
+        match token.kind {
+            Kind::Number => Some(Constant::Literal(format!("{sign}{text}"))),
+            _ if !sign.is_empty() || text.len() > 1024 || text.contains('\\') => None,
+            Kind::Param => Some(Constant::Parameter(text[1..].parse::<usize>().ok()?.checked_sub(1)?)),
+            Kind::String => {
+                Some(Constant::Literal(text.strip_prefix('\'')?.strip_suffix('\'')?.replace("''", "'")))
+            }
+            Kind::Word | Kind::Quoted | Kind::Variable | Kind::Punct => None,
+        }
+    }
+
+    /// Reads `column = constant` or `column IN (constants)`.
+    fn alternatives(&self, range: Range<usize>) -> Option<(String, Vec<Constant>)> {
+        let (at, rest) = (range.start, range.start + 2..range.end);
+        let values = if self.is_punct(at + 1, b'=') {
+            vec![rest]
+        } else {
+            self.tuple(rest).filter(|_| self.is(at + 1, "IN"))?
+        };
+        Some((self.name(at)?, values.into_iter().map(|value| self.constant(value)).collect::<Option<_>>()?))
+    }
+
+    fn inserted(&self, write: &Write) -> Option<Values> {
+        let at = self.tokens.iter().position(|token| token.span() == write.reference)? + 1;
+        let columns =
+            self.enclosed(at).map_or(Some(Vec::new()), |inside| self.column_list(at..inside.end + 1))?;
+        let first = self.next_clause(at, &["VALUES"]) + 1;
+        let rows = self
+            .separated(first..self.next_clause(first, &["ON", "RETURNING"]), |at| self.is_punct(at, b','));
+        let values = |row| Some(self.tuple(row)?.into_iter().map(|value| self.constant(value)).collect());
+        Some((columns, rows.into_iter().filter_map(values).collect()))
+    }
+
+    fn set_list(&self) -> Range<usize> {
+        let set = self.next_clause(0, &["SET"]);
+        set..self.next_clause(set, &["FROM", "WHERE", "RETURNING"])
+    }
+
+    fn assignments(&self) -> Option<Values> {
+        let list = self.set_list();
+        let all = self.separated(list.start + 1..list.end, |at| self.is_punct(at, b','));
+        let (columns, values): (Vec<_>, _) = all
+            .into_iter()
+            .filter_map(|one| self.alternatives(one))
+            .map(|(name, mut values)| (name, values.pop()))
+            .unzip();
+        (!columns.is_empty()).then(|| (columns, vec![values]))
+    }
+
+    /// Whether all but the SET and RETURNING lists can be evaluated twice.
+    fn is_repeatable(&self, class: &Class) -> bool {
+        let (set, end) = match class {
+            Class::Write(_) => (self.set_list(), self.next_clause(0, &["RETURNING"])),
+            _ => (0..0, self.tokens.len()),
+        };
+        let is_volatile = |name: String| VOLATILE.iter().any(|part| name.contains(part));
+        let mut calls = (0..end).filter(|at| !set.contains(at) && self.is_punct(at + 1, b'('));
+        !calls.any(|at| self.is_unknown(at) || self.name(at).is_some_and(is_volatile))
+            && !(0..end).any(|at| self.is(at, "CURRENT") && self.is(at + 1, "OF"))
+    }
+
+    /// An UPDATE or DELETE as a query.
+    fn as_select(&self, sql: &str, write: &Write, keys: Option<&KeyParts<'_>>) -> Option<String> {
+        let start = |at: usize| self.tokens.get(at).map_or(write.end, |token| token.start);
+        let verb = self.next_clause(0, &["UPDATE", "DELETE"]);
+        let table = verb + 1 + usize::from(write.verb == Verb::Delete);
+        let (table_end, end) = (
+            self.next_clause(table, &["SET", "USING", "WHERE", "RETURNING"]),
+            self.next_clause(table, &["RETURNING"]),
+        );
+        let rest = if write.verb == Verb::Update { self.set_list().end } else { table_end };
+        let joins = self.is(rest, "FROM") || self.is(rest, "USING");
+        let (with, target) = (&sql[..start(verb)], sql.get(start(table)..start(table_end))?);
+        let rest = sql.get(start(rest + usize::from(joins))..start(end))?;
+        let (row, comma) = (sent(&sql[write.reference.clone()], keys), if joins { "," } else { "" });
+        Some(format!("{with} SELECT {row}, '' FROM {target}{comma} {rest}"))
+    }
+
+    /// The text without its locking clauses. Those with SKIP LOCKED stay, because they choose the rows.
+    fn without_waits(&self, sql: &str) -> String {
+        let (mut text, mut copied) = (String::new(), 0);
+        for at in (0..self.tokens.len()).filter(|at| self.is_locking_clause(*at)) {
+            let ends = |at: usize| ["LIMIT", "OFFSET", "FETCH", "FOR"].iter().any(|word| self.is(at, word));
+            let last =
+                self.top_level(at + 1..self.tokens.len()).take_while(|at| !ends(*at)).last().unwrap_or(at);
+            if !self.is(last, "LOCKED")
+                && let Some(before) = sql.get(copied..self.tokens[at].start)
+            {
+                text += before;
+                copied = self.tokens[last].end;
+            }
+        }
+        text + &sql[copied..]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::classify;
+
+    #[test]
+    fn the_query_has_the_statements_condition_and_waits_for_no_row() {
+        for (sql, expected) in [
+            ("UPDATE t SET v = f($1) WHERE s = $2 RETURNING v;", Some("t WHERE s = $1")),
+            (
+                "UPDATE ONLY t x SET v = a IS DISTINCT FROM b FROM u WHERE x.a = u.a",
+                Some("ONLY t x , u WHERE x.a = u.a"),
+            ),
+            ("DELETE FROM t USING u WHERE t.a = u.a", Some("t , u WHERE t.a = u.a")),
+            ("DELETE FROM t", Some("t")),
+            ("SELECT v FROM t ORDER BY v FOR UPDATE OF t LIMIT 1", Some("t ORDER BY v LIMIT 1")),
+            (
+                "DELETE FROM t WHERE a = (SELECT a FROM t FOR UPDATE SKIP LOCKED)",
+                Some("t WHERE a = (SELECT a FROM t FOR UPDATE SKIP LOCKED)"),
+            ),
+            ("DELETE FROM t WHERE a = nextval('s')", None),
+            ("DELETE FROM t WHERE f(a)", None),
+            ("DELETE FROM t WHERE CURRENT OF c", None),
+        ] {
+            let query =
+                ExpectedRows::of(sql, true, &classify(sql.as_bytes(), true)).unwrap().query(sql, &[None]);
+            let from = query.map(|(text, _)| {
+                text.split_whitespace()
+                    .skip_while(|word| *word != "FROM")
+                    .skip(1)
+                    .collect::<Vec<_>>()
+                    .join(" ")
+            });
+            assert_eq!(from.as_deref(), expected, "{sql}");
+        }
+    }
+}
