@@ -1,5 +1,6 @@
 //! Running Atone: start, reload, shutdown, identity checks, tenants, metrics and logs, client drivers, and the demo.
 
+mod applications;
 mod blog;
 mod command_line;
 mod connection_limits;

@@ -1,0 +1,171 @@
+//! Real applications, unchanged, behind the gateway with default settings. See `tests/applications/README.md`.
+
+use crate::deployment::{admin, run};
+use atone_tests::install::examples;
+use atone_tests::servers::binaries::{Profile, workspace};
+use atone_tests::servers::process::Process;
+use atone_tests::servers::temp_dir::TempDir;
+use atone_tests::servers::{Database, Kind, Proxy, ports};
+use atone_tests::session::Session;
+use atone_tests::{load, wait};
+use std::process::Command;
+
+/// On a busy machine, a run takes several times `wait::TIMEOUT`.
+const WAITS_PER_RUN: usize = 5;
+/// Per run, by all users of Oscar. Each is two items at a price of 10.
+const PURCHASES: u32 = 32;
+/// Per run, by all users of Flowable.
+const PROCESSES: u32 = 40;
+
+struct Application<'a> {
+    command: &'a dyn Fn() -> Command,
+    route: &'a str,
+    /// Queries, and what one run adds to the result of each.
+    books: &'a [(&'a str, u32)],
+    /// Whether jobs write under the trace of a committed request.
+    writes_late: bool,
+}
+
+impl Application<'_> {
+    /// Runs it directly, and then through Atone on the same tables.
+    async fn check(&self, kind: Kind) {
+        let _alone = load::run_alone();
+        let database = Database::lease(kind).unwrap();
+        let mut direct = admin(&database).await;
+        let prepare = if kind.is_postgres() {
+            "GRANT ALL ON SCHEMA public TO app"
+        } else {
+            "CREATE DATABASE shop; USE shop"
+        };
+        run(&mut direct, prepare).await;
+        let server = ports::free();
+        assert_eq!(self.play("direct", kind, [database.port(), server, server]), 0, "errors without Atone");
+        self.check_books(&mut direct, 1).await;
+
+        let (gateway, server) = (ports::free(), ports::free());
+        let more = format!(
+            "[[gateway]]\nlisten = {gateway}\nupstream = \"http://127.0.0.1:{server}\"\nroutes = [\"{}\"]",
+            self.route
+        );
+        let proxy = Proxy::start_with(Profile::Debug, None, &[&database], &more).unwrap();
+        let errors = self.play("atone", kind, [proxy.port(kind), server, gateway]);
+        wait::until("no lock is held", async || {
+            let locks = proxy.coordinator_api().locks("").unwrap();
+            if locks.is_empty() { Ok(()) } else { Err(locks) }
+        })
+        .await;
+        self.check_books(&mut direct, 2).await;
+        let (_, metrics) = proxy.http().get_text("/metrics").unwrap();
+        let counts_late =
+            |line: &str| line.starts_with("atone_proxy_late_writes_total") && !line.ends_with(" 0");
+        assert_eq!(metrics.lines().any(counts_late), self.writes_late, "late writes");
+        assert_eq!(errors, 0, "errors that the direct run lacks");
+    }
+
+    /// Prints the errors of one run, and returns the number of unexpected ones.
+    fn play(&self, mode: &str, kind: Kind, ports: [u16; 3]) -> usize {
+        let (mut command, logs) = ((self.command)(), TempDir::new("application").unwrap());
+        command.args([mode, if kind.is_postgres() { "postgres" } else { "mysql" }]);
+        command.args(ports.map(|port| port.to_string()));
+        let mut process = Process::start("application", &mut command, &logs.join(mode)).unwrap();
+        let status = (0..WAITS_PER_RUN).find_map(|_| process.wait_for_end().ok());
+        let log = process.log();
+        assert!(status.is_some_and(|status| status.success()), "{mode}: {status:?}\n{log}");
+        for line in log.lines().filter(|line| line.contains("FAILED ") || line.contains("EXPECTED ")) {
+            println!("{mode}: {line}");
+        }
+        log.matches("FAILED ").count()
+    }
+
+    async fn check_books(&self, direct: &mut Session, runs: u32) {
+        for (query, per_run) in self.books {
+            assert_eq!(run(direct, query).await, (runs * per_run).to_string(), "after run {runs}: {query}");
+        }
+    }
+}
+
+fn folder(name: &str) -> String {
+    workspace().join("tests/applications").join(name).display().to_string()
+}
+
+async fn oscar(kind: Kind) {
+    let media = TempDir::new("oscar").unwrap();
+    let command = || {
+        let mut command = examples::python(&folder("oscar")).unwrap();
+        command.env("PYTHONPATH", examples::folder("django")).current_dir(media.join("."));
+        // Keep bytecode out of the example's directory.
+        command.env("PYTHONDONTWRITEBYTECODE", "1");
+        command
+    };
+    let books = &[
+        ("SELECT COUNT(*) FROM order_order", PURCHASES),
+        ("SELECT ROUND(SUM(total_incl_tax)) FROM order_order", 20 * PURCHASES),
+        ("SELECT COUNT(*) FROM order_shippingaddress", PURCHASES),
+        ("SELECT COUNT(*) FROM basket_basket WHERE status = 'Submitted'", PURCHASES),
+        ("SELECT SUM(quantity) FROM basket_line", 2 * PURCHASES),
+        ("SELECT SUM(num_allocated) FROM partner_stockrecord", 2 * PURCHASES),
+        (
+            "SELECT COUNT(*) FROM partner_stockrecord s \
+             WHERE num_allocated <> (SELECT SUM(quantity) FROM order_line WHERE stockrecord_id = s.id)",
+            0,
+        ),
+        ("SELECT SUM(num_views) FROM analytics_productrecord", PURCHASES),
+        ("SELECT SUM(num_basket_additions) FROM analytics_productrecord", PURCHASES),
+        ("SELECT SUM(num_purchases) FROM analytics_productrecord", 2 * PURCHASES),
+        ("SELECT ROUND(SUM(total_spent)) FROM analytics_userrecord", 20 * PURCHASES),
+    ];
+    Application { command: &command, route: "* /*", books, writes_late: false }.check(kind).await;
+}
+
+async fn flowable(kind: Kind) {
+    let command = || examples::java(&folder("flowable"), "target/app.jar", true).unwrap();
+    let books = &[
+        ("SELECT SUM(sold) FROM product", PROCESSES),
+        ("SELECT SUM(paid) FROM product", PROCESSES),
+        ("SELECT COUNT(*) FROM ACT_HI_PROCINST", PROCESSES),
+        ("SELECT COUNT(END_TIME_) FROM ACT_HI_PROCINST", PROCESSES),
+        ("SELECT COUNT(*) FROM ACT_HI_TASKINST", PROCESSES),
+        ("SELECT COUNT(*) FROM ACT_HI_ACTINST WHERE ACT_TYPE_ = 'serviceTask'", 2 * PROCESSES),
+        ("SELECT COUNT(*) FROM ACT_HI_VARINST", 2 * PROCESSES),
+        ("SELECT COUNT(*) FROM ACT_RU_EXECUTION", 0),
+        ("SELECT COUNT(*) FROM ACT_RU_JOB", 0),
+        ("SELECT COUNT(*) FROM ACT_RU_TIMER_JOB", 0),
+        ("SELECT COUNT(*) FROM ACT_RU_DEADLETTER_JOB", 0),
+    ];
+    Application { command: &command, route: "POST /*", books, writes_late: true }.check(kind).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn oscar_on_postgres() {
+    oscar(Kind::Pg15).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn oscar_on_mysql() {
+    oscar(Kind::MySql).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn flowable_on_postgres() {
+    flowable(Kind::Pg15).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn flowable_on_mysql() {
+    flowable(Kind::MySql).await;
+}
+
+#[test]
+fn the_guide_shows_the_hooks_that_run_with_flowable() {
+    let guide = std::fs::read_to_string(workspace().join("docs/application-guide.md")).unwrap();
+    for class in ["Atone", "AtoneInterceptor"] {
+        let path = folder(&format!("flowable/src/main/java/orders/{class}.java"));
+        let file = std::fs::read_to_string(&path).unwrap();
+        let (_imports, code) = file.split_once("/**").unwrap();
+        assert!(guide.contains(code), "the guide differs from {path}");
+    }
+}
