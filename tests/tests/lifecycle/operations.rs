@@ -7,6 +7,7 @@ use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::postgres::SHOP;
 use atone_tests::servers::{Coordinator, Database, Kind, Proxy};
+use atone_tests::tier;
 use atone_tests::{install, postgres, sql, wait};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
@@ -428,7 +429,7 @@ async fn reported(proxy: &mut Proxy, words: &str) {
 
 #[tokio::test]
 async fn a_database_has_one_coordinator() {
-    for kind in Kind::MYSQL_FAMILY.into_iter().chain(Kind::postgres_versions()) {
+    for kind in tier::half(Kind::MYSQL_FAMILY.into_iter().chain(Kind::postgres_versions())) {
         let database = Database::lease(kind).unwrap();
         let mut first = Proxy::start(Profile::Debug, None, &[&database]).unwrap();
         let second = Proxy::start(Profile::Debug, None, &[&database]).err().unwrap().to_string();

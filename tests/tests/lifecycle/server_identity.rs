@@ -5,6 +5,7 @@ use atone_tests::api::atone;
 use atone_tests::servers::binaries::Profile;
 use atone_tests::servers::database::{APP, SERVICE};
 use atone_tests::servers::{Coordinator, Database, Forwarder, Kind, Proxy};
+use atone_tests::tier;
 use atone_tests::{postgres, sql, wait};
 use mysql_async::prelude::Queryable;
 
@@ -122,7 +123,7 @@ async fn another_server_of_the_name_is_refused_and_the_first_goes_on() {
 
 #[tokio::test]
 async fn a_branch_is_not_inspected_on_another_server_with_the_same_name() {
-    for kind in KINDS {
+    for kind in tier::half(KINDS) {
         let (first, second) = (server(kind).await, server(kind).await);
         let coordinator = Coordinator::start(Profile::Debug).unwrap();
         let api = coordinator.api();

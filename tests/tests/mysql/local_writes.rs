@@ -149,7 +149,7 @@ async fn a_locked_row_is_never_overwritten() {
         ("UPDATE log SET n = 5 WHERE id = 1", "UPDATE f SET v = 1", "UPDATE t SET v = 2"),
     ] {
         let schema = fixture.schema("local_over", TABLES).await;
-        for kind in Kind::MYSQL_FAMILY {
+        for kind in Kind::mysql_servers() {
             let place = format!("{kind:?}: {held} || {local}");
             let mut writer = schema.app(kind).await;
             let mut holder = holding(&schema, kind, held).await;

@@ -168,7 +168,7 @@ async fn guarded_writes_cost_what_is_promised() {
     let coordinator = schema.fixture.coordinator.grpc();
     let proxy = Proxy::start_at(Profile::Debug, Some(&coordinator), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, round_trips) in &round_trips {
+    for (kind, round_trips) in round_trips.iter().filter(|(kind, _)| Kind::mysql_servers().contains(kind)) {
         let mut app = Session::open(*kind, proxy.port(*kind), &schema.name).await.unwrap();
         app.enlist(&["t", "s", "f", "a", "n", "g"]).await.unwrap();
         let more = if *kind == Kind::Maria { RETURNING } else { &[] };

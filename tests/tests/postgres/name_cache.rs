@@ -7,6 +7,7 @@ use atone_tests::postgres::{PgSchema, Raw};
 use atone_tests::servers::Kind;
 use atone_tests::servers::database::APP;
 use atone_tests::servers::postgres::SHOP;
+use atone_tests::tier;
 
 const BEFORE: &str = "CREATE TABLE w (id int PRIMARY KEY, v int); INSERT INTO w VALUES (1, 0), (2, 0)";
 
@@ -91,7 +92,7 @@ async fn a_stale_name_writes_to_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1 RETURNING v, id";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT {
-            for way in WAYS {
+            for way in tier::half(WAYS) {
                 let place = format!("{kind:?}, {way}: {next}");
                 let (mut reported, mut left) = (Vec::new(), Vec::new());
                 for through_the_proxy in [false, true] {
@@ -146,7 +147,7 @@ async fn a_stale_name_is_checked_against_the_new_table() {
     let sql = "UPDATE w SET v = v + 1 WHERE id = 1";
     for kind in Kind::postgres_versions() {
         for (next, _) in NEXT.iter().filter(|(_, held)| *held) {
-            for way in WAYS {
+            for way in tier::half(WAYS) {
                 let schema = schema(kind, "meanings_guarded", BEFORE).await;
                 let mut session = schema.raw(true).await.unwrap();
                 for _ in 0..2 {

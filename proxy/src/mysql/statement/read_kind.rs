@@ -211,7 +211,7 @@ mod tests {
         for sql in [
             "SET @atone_isolation = 'x'",
             "set @Atone_Isolation := \"serializable\"",
-            "SET @atone_lock_wait_ms = 60000",
+            "SET @atone_lock_wait_ms = 600001",
         ] {
             assert!(invalid_value(sql.as_bytes()).is_some(), "{sql}");
         }

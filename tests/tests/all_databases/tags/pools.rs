@@ -5,13 +5,13 @@ use crate::shop::Shop;
 use atone_tests::servers::Kind;
 use atone_tests::servers::pgbouncer::PgBouncer;
 use atone_tests::session::Session;
+use atone_tests::tier;
 use futures_util::future::join_all;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::{Mutex, mpsc};
 
 const WORKERS: usize = 16;
 const CONNECTIONS: usize = 4;
-const REQUESTS: usize = 1_000;
 
 /// A pool that resets nothing, as most do.
 struct Pool {
@@ -64,7 +64,9 @@ async fn load(shop: &Shop, pool: &Pool) {
     let next = AtomicUsize::new(1);
     let worker = async |_| {
         let mut rows = Vec::new();
-        while let n @ ..=REQUESTS = next.fetch_add(1, Relaxed) {
+        while let n = next.fetch_add(1, Relaxed)
+            && n <= tier::pick(300, 1000)
+        {
             rows.extend(request(pool, n).await);
         }
         rows
