@@ -127,9 +127,7 @@ impl DeadlockMonitor {
     pub fn begin(&self, connection: u64, xid: Xid, gate: Arc<InterruptGate>) -> Running<'_> {
         let mut state = self.state();
         state.running.insert(connection, Statement { xid, since: Some(Instant::now()), gate });
-        if state.running.len() == 1 {
-            self.begun.notify_one();
-        }
+        self.begun.notify_one();
         if let Some(member) = state.bound.get_mut(&connection)
             && std::mem::take(&mut member.reported)
         {

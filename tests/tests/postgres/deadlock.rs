@@ -55,6 +55,8 @@ async fn the_session_waiting_for_a_global_lock_is_the_deadlock_victim() {
         for global in [true, false] {
             let schema = fixture.schema(kind, "deadlock_mixed", TABLE).await;
             let (mut one, mut two, [first, second]) = facing(&schema, global).await;
+            // The monitor goes to sleep while the only statement waits at the coordinator. The next must wake it.
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             let begun = Instant::now();
             one.send(&query("UPDATE t SET v = 21 WHERE id = 2")).await.unwrap();
             let refused = two.until(b'Z').await.unwrap();

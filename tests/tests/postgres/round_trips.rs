@@ -135,7 +135,8 @@ async fn guarded_writes_cost_what_is_promised() {
     let proxy =
         Proxy::start_at(Profile::Debug, Some(&first.fixture.coordinator.grpc()), &databases, "").unwrap();
     let mut wrong = Vec::new();
-    for (kind, round_trips) in round_trips.iter().filter(|(kind, _)| Kind::postgres_versions().any(|one| one == *kind))
+    for (kind, round_trips) in
+        round_trips.iter().filter(|(kind, _)| Kind::postgres_versions().any(|one| one == *kind))
     {
         enlist(*kind, proxy.port(*kind), &schema(*kind, "round_trips", TABLES).await).await;
         for (shape, extra) in SHAPES {
