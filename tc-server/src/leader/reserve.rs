@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// How often a waiter looks for what does not wake it: a blocked rollback, its own decision, or a late cycle.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
-/// An undo that takes this long, while somebody waits for the waiter's row locks, is taken to need them.
+/// After this time, an unfinished undo is assumed to need the waiter's row locks, if any session is blocked by them.
 const UNDO_GRACE: Duration = Duration::from_secs(1);
 
 /// Marks a connection as waiting here until it is dropped.
