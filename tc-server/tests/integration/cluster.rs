@@ -306,9 +306,13 @@ async fn after_a_power_cut_what_was_being_undone_is_taken_up() {
     assert_eq!(decided, Ok(atone_protocol::TxStatus::RollingBack));
     proxy.kill();
     (0..3).for_each(|index| nodes.kill(index));
-    (0..3).for_each(|index| nodes.start(index));
     let mut proxy = Proxy::among(&nodes.grpc, &["orders"], "p1", None);
-    assert_eq!(proxy.task().await.branch, b);
+    // The outage outlasts the proxy's first probe.
+    let restart = async {
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        (0..3).for_each(|index| nodes.start(index));
+    };
+    assert_eq!(tokio::join!(proxy.task(), restart).0.branch, b);
 }
 
 /// A node in this process that takes snapshots early.

@@ -241,6 +241,7 @@ async fn a_new_primary_invalidates_branch_reports() {
     proxy.client.status(xid).await.unwrap();
     proxy.kill();
     let mut other = Proxy::new(&address, &["orders"], "p1");
+    until("a connection", || async { other.client.connected().then_some(()) }).await;
     other.client.report_primary(crate::common::probed("p2"));
     let client = other.client.clone();
     let ended = tokio::spawn(async move { client.commit(xid).await });

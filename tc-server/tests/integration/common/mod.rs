@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 pub const LONG: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn config(data_dir: &Path) -> Config {
     let any = || "127.0.0.1:0".to_owned();
@@ -59,6 +60,7 @@ pub struct Proxy {
     pub tasks: Tasks,
     pub deadlock_requests: DeadlockRequests,
     primary: String,
+    resources: Vec<Resource>,
     connection: JoinHandle<()>,
 }
 
@@ -99,7 +101,7 @@ impl Proxy {
         tenant: &str,
     ) -> Self {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
-        let resources = resources
+        let resources: Vec<_> = resources
             .iter()
             .map(|name| Resource {
                 name: (*name).to_owned(),
@@ -111,19 +113,38 @@ impl Proxy {
             .collect();
         let proxy = format!("proxy {}", NUMBER.fetch_add(1, Ordering::Relaxed));
         let coordinators = coordinators.to_vec();
-        let options = ClientOptions { coordinators, proxy, resources, tls, tenant: tenant.to_owned() };
+        let options = ClientOptions {
+            coordinators,
+            proxy,
+            resources: resources.clone(),
+            tls,
+            tenant: tenant.to_owned(),
+        };
         let (client, tasks, deadlock_requests, connection) = Client::new(options);
         Self {
             client,
             tasks,
             deadlock_requests,
             primary: primary.to_owned(),
+            resources,
             connection: tokio::spawn(connection),
         }
     }
 
     pub async fn task(&mut self) -> Task {
-        tokio::time::timeout(LONG, self.tasks.next()).await.expect("a task").expect("a connection")
+        tokio::time::timeout(LONG, self.next_task()).await.expect("a task").expect("a connection")
+    }
+
+    /// Probes while it is disconnected, as a real proxy does. After a long election, its hello would name no primary.
+    async fn next_task(&mut self) -> Option<Task> {
+        loop {
+            if let Ok(task) = tokio::time::timeout(PROBE_INTERVAL, self.tasks.next()).await {
+                return task;
+            }
+            if !self.client.connected() {
+                self.resources.iter().for_each(|resource| self.client.report_primary(resource.clone()));
+            }
+        }
     }
 
     /// The stream breaks, as when the proxy dies.
@@ -133,15 +154,15 @@ impl Proxy {
 
     /// From now on every task is answered by `answer` and shown to the test.
     pub fn answering(
-        self,
+        mut self,
         answer: impl Fn(&Task) -> TaskOutcome + Send + 'static,
     ) -> (Client, mpsc::UnboundedReceiver<Task>) {
         let (seen, shown) = mpsc::unbounded_channel();
         let client = self.client.clone();
-        let Self { client: reporter, mut tasks, primary, .. } = self;
+
         tokio::spawn(async move {
-            while let Some(task) = tasks.next().await {
-                reporter.report(task.id, answer(&task), &primary);
+            while let Some(task) = self.next_task().await {
+                self.client.report(task.id, answer(&task), &self.primary);
                 let _ = seen.send(task);
             }
         });
