@@ -46,14 +46,17 @@ impl Fixture {
         fixture
     }
 
+    /// Servers for the calling test alone, set up like the shared ones.
+    pub fn private() -> Self {
+        let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
+        fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
+        fixture
+    }
+
     /// The fixture that all tests of this process share.
     pub fn shared() -> &'static Self {
         load::enter();
-        SHARED.get_or_init(|| {
-            let mut fixture = Self::start(Profile::Debug, Durability::Lazy).expect("the servers start");
-            fixture.proxy.shorten_lock_wait().expect("the proxy restarts");
-            fixture
-        })
+        SHARED.get_or_init(Self::private)
     }
 
     /// The database of this kind.

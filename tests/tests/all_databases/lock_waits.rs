@@ -326,6 +326,7 @@ async fn a_job_claim_gets_the_free_job_when_another_is_rolled_back() {
 
 #[tokio::test]
 async fn writers_of_one_row_queue_in_atone_across_proxies() {
+    let _alone = tier::pick(false, true).then(atone_tests::load::run_alone);
     for kind in kinds() {
         let (database, coordinator) =
             (Database::lease(kind).unwrap(), Coordinator::start(Profile::Debug).unwrap());

@@ -105,15 +105,30 @@ pub async fn in_lanes(
     sessions: &[(&str, &str)],
     play: impl AsyncFn(&Schema<'_>, &str, &str) -> Option<String>,
 ) -> Vec<String> {
-    let lane = async |lane: usize| {
+    let (large, small): (Vec<_>, Vec<_>) = sessions.iter().partition(|session| is_large(session));
+    let lane = async |lane: usize, sessions: Vec<&(&str, &str)>| {
         let schema = warm_schema(fixture, kind, &format!("{prefix}_{lane}")).await;
         let mut failed = Vec::new();
-        for (name, script) in sessions.iter().skip(lane).step_by(LANES) {
+        for (name, script) in sessions {
             failed.extend(play(&schema, name, &script.replace("$SCHEMA", &schema.name)).await);
         }
         failed
     };
-    join_all((0..LANES.min(sessions.len())).map(lane)).await.concat()
+    let share = |at| lane(at, small.iter().copied().skip(at).step_by(LANES).collect());
+    let mut failed = join_all((0..LANES.min(small.len())).map(share)).await.concat();
+    if !large.is_empty() {
+        failed.extend(lane(LANES, large).await);
+    }
+    failed
+}
+
+/// Whether a session has a value of a megabyte or more. That occupies an unoptimised proxy for seconds, during which
+/// other sessions would time out.
+pub fn is_large((_, script): &(&str, &str)) -> bool {
+    script
+        .split('*')
+        .filter_map(|rest| rest.split_once('}')?.0.parse::<usize>().ok())
+        .any(|count| count >= 1_000_000)
 }
 
 /// A schema in which the proxy has met the account, so that its grants stay as they are.

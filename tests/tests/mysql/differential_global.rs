@@ -2,7 +2,7 @@
 //! session is played through the proxy with its first connection in a global transaction, and directly
 //! without the refused statements. All packets must be equal, and the rollback must restore the initial rows.
 
-use crate::differential::{connect, in_lanes, tables_for};
+use crate::differential::{connect, in_lanes, is_large, tables_for};
 use crate::differential_binary::BINARY;
 use crate::differential_local_writes::GUARDED;
 use crate::differential_refused::{self as refused, Refused};
@@ -53,7 +53,7 @@ async fn played(
     Ok((log, answer.into_inner().unwrap_or_default()))
 }
 
-/// Returns the refused lines, or the first difference from the direct session.
+/// Returns the refused lines with their errors, or the first difference from the direct session.
 async fn compare(
     schema: &Schema<'_>,
     (kind, capabilities): (Kind, Capabilities),
@@ -100,7 +100,11 @@ async fn compare(
     if !leaves(script) && after != before {
         return Err(format!("{name}: {ended}, but something is left:\n{after}\nnot\n{before}"));
     }
-    Ok(got.iter().filter(|turn| is_refused(turn)).map(|turn| said(turn).to_owned()).collect())
+    Ok(got
+        .iter()
+        .filter(|turn| is_refused(turn))
+        .map(|turn| format!("{} {}", said(turn), turn.1.concat()))
+        .collect())
 }
 
 /// Whether any connection of the session is ever outside the global transaction.
@@ -131,7 +135,9 @@ async fn differential_of(
             Err(why) => Some(why),
         }
     };
-    let failed = in_lanes((Fixture::shared(), kind), schema, sessions, play).await;
+    let private = sessions.iter().any(is_large).then(Fixture::private);
+    let fixture = private.as_ref().unwrap_or_else(|| Fixture::shared());
+    let failed = in_lanes((fixture, kind), schema, sessions, play).await;
     assert!(failed.is_empty(), "{} sessions differ on {kind:?}:\n{}", failed.len(), failed.join("\n---\n"));
 }
 
